@@ -64,6 +64,7 @@ class Process:
         self.alive = True
         self.frozen_until = 0.0
         self.chance = world.chance("process", name)
+        self.clock = Clock(self)
 
     @property
     def now(self) -> float:
@@ -95,6 +96,40 @@ class Process:
             self.world.after(self.frozen_until - self.world.now, lambda: self.when_awake(action))
         else:
             self.run(action)
+
+
+class Clock:
+    """broker.clock.Clock, of one process."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+
+    def monotonic(self) -> float:
+        return self._process.now
+
+    def time(self) -> float:
+        return 1.7e9 + self._process.now
+
+    def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
+        timer = Timer(action, args)
+        self._process.later(delay, timer)
+        return timer
+
+    def call_soon(self, action: Callable[..., object], /, *args: Any) -> Timer:
+        return self.call_later(0.0, action, *args)
+
+
+class Timer:
+    def __init__(self, action: Callable[..., object], args: tuple[Any, ...]) -> None:
+        self._action: Callable[..., object] | None = action
+        self._args = args
+
+    def cancel(self) -> None:
+        self._action = None
+
+    def __call__(self) -> None:
+        if self._action is not None:
+            self._action(*self._args)
 
 
 class Alarm:
