@@ -1,0 +1,165 @@
+"""Where kept topics lie: the seam between the hub and an engine.
+
+memory, sqlite, redis   the engines: they block, decide nothing, and are used by one thread at a time
+worker                  runs them beside the loop
+kept                    what the hub writes and when; what its parts use
+retention               what goes
+backlog                 subscribers that read what has left the ring
+
+The hub numbers the events of a topic 0, 1, 2, ... in the order in which it took them: an event's *place*, the same in
+the ring and in the store, and for good once it is stored.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
+from typing import NamedTuple, Protocol
+
+from broker.errors import BrokerError
+
+__all__ = ["Batch", "Run", "Sequence", "State", "Store", "StoreError", "StoreLost", "Topic", "pack", "unpack"]
+
+
+class StoreError(BrokerError):
+    """The engine cannot do it now. The hub tries again."""
+
+
+class StoreLost(StoreError):
+    """The engine no longer has all that it had confirmed. Raised once, by `Store.write`: the hub then writes its whole
+    `State` again, and events that are not found are named lost."""
+
+
+class Run(NamedTuple):
+    """``events`` that follow each other in a topic, from ``place`` on, and in their author's sequence, from ``first``
+    on. ``size``: their bytes. ``mark``: the hub's newest when the last came. ``at``, ``expires``: seconds since 1970,
+    0 for never. ``frames`` are the wire's; there are none if they are damaged, or were not asked for."""
+
+    topic: str
+    place: int
+    author: str
+    epoch: str
+    first: int
+    events: int
+    size: int
+    mark: int
+    at: float
+    expires: float
+    frames: list[bytes]
+
+    @property
+    def end(self) -> int:
+        """The place after it."""
+        return self.place + self.events
+
+    @property
+    def last(self) -> int:
+        """The number of its last event."""
+        return self.first + self.events - 1
+
+    def why(self, now: float) -> str:
+        """Why it cannot be delivered; empty if it can."""
+        return "expired" if 0 < self.expires <= now else "" if self.frames else "damaged"
+
+    def since(self, place: int) -> Run:
+        """Without what is before a place, which is before its end."""
+        if (cut := place - self.place) <= 0:
+            return self
+        return self._replace(place=place, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
+
+
+class Topic(NamedTuple):
+    """It has the places from ``first`` to before ``next``; ``why``: what last removed some. ``forgot``: the newest
+    place of sequences that are forgotten. ``expires``: its newest event does."""
+
+    first: int = 0
+    next: int = 0
+    size: int = 0
+    why: str = ""
+    forgot: int = -1
+    expires: float = 0.0
+
+
+class Sequence(NamedTuple):
+    """An author's numbers in one topic and epoch; those up to ``removed`` are gone. ``place`` and ``mark`` are those of
+    the ``newest``."""
+
+    first: int
+    newest: int
+    removed: int
+    place: int
+    mark: int
+
+
+@dataclass(slots=True)
+class State:
+    """All but the events. ``sequences`` by topic, author and epoch; ``records`` by kind and key: JSON that a part of
+    the hub wants back after a restart."""
+
+    topics: dict[str, Topic] = field(default_factory=dict)
+    sequences: dict[tuple[str, str, str], Sequence] = field(default_factory=dict)
+    records: dict[tuple[str, str], bytes] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Batch:
+    """One transaction, in the order of its fields. None removes. After a failure it comes again, perhaps with more, so
+    writing it twice is the same as once."""
+
+    ended: set[str] = field(default_factory=set)
+    """Topics that go with their runs and sequences."""
+    cuts: dict[str, int] = field(default_factory=dict)
+    """By topic a place between two runs: those before it go."""
+    topics: dict[str, Topic] = field(default_factory=dict)
+    """Among them those of all its runs, cuts and sequences."""
+    runs: list[Run] = field(default_factory=list)
+    sequences: dict[tuple[str, str, str], Sequence | None] = field(default_factory=dict)
+    records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
+
+
+class Store(Protocol):
+    """Every failure is a StoreError, and the next call tries anew. tests/store/contract.py holds an engine to this."""
+
+    lasting: bool
+    """Whether it outlives the process."""
+
+    def load(self) -> State:
+        """Opens it."""
+
+    def write(self, batch: Batch) -> None:
+        """All or nothing; when it returns, a power cut takes none of it."""
+
+    def read(self, topic: str, place: int, most: int) -> list[Run]:
+        """Whole runs that end after a place, in order, until they have ``most`` bytes or there are no more."""
+
+    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
+        """The same of one sequence: runs whose last number is ``first`` or more."""
+
+    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
+        """The first ``count`` runs that end after a place, without their frames."""
+
+    def room(self) -> int | None:
+        """Bytes that it could still take, if it knows."""
+
+    def close(self) -> None: ...
+
+
+def pack(run: Run) -> bytes:
+    """A run's frames as an engine keeps them: a CRC-32, their lengths, and they."""
+    body = b"".join([struct.pack(f"<{run.events}I", *map(len, run.frames)), *run.frames])
+    return _crc(run, body) + body
+
+
+def unpack(run: Run, packed: bytes) -> Run:
+    """The run with its frames, or with none if the two are not what was packed."""
+    if packed[:4] != _crc(run, memoryview(packed)[4:]):
+        return run._replace(frames=[])
+    ends = accumulate(struct.unpack_from(f"<{run.events}I", packed, 4), initial=4 + 4 * run.events)
+    return run._replace(frames=[packed[begin:end] for begin, end in pairwise(ends)])
+
+
+def _crc(run: Run, body: bytes | memoryview) -> bytes:
+    head = f"{run.place} {run.author} {run.epoch} {run.first} {run.events}"
+    return zlib.crc32(body, zlib.crc32(head.encode())).to_bytes(4, "little")
