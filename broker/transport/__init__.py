@@ -70,6 +70,9 @@ class Transport(Protocol):
     def close_connection(self, conn: int, code: int, reason: str) -> None:
         """``closed`` follows."""
 
+    def write_at_once(self, conn: int) -> None:
+        """The peer takes any number of small writes: none has to wait for others."""
+
     def stats(self, conn: int) -> Stats | None:
         """None when the connection is gone."""
 
