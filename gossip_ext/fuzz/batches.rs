@@ -7,19 +7,19 @@
 #![no_main]
 #![allow(dead_code, unused_imports)] // what of these files only the library uses
 
-#[path = "../src/batch.rs"]
-mod batch;
-#[path = "../src/event.rs"]
-mod event;
-#[path = "../src/opening.rs"]
-mod opening;
+#[path = "../src/wire"]
+mod wire {
+    pub mod batch;
+    pub mod event;
+    pub mod verify;
+}
 
 use std::sync::LazyLock;
 
-use opening::template;
-use batch::{CONTEXT, Item, MAX_SEQ, epoch_text, open};
 use iroh::{PublicKey, SecretKey};
 use serde_json::Value;
+use wire::batch::{CONTEXT, Item, MAX_SEQ, epoch_text, open};
+use wire::{event, verify::template};
 
 const TOPIC: &str = "t";
 const EPOCH: u64 = 0x0123_4567_89ab_cdef;
@@ -89,7 +89,11 @@ fn alone(detail: &[u8], tail: &[u8]) {
     if let Ok(list) = serde_json::from_slice::<Vec<Value>>(&list) {
         let added = list[2].as_object().expect("what is added to meta");
         assert_eq!((list.len(), &list[0], &list[3]), (4, &1.into(), &2.into()));
-        assert!(["author", "epoch", "seq"].iter().all(|key| !added.contains_key(*key)));
+        assert!(
+            ["author", "epoch", "seq"]
+                .iter()
+                .all(|key| !added.contains_key(*key))
+        );
     }
 }
 

@@ -4,7 +4,7 @@
 //! An input: a byte for the limit, a count of cuts, a byte for each cut, then the stream. tests/fuzz has the same layout for
 //! the reader in Python, so one corpus serves both.
 
-use crate::frame::{Decoder, Fault, HEADER};
+use crate::wire::frame::{Decoder, Fault, HEADER};
 
 /// What a stream holds: its frames, then the fault that ended it or the bytes of the frame that is not whole.
 #[derive(Debug, PartialEq)]

@@ -3,78 +3,39 @@
 #![deny(missing_docs)]
 #![deny(unsafe_code)]
 
-mod admission;
-mod batch;
-mod batch_py;
-mod bind;
-mod broadcast;
-mod chain;
-mod close;
-mod connection;
-mod endpoint;
-mod error;
-mod event;
-mod fanout;
-mod fd;
-mod frame;
 mod gossip;
-mod hub;
-mod inbox;
-mod kept;
-mod keys;
-mod metrics;
-mod opening;
-mod outbox;
-mod overview;
-mod pace;
-mod paths;
-mod peers;
-mod process;
-mod reach;
-mod receive;
+mod net;
+mod python;
 mod relay;
-mod relay_access;
-mod relay_loss;
-mod relays;
-mod run;
-mod runtime;
-mod signal;
-mod sockets;
-mod spin;
-mod stand_in;
-mod stats;
-mod stream;
-mod swarm;
-mod swarm_py;
-mod token;
-mod watchdog;
-mod whereabouts;
+mod wire;
 
 /// The module.
 #[pyo3::pymodule]
 mod _gossip_ext {
     #[pymodule_export]
-    use crate::batch_py::{event_hash, open_batch, topic_id};
+    use crate::python::batch::{event_hash, open_batch, topic_id};
     #[pymodule_export]
-    use crate::endpoint::{Endpoint, arrived};
+    use crate::python::endpoint::{Endpoint, arrived};
     #[pymodule_export]
-    use crate::fanout::{Frames, Group};
+    use crate::python::fanout::{Frames, Group};
     #[pymodule_export]
-    use crate::keys::{generate_secret, is_node_id, node_id, sign, verify};
+    use crate::python::keys::{generate_secret, is_node_id, node_id, sign, verify};
     #[pymodule_export]
-    use crate::overview::Overview;
+    use crate::python::overview::Overview;
     #[pymodule_export]
-    use crate::relay::Relay;
+    use crate::python::runtime::{drive, forget, runtime_stats, start_thread};
     #[pymodule_export]
-    use crate::runtime::{drive, forget, runtime_stats, start_thread};
+    use crate::python::stats::ConnectionStats;
     #[pymodule_export]
-    use crate::stats::ConnectionStats;
+    use crate::python::swarm::Swarm;
     #[pymodule_export]
-    use crate::swarm_py::Swarm;
+    use crate::relay::server::Relay;
 
     use pyo3::prelude::*;
 
-    use crate::{inbox, outbox, process};
+    use crate::python::inbox;
+    use crate::python::process;
+    use crate::wire::outbox;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -1,11 +1,13 @@
-//! What a swarm remembers of batches: chain.rs.
+//! What a swarm remembers of batches: wire/chain.rs.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::batch::{self, Builder, Header, Kind, MAX_SEQ, Push};
-use crate::chain::Verdict::{BadChain, New, OverRate, Stale};
-use crate::chain::{BURST, CHAINS, Chains, EPOCHS, FORGET, HEADS, OutChains, RATE, SPANS, Verdict};
+use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push};
+use crate::wire::chain::Verdict::{BadChain, New, OverRate, Stale};
+use crate::wire::chain::{
+    BURST, CHAINS, Chains, EPOCHS, FORGET, HEADS, OutChains, RATE, SPANS, Verdict,
+};
 use iroh::{PublicKey, SecretKey};
 
 const NONE: [u8; 32] = [0; 32];

@@ -1,8 +1,8 @@
-//! Signed batches, what is refused: opening.rs and event.rs.
+//! Signed batches, what is refused: wire/verify.rs and wire/event.rs.
 
-use crate::batch::{self, Builder, Fault, Item, MAX_SEQ, Push, epoch_text, open};
 use crate::batches::*;
-use crate::event::{Template, added, left_out, parts};
+use crate::wire::batch::{self, Builder, Fault, Item, MAX_SEQ, Push, epoch_text, open};
+use crate::wire::event::{Template, added, left_out, parts};
 
 /// What would have a reader take an event for another: another topic's, author's, epoch's, number's.
 #[test]

@@ -1,4 +1,4 @@
-//! The corpora of the decoder of frames (frame.rs), which `make fuzz` adds to, are replayed.
+//! The corpora of the decoder of frames (wire/frame.rs), which `make fuzz` adds to, are replayed.
 
 use crate::check;
 use std::fs;

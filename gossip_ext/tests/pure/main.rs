@@ -4,26 +4,10 @@
 
 #![allow(dead_code, unused_imports)] // what of these files only the library uses
 
-#[path = "../../src/batch.rs"]
-mod batch;
-#[path = "../../src/chain.rs"]
-mod chain;
 #[path = "../../fuzz/check.rs"]
 mod check;
-#[path = "../../src/event.rs"]
-mod event;
-#[path = "../../src/frame.rs"]
-mod frame;
-#[path = "../../src/opening.rs"]
-mod opening;
-#[path = "../../src/outbox.rs"]
-mod outbox;
-#[path = "../../src/pace.rs"]
-mod pace;
-#[path = "../../src/run.rs"]
-mod run;
-#[path = "../../src/token.rs"]
-mod token;
+#[path = "../../src/wire/mod.rs"]
+mod wire;
 
 mod batches;
 mod chains;

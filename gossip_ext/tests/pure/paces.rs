@@ -1,8 +1,8 @@
-//! When a batch or a write is held: pace.rs.
+//! When a batch or a write is held: wire/pace.rs.
 
 use std::time::Duration;
 
-use crate::pace::{HOLD, Pace, UNREAD_WRITES, Unread};
+use crate::wire::pace::{HOLD, Pace, UNREAD_WRITES, Unread};
 
 const MS: Duration = Duration::from_millis(1);
 

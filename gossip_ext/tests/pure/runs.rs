@@ -1,10 +1,10 @@
-//! Batches opened together (run.rs): one signature answers for the chain before it, and for nobody else's.
+//! Batches opened together (wire/run.rs): one signature answers for the chain before it, and for nobody else's.
 
 use std::sync::Arc;
 
-use crate::batch::{self, Builder, Fault, Memory, Push, hash};
 use crate::batches::*;
-use crate::run;
+use crate::wire::batch::{self, Builder, Fault, Memory, Push, hash};
+use crate::wire::run;
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 

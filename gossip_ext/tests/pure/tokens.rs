@@ -1,6 +1,6 @@
-//! Tokens (token.rs): whose word counts, and for whom.
+//! Tokens (wire/token.rs): whose word counts, and for whom.
 
-use crate::token::{prober, sponsor, vouch};
+use crate::wire::token::{prober, sponsor, vouch};
 use iroh::SecretKey;
 
 fn key(byte: u8) -> SecretKey {
