@@ -14,6 +14,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks import line
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.measure import Bench
 from benchmarks.processes import AGAINST
@@ -24,13 +25,15 @@ RESULTS = Path(__file__).parent / "results"
 FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape")
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
+LINE = "line"
+"""The same: it needs root."""
 console = Console(stderr=True)
 
 
 def main(
     figures: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[FIGURE]...", help=f"Of {', '.join(FIGURES)} (default: these), {GOSSIP}."),
+        typer.Argument(metavar="[FIGURE]...", help=f"Of {', '.join(FIGURES)} (default: these), {GOSSIP}, {LINE}."),
     ] = None,
     systems: Annotated[str, typer.Option(help="Who takes part, with commas.")] = "driven,threaded,nats,redis",
     rounds: Annotated[int, typer.Option(min=1, max=20, help="Turns of each system; the figure is their median.")] = 5,
@@ -49,8 +52,8 @@ def main(
 ) -> None:
     """Measures the hub beside NATS and Redis Streams in the same run, all with TLS, over loopback."""
     chosen = figures or list(FIGURES)
-    if unknown := set(chosen) - {*FIGURES, GOSSIP}:
-        raise typer.BadParameter(f"{', '.join(unknown)}: the figures are {', '.join(FIGURES)}, {GOSSIP}")
+    if unknown := set(chosen) - {*FIGURES, GOSSIP, LINE}:
+        raise typer.BadParameter(f"{', '.join(unknown)}: the figures are {', '.join(FIGURES)}, {GOSSIP}, {LINE}")
     names = systems.split(",")
     if against:
         os.environ[AGAINST] = against
@@ -72,6 +75,8 @@ def main(
         try:
             if bare is not None:
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
+            if LINE in chosen:
+                asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
         except BaseException:
             console.print((Path(directory) / "log").read_text()[-6000:], markup=False)
@@ -80,7 +85,7 @@ def main(
             if keep:  # also what a run has told that is ended early: the file says which figures it has
                 RESULTS.mkdir(exist_ok=True)
                 stem = RESULTS / f"{datetime.now(UTC):%Y-%m-%d}-{keep}"
-                stem.with_suffix(".json").write_bytes(b"".join(orjson.dumps(line) + b"\n" for line in lines))
+                stem.with_suffix(".json").write_bytes(b"".join(orjson.dumps(one) + b"\n" for one in lines))
                 stem.with_suffix(".md").write_text(markdown(lines))
     table = Table("what", "goal", "reached", "ratio")
     for row in goals(lines):

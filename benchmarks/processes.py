@@ -86,7 +86,9 @@ class Worker(Process):
         pipe = asyncio.subprocess.PIPE
         # `python -m` finds `broker` in the working directory first: so one run compares two checkouts.
         where = os.environ[AGAINST] if job["system"] == "before" else None
-        worker = await cls.start(sys.executable, "-m", "benchmarks.worker", log=log, stdin=pipe, stdout=pipe, cwd=where)
+        inside = ("ip", "netns", "exec", job["namespace"]) if "namespace" in job else ()
+        command = (*inside, sys.executable, "-m", "benchmarks.worker")
+        worker = await cls.start(*command, log=log, stdin=pipe, stdout=pipe, cwd=where)
         try:
             worker.ready = await worker.ask(job, READY_SECONDS)
         except BaseException:

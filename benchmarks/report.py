@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 
 from benchmarks.gossip_goals import READERS, gossip_rows
+from benchmarks.line import goals as line_goals
 
 __all__ = ["goals", "machine", "markdown"]
 
@@ -104,7 +105,7 @@ NAMES = {
 
 def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     """(what, goal, reached, ratio) for each of the goals that the run has figures for."""
-    rows: list[tuple[str, str, str, str]] = []
+    rows = list(line_goals(figures))
 
     def compare(
         what: str, goal: str, key: str, least: bool, bound: float, peer: str, figure: str, **context: Any
@@ -149,13 +150,13 @@ def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     for system in OURS:
         if (one := _find(figures, "memory", system)) is not None:
             kib = one["kib_per_spoke"]
-            met = "" if kib <= 115 else "  MISSED"
+            met = "" if kib <= 80 else "  MISSED"
             rows.append(
                 (
                     f"hub KiB per idle spoke at {one['spokes']:,}",
-                    "<= 115",
+                    "<= 80",
                     f"{kib:.0f} ({NAMES[system]})",
-                    f"{kib / 115:.2f}{met}",
+                    f"{kib / 80:.2f}{met}",
                 )
             )
     for one in figures:
