@@ -1,5 +1,6 @@
 """The seam between a program and its transport: event targets, and publish/subscribe on top of any of them."""
 
+from broker.redis import Missed, RedisFails
 from broker.targets.event_target import CLOSE, DRAIN, ERROR, Close, Event, EventTarget, Listener
 from broker.targets.iroh import (
     IrohConnection,
@@ -21,7 +22,9 @@ __all__ = [
     "IrohConnection",
     "IrohEndpoint",
     "Listener",
+    "Missed",
     "PubSub",
+    "RedisFails",
     "create_hub_iroh_event_target",
     "create_memory_event_target",
     "create_pubsub",

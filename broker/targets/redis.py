@@ -1,26 +1,23 @@
-"""The target of a Redis server: each target of one server hears what any of them dispatches, as Pub/Sub passes it on.
+"""The target of a Redis server: each target of one server hears what any of them dispatches.
 
-A topic is a channel, and an event on it is the wire's JSON, ``{"type", "detail", "meta"?}``. Redis keeps nothing and
-does not say what somebody missed, so this target is as sure as its connections: what breaks one ends it, and ``CLOSE``
-says why. It speaks on connections of the client's pool and not by the client's own commands, which mend a connection in
-silence, with a gap in what is heard, and send again what may have arrived. Not here: certainty (that is a hub's), and
-making the client.
+An event is the wire's JSON, ``{"type", "detail", "meta"?}``. This file has the listeners, the queue and the tries; the
+two ways through Redis are redis/channels.py and redis/stream.py. Not here: verdicts, which are a hub's.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from fnmatch import fnmatchcase
+import logging
+from collections.abc import Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, Literal, Self
 
-from broker.errors import ConnectionLost, FrameError
+from broker.errors import BrokerError, ConnectionLost, FrameError
 from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
 from broker.protocol.wire import CloseCode
+from broker.redis.channels import Channels
+from broker.redis.server import RedisFails, Server, first_of, pauses
+from broker.redis.stream import END, KEY, START, Stream
 from broker.targets.event_target import (
     CLOSE,
     DRAIN,
@@ -37,36 +34,42 @@ from broker.targets.event_target import (
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
-    from redis.asyncio.connection import AbstractConnection
 
-__all__ = ["RedisEventTarget", "create_redis_event_target"]
+__all__ = ["RedisEventTarget", "create_redis_event_target", "event_of"]
+
+log = logging.getLogger("broker.targets")
 
 QUEUE_BYTES: Final = 1_048_576
 """Events that the server has not taken yet. An empty queue takes any single one."""
-ANSWER: Final = 10.0
-"""Seconds within which there is a connection, and within which the server takes what is published."""
-QUIET: Final = 10.0
-"""Seconds of silence after which the server is asked whether it is there; after as many more it is not."""
-TURN: Final = 64
-"""Events that are heard before the program's other tasks have a turn."""
 
 
 class RedisEventTarget:
-    """See the module. It holds one connection to hear with, and takes another whenever it publishes."""
+    """See :func:`create_redis_event_target`."""
 
-    def __init__(self, client: Redis) -> None:
-        self._pool = client.connection_pool
+    def __init__(
+        self, client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
+    ) -> None:
+        if type(history) is not int or history < 0:
+            raise ValueError(f"history {history!r}: the number of events that Redis keeps, or 0 for Pub/Sub")
+        if since not in (None, "start") or (not history and (since or stream != KEY)):
+            raise ValueError("since is None or 'start'; since and stream need a history, as Pub/Sub keeps nothing")
+        self._server = server = Server(client)
+        self._way = (
+            Stream(server, self._hear, self._tell, key=stream, length=history, since=START if since else END)
+            if history
+            else Channels(server, self._hear, self._tell)
+        )
+        self._reconnects = isinstance(client, str) or history > 0
+        self._pauses: Iterator[float] | None = None
+        """While Redis fails."""
         self._listeners = Listeners()
-        self._wanted = Counter[str]()
-        """By channel or glob: how many types are listened for that need it."""
-        self._live: dict[str, None] = {}
-        """Channels and globs that the server matches, at this point of what it says."""
+        self._wanted = set[str]()
         self._queue: list[tuple[str, bytes]] = []
+        self._batch: list[tuple[str, bytes]] = []
+        """What is being sent."""
         self._queued = 0
         self._refused = False
-        self._heard = 0
-        """What the server has said, in messages."""
-        self._work, self._told, self._answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._work = asyncio.Event()
         self._ending: Close | None = None
         self._close: Close | None = None
         self._runner = asyncio.create_task(self._run(), name="redis-event-target")
@@ -83,12 +86,12 @@ class RedisEventTarget:
         if type == CLOSE and self._close is not None:
             listener(Event(CLOSE, self._close))
         if new and type not in LOCAL_TYPES:
-            self._wanted[_name(type)] += 1
+            self._wanted.add(type)
             self._work.set()
 
     def remove_event_listener(self, type: str, listener: Listener) -> None:
         if self._listeners.remove(type, listener) and type not in self._listeners and type not in LOCAL_TYPES:
-            self._wanted[_name(type)] -= 1
+            self._wanted.remove(type)
             self._work.set()
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
@@ -123,147 +126,85 @@ class RedisEventTarget:
     ) -> None:
         await self.close()
 
-    # The tasks.
-
     async def _run(self) -> None:
         close = Close(CloseCode.INTERNAL, "cancelled", remote=False, error=ConnectionLost("the target was cancelled"))
         try:
-            async with self._connection() as hears:
-                async with asyncio.TaskGroup() as group:
-                    others = [group.create_task(job) for job in (self._read(hears), self._watch(hears))]
-                    close = await self._write(hears)
-                    for other in others:
-                        other.cancel()
-                await hears.disconnect(nowait=True)  # whoever has it next would get this target's channels
-        except* Exception as errors:
-            close = _lost(errors)
+            close = await self._keep_trying()
         finally:
             self._close = close
-            self._queue.clear()
+            self._queue, self._batch = [], []
+            await self._server.aclose()
             if close.error is not None:
-                self._listeners.emit(Event(ERROR, close.error))
+                self._tell(close.error)
             self._listeners.emit(Event(CLOSE, close))
 
-    @asynccontextmanager
-    async def _connection(self) -> AsyncIterator[AbstractConnection]:
-        """One of the pool. It goes back closed unless all went well: there may be answers that nobody has read."""
-        async with asyncio.timeout(ANSWER):
-            connection = await self._pool.get_connection()  # type: ignore[no-untyped-call]
-        try:
-            yield connection
-        except BaseException:
-            await connection.disconnect(nowait=True)
-            raise
-        finally:
-            await self._pool.release(connection)
-
-    async def _read(self, hears: AbstractConnection) -> None:
-        """All that the server says, in order."""
+    async def _keep_trying(self) -> Close:
         while True:
-            said = await hears.read_response(True, math.inf, disconnect_on_error=False, push_request=True)
-            self._heard += 1
-            match said:
-                case [b"message", channel, data]:
-                    self._hear(_text(channel), data)
-                case [b"pmessage", glob, channel, data]:
-                    if self._is_first(_text(glob), _text(channel)):
-                        self._hear(_text(channel), data)
-                case [b"subscribe" | b"psubscribe", name, _]:
-                    self._live[_text(name)] = None
-                    self._told.set()
-                case [b"unsubscribe" | b"punsubscribe", name, _]:
-                    self._live.pop(_text(name), None)
-                    self._told.set()
-                case b"PONG" | [b"pong", _]:
-                    self._answered.set()
-            if self._heard % TURN == 0:
-                await asyncio.sleep(0)
+            try:
+                async with self._way.hearing():
+                    return await self._write()
+            except Exception as errors:
+                error = first_of(errors)
+            if not (isinstance(error, RedisFails) and error.retryable and self._reconnects) or self._ending:
+                why, left = str(error), len(self._batch) + len(self._queue)
+                unsent = f"\n{left} that were dispatched here may not have arrived" if left else ""
+                what = f"the connection to Redis was lost, and events may be missing: {why}{unsent}"
+                return Close(None, why, remote=True, error=ConnectionLost(what, reason=why))
+            if self._pauses is None:
+                self._pauses = pauses()
+                self._tell(error)
+            await asyncio.sleep(next(self._pauses))
 
-    async def _watch(self, hears: AbstractConnection) -> None:
-        """The deadline of all that is waited for on this connection: it has none of its own, as events may come first,
-        any number of them."""
-        heard, asked = self._heard, False
-        while True:
-            await asyncio.sleep(QUIET)
-            silent, heard = heard == self._heard, self._heard
-            if silent and asked:
-                raise TimeoutError(f"it has said nothing for {QUIET:g} s, though it was asked")
-            if asked := silent:
-                await hears.send_command("PING", check_health=False)
-
-    def _is_first(self, glob: str, channel: str) -> bool:
-        """The server sends an event once for its channel and once for each glob that matches: one of them counts."""
-        globs = (name for name in self._live if "*" in name and fnmatchcase(channel, name))
-        return channel not in self._live and glob == next(globs, None)
-
-    def _hear(self, channel: str, data: bytes) -> None:
-        try:
-            event = Event(*decode(data))
-            if event.type != channel or channel in LOCAL_TYPES:
-                what = f"an event of type {event.type[:80]!r} on the channel {channel[:80]!r}"
-                raise FrameError(what, close_code=CloseCode.BAD_MESSAGE)
-        except FrameError as error:
-            self._listeners.emit(Event(ERROR, error))  # anybody may publish anything there
-        else:
-            self._listeners.emit(event)
-
-    async def _write(self, hears: AbstractConnection) -> Close:
+    async def _write(self) -> Close:
         """Tells the server what is listened for, then what was dispatched: who listened by then hears it."""
-        while self._ending is None or self._queue:
-            await self._work.wait()
+        while True:
             self._work.clear()
-            events, self._queue = self._queue, []
-            await self._subscribe(hears)
-            if events:
-                await self._publish(events)
-            self._queued -= sum(len(payload) for _, payload in events)
+            if not self._batch:
+                self._batch, self._queue = self._queue, []
+            await self._way.listen(self._wanted)
+            if self._batch:
+                await self._way.send(self._batch)
+            self._queued -= sum(len(payload) for _, payload in self._batch)
+            self._batch, self._pauses = [], None
             if self._refused and self._queued <= QUEUE_BYTES // 2:
                 self._refused = False
                 self._listeners.emit(Event(DRAIN))
-        self._answered.clear()
-        await hears.send_command("PING", check_health=False)  # its answer comes after all that was published
-        await self._answered.wait()
-        return self._ending
+            if self._queue:
+                continue
+            if self._ending is not None:
+                await self._way.finish()
+                return self._ending
+            await self._work.wait()
 
-    async def _subscribe(self, hears: AbstractConnection) -> None:
-        self._wanted = +self._wanted
-        came = [name for name in self._wanted if name not in self._live]
-        left = [name for name in self._live if name not in self._wanted]
-        for command, names in (("SUBSCRIBE", came), ("UNSUBSCRIBE", left)):
-            if channels := [name for name in names if "*" not in name]:
-                await hears.send_command(command, *channels, check_health=False)
-            if globs := [name for name in names if "*" in name]:
-                await hears.send_command(f"P{command}", *globs, check_health=False)
-        while any(name not in self._live for name in came) or any(name in self._live for name in left):
-            self._told.clear()
-            await self._told.wait()
+    def _hear(self, data: bytes, channel: str | None = None) -> None:
+        try:
+            event = event_of(data, channel)
+        except FrameError as error:
+            self._listeners.emit(Event(ERROR, error))
+        else:
+            self._listeners.emit(event)
 
-    async def _publish(self, events: list[tuple[str, bytes]]) -> None:
-        async with self._connection() as connection, asyncio.timeout(ANSWER):
-            await connection.send_packed_command(connection.pack_commands(("PUBLISH", *event) for event in events))
-            for _ in events:
-                await connection.read_response()
+    def _tell(self, error: BrokerError) -> None:
+        if ERROR not in self._listeners:
+            log.warning("%s", error)
+        self._listeners.emit(Event(ERROR, error))
 
 
-def _name(type: str) -> str:
-    """The channel of a topic, or the glob of a pattern. It may match more; who listens hears only what is his."""
-    return type.replace(">", "*")
+def event_of(data: bytes, channel: str | None) -> Event:
+    """Of a channel, or of a stream. Anybody may write anything there: FrameError."""
+    event = Event(*decode(data))
+    if channel not in (None, event.type) or event.type in LOCAL_TYPES:
+        where = "in the stream" if channel is None else f"on the channel {channel[:80]!r}"
+        raise FrameError(f"an event of type {event.type[:80]!r} {where}", close_code=CloseCode.BAD_MESSAGE)
+    return event
 
 
-def _text(name: bytes) -> str:
-    return name.decode(errors="replace")
+def create_redis_event_target(
+    client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
+) -> RedisEventTarget:
+    """The target of a URL, or of a ``redis.asyncio.Redis``, which stays the caller's.
 
-
-def _lost(errors: BaseExceptionGroup[Exception]) -> Close:
-    error: BaseException = errors
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    why = str(error) or type(error).__name__
-    lost = ConnectionLost(f"the connection to Redis was lost, and events may be missing: {why}", reason=why)
-    return Close(None, why, remote=True, error=lost)
-
-
-def create_redis_event_target(client: Redis) -> RedisEventTarget:
-    """The target of ``client``, a ``redis.asyncio.Redis``, which stays the caller's. It connects by itself; a server
-    that cannot be reached ends it."""
-    return RedisEventTarget(client)
+    Events go by Pub/Sub; with ``history`` by the Redis Stream ``stream``, which keeps so many, and ``since="start"``
+    begins with those. It connects by itself, and again after a break: ``ERROR`` tells of that (``RedisFails``) and of
+    each gap (``Missed``). A refusal ends it, and so does the first break of Pub/Sub on the caller's client."""
+    return RedisEventTarget(client, history=history, since=since, stream=stream)

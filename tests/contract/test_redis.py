@@ -18,7 +18,7 @@ from redis.asyncio import Redis
 
 from broker.errors import ConnectionLost, FrameError
 from broker.protocol.codec import encode
-from broker.targets import CLOSE, ERROR, Event, create_redis_event_target, redis
+from broker.targets import CLOSE, ERROR, Event, create_redis_event_target
 from tests.contract.contract import EventTargetContract
 from tests.contract.links import PATIENCE, Ear, Link, dispatch
 from tests.rig import until
@@ -48,6 +48,7 @@ async def a_client(server: Path, **options: Any) -> AsyncIterator[Redis]:
 @pytest.mark.system
 class TestRedis(EventTargetContract):
     options: ClassVar[dict[str, Any]] = {}
+    history = 0
 
     @pytest.fixture(autouse=True)
     def _server(self, server: Path) -> None:
@@ -58,12 +59,31 @@ class TestRedis(EventTargetContract):
 
     @asynccontextmanager
     async def link_of_one(self) -> AsyncIterator[Link]:
-        async with a_client(self.server, **self.options) as client, create_redis_event_target(client) as target:
+        async with (
+            a_client(self.server, **self.options) as client,
+            create_redis_event_target(client, history=self.history) as target,
+        ):
             yield Link(target, target)
 
 
 class TestRedisDecodingInTheOldProtocol(TestRedis):
     options: ClassVar = {"protocol": 2, "decode_responses": True, "health_check_interval": 1}
+
+
+class TestRedisStreams(TestRedis):
+    options: ClassVar = {"decode_responses": True}
+    history = 10_000
+
+
+class TestRedisByUrl(TestRedis):
+    @asynccontextmanager
+    async def link_of_one(self) -> AsyncIterator[Link]:
+        async with create_redis_event_target(f"unix://{self.server}", history=self.history) as target:
+            yield Link(target, target)
+
+
+class TestRedisStreamsByUrl(TestRedisByUrl):
+    history = 10_000
 
 
 @pytest.mark.system
@@ -88,10 +108,10 @@ class TestTargetsOfOneServer:
     async def test_who_listens_no_more_is_not_sent_anything(self, server: Path) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             ears = [Ear(target, "a.*", "b"), Ear(target, "a.*")]
-            await until(lambda: len(target._live) == 2)
+            await until(lambda: len(target._way.live) == 2)
             target.remove_event_listener("a.*", ears[0])
             target.remove_event_listener("b", ears[0])
-            await until(lambda: len(target._live) == 1)
+            await until(lambda: len(target._way.live) == 1)
             assert await client.publish("b", b"") == 0
             assert await client.publish("a.b", encode("a.b", 1)) == 1
             assert (await ears[1].hears())[0].detail == 1
@@ -101,7 +121,7 @@ class TestTargetsOfOneServer:
     async def test_what_a_stranger_publishes_is_an_error_and_not_the_end(self, server: Path, junk: bytes) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             ear, errors = Ear(target, "t"), Ear(target, ERROR)
-            await until(lambda: target._live)
+            await until(lambda: target._way.live)
             await client.publish("t", junk)
             await client.publish("t", encode("t", 1))
             assert (await ear.hears())[0].detail == 1
@@ -110,7 +130,7 @@ class TestTargetsOfOneServer:
     async def test_local_types_of_strangers_reach_nobody(self, server: Path) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             every, closes, errors = Ear(target, ">"), Ear(target, CLOSE), Ear(target, ERROR)
-            await until(lambda: target._live)
+            await until(lambda: target._way.live)
             await client.publish(CLOSE, encode(CLOSE, "forged"))
             await client.publish("t", encode("t", None))
             await every.hears()
@@ -154,7 +174,7 @@ class TestTargetsOfOneServer:
     async def test_a_server_that_stands_still_has_a_deadline(
         self, server: Path, monkeypatch: pytest.MonkeyPatch, publishes: bool
     ) -> None:
-        monkeypatch.setattr(redis, "ANSWER" if publishes else "QUIET", 0.2)
+        monkeypatch.setattr("broker.redis." + ("server.ANSWER" if publishes else "channels.QUIET"), 0.2)
         async with a_client(server) as client:
             target = create_redis_event_target(client)
             ear, closes = Ear(target, "t"), Ear(target, CLOSE)
@@ -166,7 +186,9 @@ class TestTargetsOfOneServer:
                 if publishes:
                     target.dispatch_event(Event("t"))
                 [close] = await closes.hears()
-                assert ("TimeoutError" if publishes else "it has said nothing for 0.2 s") in close.detail.reason
+                assert (
+                    "no answer within 0.2 s" if publishes else "it has said nothing for 0.2 s"
+                ) in close.detail.reason
             finally:
                 os.kill(process, signal.SIGCONT)
 
@@ -174,7 +196,7 @@ class TestTargetsOfOneServer:
         async with a_client(server) as client:
             async with create_redis_event_target(client) as target:
                 Ear(target, "t", "u.*")
-                await until(lambda: len(target._live) == 2)
+                await until(lambda: len(target._way.live) == 2)
             assert (await client.pubsub_channels(), await client.pubsub_numpat()) == ([], 0)
 
 
@@ -189,7 +211,7 @@ async def test_nobody_there_is_the_end_and_says_so(tmp_path: Path) -> None:
 
 async def test_a_server_that_says_nothing_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes connections and bytes, and never answers."""
-    monkeypatch.setattr(redis, "ANSWER", 0.2)
+    monkeypatch.setattr("broker.redis.server.ANSWER", 0.2)
 
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()

@@ -1,0 +1,161 @@
+"""Events by one Redis Stream, each an entry with the field ``event``: who was away reads on, and is told what is gone.
+
+Redis counts the entries that a stream ever had; a reader that counts too knows how many were trimmed before it came. A
+stream that was made anew is told from the old one by its life: the name of a consumer group that nobody reads by, since
+that is the one thing which goes exactly when the stream goes. Not here: what an event is, and when to try again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from typing import Final, NamedTuple
+
+from broker.redis.server import Command, Missed, Server, script
+
+__all__ = ["END", "KEY", "START", "Page", "Position", "Stream", "read"]
+
+KEY: Final = "broker:events"
+BLOCK: Final = 2.0
+"""Seconds for which a reader waits for an entry before it looks whether the stream is still the same."""
+PAGE_EVENTS, PAGE_BYTES = 512, 1_048_576
+"""A page ends within 16 entries of either."""
+REMEMBERED: Final = 86_400
+"""Seconds for which Redis knows a writer's last batch."""
+
+_READ: Final = f"""#!lua flags=allow-oom
+local function map(list) local m = {{}} for i = 1, #list, 2 do m[list[i]] = list[i + 1] end return m end
+local key, life, after = KEYS[1], nil, ARGV[2]
+if redis.call('EXISTS', key) == 1 then
+  for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do life = life or map(group).name:match('^life:(.+)') end
+end
+if not life then life = ARGV[3]; redis.call('XGROUP', 'CREATE', key, 'life:' .. life, '$', 'MKSTREAM') end
+local info = map(redis.call('XINFO', 'STREAM', key))
+if after == '$' then after = info['last-generated-id'] elseif life ~= ARGV[1] then after = '0-0' end
+local before = redis.call('XREVRANGE', key, after, '-', 'COUNT', 1)[1]
+local entries, bytes, more = {{}}, 0, true
+while more and #entries < {PAGE_EVENTS} and bytes < {PAGE_BYTES} do
+  local some = redis.call('XRANGE', key, '(' .. after, '+', 'COUNT', 16)
+  for _, entry in ipairs(some) do
+    local event = map(entry[2]).event or ''
+    entries[#entries + 1], bytes, after = {{entry[1], event}}, bytes + #event, entry[1]
+  end
+  more = #some == 16
+end
+if not more then after = info['last-generated-id'] end
+return {{life, after, before and before[1] or '', info['entries-added'], info.length, more and 1 or 0, entries}}
+"""
+_APPEND: Final = f"""#!lua
+if tonumber(redis.call('GET', KEYS[2]) or 0) >= tonumber(ARGV[1]) then return end
+for i = 3, #ARGV do redis.call('XADD', KEYS[1], '*', 'event', ARGV[i]) end
+redis.call('XTRIM', KEYS[1], 'MAXLEN', ARGV[2])
+redis.call('SET', KEYS[2], ARGV[1], 'EX', {REMEMBERED})
+"""
+
+
+class Position(NamedTuple):
+    """Behind the entry ``id``, the ``number``-th that the stream had in that life; None while that is not known."""
+
+    life: str
+    id: str
+    number: int | None
+
+
+START, END = Position("", "0-0", None), Position("", "$", None)
+
+
+class Page(NamedTuple):
+    entries: list[tuple[bytes, bytes]]
+    """Id and event."""
+    position: Position
+    missed: Missed | None
+    more: bool
+
+
+async def read(server: Server, key: str, at: Position, *, wait: bool) -> Page:
+    """What follows ``at``; with ``wait``, once there is something or BLOCK is over."""
+    commands: list[Command] = [("XREAD", "BLOCK", int(BLOCK * 1000), "COUNT", 1, "STREAMS", key, at.id)] if wait else []
+    commands.append(script(_READ, [key], at.life, at.id, secrets.token_hex(8)))
+    *words, added, length, more, entries = (await server.ask_all(commands, blocks=BLOCK * wait))[-1]
+    life, last, before = (word.decode() for word in words)
+
+    number: int | None
+    """Of the entry before this page's first."""
+    if not more:
+        number = added - len(entries)
+    elif not before:
+        number = added - length
+    else:
+        number = at.number if before == at.id else None
+    gone = None if number is None or at.number is None else number - at.number
+    position = Position(life, last, None if number is None else number + len(entries))
+
+    missed, where = None, f"{key} in {server.name}"
+    if not at.life or position == at:
+        pass
+    elif life != at.life:
+        missed = Missed(f"{where} was emptied: nobody can say what was missed")
+    elif (gone or 0) < 0 or (before != at.id and (before or gone is None)):
+        missed = Missed(f"{where} has lost entries that it had: nobody can say what was missed")
+    elif gone:
+        missed = Missed(f"{gone} events were removed from {where} before they were read", count=gone)
+    return Page(entries, position, missed, bool(more))
+
+
+class Stream:
+    """What `Channels` is, with a history of ``length`` events. ``hear`` gets those of all topics."""
+
+    def __init__(
+        self,
+        server: Server,
+        hear: Callable[[bytes], None],
+        missed: Callable[[Missed], None],
+        *,
+        key: str,
+        length: int,
+        since: Position,
+    ) -> None:
+        self._server, self._hear, self._missed = server, hear, missed
+        self._key, self._length, self._position = key, length, since
+        self._writer, self._batch = f"{key}:writer:{secrets.token_hex(8)}", 1
+
+    @asynccontextmanager
+    async def hearing(self) -> AsyncIterator[None]:
+        """Until something fails. It goes on from where it was."""
+        await self._read(wait=False)
+        async with asyncio.TaskGroup() as group:
+            self._reader = group.create_task(self._follow())
+            yield
+            self._reader.cancel()
+
+    async def listen(self, patterns: Iterable[str]) -> None:
+        """The server need not know."""
+
+    async def send(self, events: list[tuple[str, bytes]]) -> None:
+        """After a failure it is given the same again: Redis takes a batch once, by its number."""
+        payloads = (payload for _, payload in events)
+        await self._server.ask(script(_APPEND, [self._key, self._writer], self._batch, self._length, *payloads))
+        self._batch += 1
+
+    async def finish(self) -> None:
+        """Returns when all that was sent has been heard, however fast others write."""
+        self._reader.cancel()
+        await asyncio.wait([self._reader])
+        left = await self._server.ask(("XLEN", self._key))
+        while (page := await self._read(wait=False)).more and left > 0:
+            left -= len(page.entries)
+
+    async def _follow(self) -> None:
+        while True:
+            await self._read(wait=True)
+
+    async def _read(self, *, wait: bool) -> Page:
+        page = await read(self._server, self._key, self._position, wait=wait)
+        self._position = page.position
+        if page.missed is not None:
+            self._missed(page.missed)
+        for _, data in page.entries:
+            self._hear(data)
+        return page

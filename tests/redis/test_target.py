@@ -1,0 +1,167 @@
+"""The event target while Redis is killed, emptied, full and slow. The contract: tests/contract/test_redis.py."""
+
+import pytest
+
+from broker.errors import ConnectionLost, FrameError
+from broker.protocol.codec import encode
+from broker.redis import Missed, RedisFails, channels
+from broker.redis.stream import KEY
+from broker.targets import CLOSE, DRAIN, ERROR, Event, create_redis_event_target
+from tests.contract.links import Ear, dispatch
+from tests.redis.servers import PASSWORD, Line, RedisServer
+
+pytestmark = pytest.mark.system
+either_way = pytest.mark.parametrize("history", [0, 1000], ids=["pubsub", "stream"])
+
+
+async def ears(target):
+    """Of events and of errors, once the event 0 has gone round."""
+    ear, errors = Ear(target, "t"), Ear(target, ERROR)
+    target.dispatch_event(Event("t", 0))
+    await ear.hears()
+    return ear, errors
+
+
+def add(server, numbers, *, first=None, keep=None):
+    """As any program may, in one transaction."""
+    with server.client.pipeline() as pipe:
+        if first:
+            pipe.execute_command(*first)
+        for number in numbers:
+            pipe.xadd(KEY, {"event": encode("t", number)}, maxlen=keep, approximate=False)
+        pipe.execute()
+
+
+@either_way
+async def test_killed_it_comes_back_with_what_was_dispatched_meanwhile(server, history):
+    async with create_redis_event_target(server.url, history=history) as target:
+        ear, errors = await ears(target)
+        server.kill()
+        await errors.hears()
+        assert target.dispatch_event(Event("t", 1))
+        server.start()
+        await ear.hears(2)
+    assert ear.details == [0, 1]
+    assert type(errors.details[0]) is RedisFails
+    assert any("was not heard for" in str(error) for error in errors.details) == (not history)
+    assert PASSWORD not in str(errors.details)
+
+
+async def test_a_late_target_begins_now_or_with_the_history(server):
+    async with create_redis_event_target(server.url, history=3) as first:
+        for number in range(1, 6):
+            first.dispatch_event(Event("t", number))
+    async with create_redis_event_target(server.url, history=9, since="start") as whole:
+        ear, errors = Ear(whole, "t"), Ear(whole, ERROR)
+    async with create_redis_event_target(server.url, history=9) as late:
+        own, _ = await ears(late)
+    assert (ear.details, errors.details, own.details) == ([3, 4, 5], [], [0])
+
+
+@pytest.mark.parametrize(("added", "kept"), [(10, 10), (10, 3), (10, 0), (2000, 1500), (2000, 2000)])
+async def test_what_was_trimmed_unread_is_counted(server, added, kept):
+    async with create_redis_event_target(server.url, history=5000) as target:
+        ear, errors = await ears(target)
+        add(server, range(1, added + 1), keep=kept)
+    assert ear.details == [0, *range(added - kept + 1, added + 1)]
+    assert [error.count for error in errors.details] == [added - kept] * (added > kept)
+
+
+@pytest.mark.parametrize("command", [("FLUSHALL",), ("DEL", KEY)])
+async def test_emptied_and_filled_as_far_as_before_it_says_so(server, command):
+    async with create_redis_event_target(server.url, history=100) as target:
+        ear, errors = await ears(target)
+        add(server, [1, 2], first=command, keep=1)
+    assert ear.details == [0, 2]
+    assert [(error.count, "emptied" in str(error)) for error in errors.details] == [(None, True)]
+
+
+async def test_back_from_an_older_snapshot_it_says_so(tmp_path):
+    with RedisServer(tmp_path / "redis") as server:
+        async with create_redis_event_target(server.url, history=100) as target:
+            ear, errors = await ears(target)
+            server.client.save()
+            add(server, [1])
+            await ear.hears(2)
+            server.kill()
+            server.start()
+            add(server, [2, 3])
+            await ear.hears(4)
+    assert ear.details == [0, 1, 2, 3]
+    assert [type(error) for error in errors.details] == [RedisFails, Missed]
+
+
+async def test_full_the_queue_fills_and_nothing_is_lost(server):
+    async with create_redis_event_target(server.url, history=100) as target:
+        (ear, errors), room, sent = await ears(target), Ear(target, DRAIN), 0
+        with server.full():
+            while target.dispatch_event(Event("t", [sent, "x" * 100_000])):
+                sent += 1
+            await errors.hears()
+            assert (len(ear.events), room.events) == (1, [])
+        await room.hears()
+    assert [number for number, _ in ear.details[1:]] == list(range(10))
+    assert ["maxmemory" in str(error) for error in errors.details] == [True]
+
+
+@either_way
+async def test_slow_it_has_a_deadline_and_doubles_nothing(server, monkeypatch, history):
+    async with create_redis_event_target(server.url, history=history) as target:
+        ear, errors = await ears(target)
+        with server.frozen(), monkeypatch.context() as patch:
+            patch.setattr("broker.redis.server.ANSWER", 0.2)
+            target.dispatch_event(Event("t", 1))
+            await errors.hears()
+        await dispatch(target, Event("t", 2))
+        await Ear(target, "t").hears()
+    assert "no answer within" in str(errors.details[0])
+    assert ear.details == [0, 1, 2] or (ear.details == [0, 2] and "1 events were on their way" in str(errors.details))
+
+
+async def test_a_silent_subscription_is_found_out(server, monkeypatch):
+    monkeypatch.setattr(channels, "QUIET", 0.5)
+    async with create_redis_event_target(server.url) as target:
+        _, errors = await ears(target)
+        with server.frozen():
+            await errors.hears()
+        assert [type(one.detail) for one in await errors.hears(2)] == [RedisFails, Missed]
+
+
+async def test_a_batch_whose_answer_was_lost_is_in_the_stream_once(server):
+    async with (line := Line()).to(server) as url, create_redis_event_target(url, history=100) as target:
+        ear, errors = await ears(target)
+        line.cut_at = b"once"
+        target.dispatch_event(Event("t", "once"))
+        await errors.hears()
+    assert (ear.details, server.client.xlen(KEY), target.closed.error) == ([0, "once"], 2, None)
+
+
+@either_way
+async def test_closed_while_redis_is_away_it_names_what_is_left(server, history):
+    server.kill()
+    async with create_redis_event_target(server.url, history=history) as target:
+        target.dispatch_event(Event("t"))
+    assert "1 that were dispatched here" in str(target.closed.error)
+
+
+@either_way
+async def test_a_wrong_password_is_the_end(server, history, caplog):
+    target = create_redis_event_target(server.url.replace(PASSWORD, "mistaken"), history=history)
+    [close] = await Ear(target, CLOSE).hears()
+    assert isinstance(close.detail.error, ConnectionLost)
+    assert ("password" in caplog.text, "mistaken" in caplog.text) == (True, False)
+
+
+async def test_a_key_that_is_no_stream_is_the_end(server):
+    server.client.set("theirs", "kept")
+    [close] = await Ear(create_redis_event_target(server.url, history=1, stream="theirs"), CLOSE).hears()
+    assert ("WRONGTYPE" in close.detail.reason, server.client.get("theirs")) == (True, b"kept")
+
+
+async def test_what_strangers_add_is_an_error_and_not_the_end(server):
+    async with create_redis_event_target(server.url, history=100) as target:
+        ear, errors = await ears(target)
+        for fields in ({"other": 1}, {"event": b"\xff"}, {"event": encode(CLOSE, None)}):
+            server.client.xadd(KEY, fields)
+        add(server, [1])
+    assert (ear.details, [type(error) for error in errors.details]) == ([0, 1], [FrameError] * 3)
