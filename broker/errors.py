@@ -20,6 +20,7 @@
     │   └── HubAway             a call without a connection to the hub; an ExecutionFailed and a ConnectError
     ├── EventTooLarge         an event over the limit of its carrier: names size and limit
     ├── SlowConsumer          a subscription with policy ``disconnect`` fell behind
+    ├── Retry                 raised by a program: this event of a name is to come again, and when
     └── Closed                used after close
 
 ``code`` is the word on the wire (docs/protocol.md); ``retryable`` says whether the same request can succeed later
@@ -51,6 +52,7 @@ __all__ = [
     "NotJson",
     "OperationNotFound",
     "Refused",
+    "Retry",
     "SlowConsumer",
     "TicketError",
     "TopicError",
@@ -95,7 +97,8 @@ class KeyFileError(UsageError):
 
 
 class TopicError(UsageError):
-    """A topic or pattern against the rules. ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN`` or ``RESERVED_TOPIC``."""
+    """A topic or pattern against the rules. ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN`` or ``RESERVED_TOPIC``; of a
+    name that cannot be had also ``BAD_NAME``, ``NOT_KEPT``, ``NAME_TAKEN``, ``NAME_FORGOTTEN`` or ``LIMIT``."""
 
     def __init__(self, message: str, *, code: str = "BAD_TOPIC"):
         super().__init__(message)
@@ -246,6 +249,20 @@ class SlowConsumer(BrokerError):
     def __init__(self, message: str, *, pending: int):
         super().__init__(message)
         self.pending = pending
+
+
+class Retry(BrokerError):
+    """Raised where an event of a name is handled: the try has failed, and the next is in ``after`` seconds (a week at
+    most; None: when the hub would make it). Unlike other exceptions it is not logged."""
+
+    code = "RETRY"
+    retryable = True
+
+    def __init__(self, why: str = "its member asked for another try", *, after: float | None = None):
+        if after is not None and not after >= 0:
+            raise ValueError(f"after {after!r}: seconds, 0 or more")
+        super().__init__(why)
+        self.after = after
 
 
 class Closed(BrokerError):

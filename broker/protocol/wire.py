@@ -9,6 +9,10 @@ from typing import Final
 ALPN: Final = "alkhub/1"
 PROTOCOL_VERSION: Final = 1
 RESERVED_PREFIXES: Final = ("call.", "hub.", "topic.", "__")
+DEAD: Final = "hub.dead."
+PRESENCE: Final = "hub.presence."
+HUB_TOPICS: Final = (DEAD, PRESENCE)
+"""How the topics begin that the hub alone publishes on: a name's dead letters, and whether a NodeId is online."""
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can be in a topic's swarm."""
 REALM: Final = "realm/1"

@@ -137,7 +137,7 @@ def test_an_index_finds_topics_by_patterns_and_patterns_by_topics(
         )
     for name in model:
         index.remove(name)
-    assert index._root == {}
+    assert index._roots == ({}, {})
 
 
 def test_of_several_patterns_the_strictest_options_hold() -> None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from broker.protocol.wire import HUB_TOPICS
+
 __all__ = ["NameIndex"]
 
 _END: Final = ""
@@ -17,17 +19,21 @@ class NameIndex:
     """A trie by tokens. Names are valid, and in it once."""
 
     def __init__(self) -> None:
-        self._root: dict[str, Any] = {}
+        self._roots: tuple[dict[str, Any], dict[str, Any]] = {}, {}
+
+    def _root(self, name: str) -> dict[str, Any]:
+        """The hub's own topics are in a trie by themselves, where no other pattern finds them."""
+        return self._roots[name.startswith(HUB_TOPICS)]
 
     def add(self, name: str) -> None:
-        node = self._root
+        node = self._root(name)
         for token in name.split("."):
             node = node.setdefault(token, {})
         node[_END] = name
 
     def remove(self, name: str) -> None:
         """KeyError when it is not there."""
-        tokens, path = name.split("."), [self._root]
+        tokens, path = name.split("."), [self._root(name)]
         for token in tokens:
             path.append(path[-1][token])
         del path.pop()[_END]
@@ -36,7 +42,7 @@ class NameIndex:
 
     def covered_by(self, pattern: str) -> list[str]:
         """The topics in it that a pattern matches."""
-        level = [self._root]
+        level = [self._root(pattern)]
         for token in pattern.split("."):
             if token == "*":
                 level = [below for node in level for key, below in node.items() if key != _END]
@@ -48,7 +54,7 @@ class NameIndex:
 
     def covering(self, topic: str) -> list[str]:
         """The patterns in it that match a topic."""
-        level, found = [self._root], list[str]()
+        level, found = [self._root(topic)], list[str]()
         for token in topic.split("."):
             found += [node[">"][_END] for node in level if ">" in node]
             level = [node[key] for node in level for key in (token, "*") if key in node]

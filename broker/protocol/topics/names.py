@@ -5,6 +5,7 @@ Rules:
 2. A pattern is a topic in which ``*`` stands for exactly one token and a last ``>`` for one or more (NATS's rules). It
    has at most three ``*``.
 3. ``call.``, ``hub.``, ``topic.`` and anything that starts with ``__`` belong to the protocol: no topic, no pattern.
+   The hub's own topics may be subscribed to, and no pattern that begins with a wildcard matches them.
 4. One peer gets one copy of an event, however many of its patterns match; the strictest of their options holds.
 """
 
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
 from broker.errors import TopicError
-from broker.protocol.wire import RESERVED_PREFIXES
+from broker.protocol.wire import HUB_TOPICS, RESERVED_PREFIXES
 
 __all__ = [
     "MAX_PATIENCE",
@@ -91,7 +92,7 @@ def check_pattern(pattern: object) -> None:
     if tokens.count("*") > MAX_STARS:
         why = f"pattern {pattern!r} has more than {MAX_STARS} '*'; a '>' at its end stands for any number of tokens"
         raise TopicError(why, code="BAD_PATTERN")
-    if is_reserved(pattern):
+    if is_reserved(pattern) and not pattern.startswith(HUB_TOPICS):
         raise TopicError(_reserved(pattern), code="RESERVED_TOPIC")
 
 
@@ -119,6 +120,8 @@ def _check_token(token: str, name: str, what: str, code: str) -> None:
 def matches(pattern: str, topic: str) -> bool:
     """Whether a valid ``pattern`` covers a valid ``topic``."""
     wanted, tokens = pattern.split("."), topic.split(".")
+    if wanted[0] != "hub" and topic.startswith(HUB_TOPICS):
+        return False
     if wanted[-1] == ">":
         wanted.pop()
         if len(tokens) <= len(wanted):
@@ -259,6 +262,8 @@ class Subscriptions:
 
 def _walk(root: _Node, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOptions]]:
     level = [root]
+    if tokens[0] == "hub" and tokens[1:]:
+        level, tokens = [root.below.get("hub", _Node())], tokens[1:]
     for token in tokens:
         below: list[_Node] = []
         for node in level:

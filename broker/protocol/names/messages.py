@@ -1,0 +1,198 @@
+"""What a hub and the members of a name say to each other, and the form of a dead letter. Each is checked on reading.
+
+Not here: when it is said (dealing.py, member.py).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+
+import orjson
+from pydantic import Field, ValidationError
+
+from broker.errors import FrameError, TopicError
+from broker.protocol.chunks import MORE, parts
+from broker.protocol.codec import Message, compact, decode, encode
+from broker.protocol.values import adapter, misfit
+from broker.protocol.wire import DEAD, CloseCode
+
+__all__ = [
+    "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY",
+    "Dealt", "Failure", "Id", "Join", "Report", "Standing", "Work",
+    "check_name", "dead_letter", "key_of", "read", "revived", "work_frames",
+]  # fmt: skip
+
+MAX_AT_ONCE: Final = 1_000
+MAX_AHEAD: Final = 1_000
+"""Events that wait at a member for their turn."""
+MAX_PATTERNS: Final = 64
+"""Of one name."""
+MAX_AFTER: Final = 7 * 86_400.0
+"""Seconds by which a member may put off the next try: as long as a topic is kept by default."""
+MAX_WHY: Final = 300
+"""Characters of the reason for a failure."""
+MAX_KEY: Final = 255
+WORK_BYTES: Final = 262_144
+"""Of one ``topic.work``: a quarter of a connection's lane."""
+AROUND: Final = 512
+"""More bytes than a ``topic.work`` has besides the text of its one event."""
+
+_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+T = TypeVar("T")
+Count = Annotated[int, Field(ge=0, lt=2**53)]
+Word = Annotated[str, Field(max_length=64)]
+Key = Annotated[str, Field(max_length=MAX_KEY)]
+
+Id = tuple[str, Count, Count]
+"""An event to a name: topic, generation, place. Where places begin anew the generation is another, so that a late
+report is never taken for one about another event."""
+
+
+class Dealt(NamedTuple):
+    """An event for a member. ``tries`` have failed before; ``again``: somebody may have begun it."""
+
+    id: Id
+    tries: Count
+    again: bool
+    text: str
+
+
+class Failure(NamedTuple):
+    """``tries``: as it was dealt, so that a failure that is reported twice counts once."""
+
+    id: Id
+    tries: Count
+    why: Annotated[str, Field(max_length=MAX_WHY)]
+    after: Annotated[float, Field(ge=0, le=MAX_AFTER)] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """``topic.join``. ``store``: from `Standing`, of who has been a member before."""
+
+    member: Word
+    name: str
+    topics: Annotated[list[str], Field(min_length=1, max_length=MAX_PATTERNS)]
+    since: Literal["start", "last"] | None = None
+    in_order: Annotated[bool, Field(alias="inOrder")] = False
+    at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_AT_ONCE)] = 1
+    store: Word = ""
+
+    def frame(self) -> bytes:
+        return encode("topic.join", adapter(Join).dump_python(self, by_alias=True))
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """``topic.handled``. ``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
+    ``ahead``: how many it takes beyond those that it can begin."""
+
+    member: Word
+    ref: Count
+    done: list[Id] = field(default_factory=list)
+    failed: list[Failure] = field(default_factory=list)
+    holds: list[tuple[Id, Key | None]] = field(default_factory=list)
+    only: bool = False
+    ahead: Annotated[int, Field(ge=0, le=MAX_AHEAD)] = 0
+    leaves: bool = False
+    more: bool = False
+
+    def frames(self, most: int) -> list[bytes]:
+        detail = {name: getattr(self, name) for name in self.__slots__} | {"failed": list(map(tuple, self.failed))}
+        return parts("topic.handled", detail, most, cut=("done", "failed", "holds"), first=MORE)
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """``topic.work``. ``heard``: the member's last report when it was dealt. ``part``: of the next event's text."""
+
+    member: str
+    heard: int
+    events: list[Dealt] = field(default_factory=list)
+    part: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """``topic.standing``: reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
+    ``REJOIN`` may be one again, every other is a refusal."""
+
+    member: str
+    ref: int = 0
+    store: Word = ""
+    silence: Annotated[float, Field(gt=0)] = 30.0
+    waiting: int = 0
+    lost: int = 0
+    why: str = ""
+    code: str = ""
+
+    def frame(self) -> bytes:
+        return encode("topic.standing", self)
+
+
+def read(shape: type[T], type: str, detail: Any) -> T:
+    """FrameError 24 names the field that is wrong."""
+    kind: Any = shape
+    try:
+        found: T = adapter(kind).validate_python(detail)
+    except ValidationError as error:
+        raise FrameError(f"{type}: {misfit(error)}", close_code=CloseCode.BAD_MESSAGE) from None
+    return found
+
+
+def check_name(name: object) -> None:
+    """It is one token of a topic, since its dead letters have one."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise TopicError(f"name {name!r:.80}: 1 to 64 letters, digits, '_' and '-'", code="BAD_NAME")
+
+
+def key_of(meta: dict[str, Any] | None) -> str | None:
+    key = meta.get("key") if meta else None
+    return key[:MAX_KEY] if isinstance(key, str) else None
+
+
+def work_frames(member: str, heard: int, events: Iterable[Dealt], most: int) -> Iterator[bytes]:
+    """Events travel as texts, in parts if need be: one may be as large and as deep as a message can be."""
+
+    def frame(**what: Any) -> bytes:
+        return compact(orjson.dumps({"type": "topic.work", "detail": {"member": member, "heard": heard, **what}}))
+
+    room = (min(most, WORK_BYTES) - AROUND) // 4  # a character of JSON text takes 4 bytes at most inside a string
+    rows: list[tuple[Any, ...]] = []
+    size = 0
+    for id, tries, again, text in events:
+        if rows and size + len(text) > room:
+            yield frame(events=rows)
+            rows, size = [], 0
+        cuts = range(0, len(text), room)
+        yield from (frame(part=text[at : at + room]) for at in cuts[:-1])
+        rows.append((id, tries, again, text[cuts[-1] :]))
+        size += len(text) + AROUND // 4
+    if rows:
+        yield frame(events=rows)
+
+
+def dead_letter(name: str, frame: bytes, tries: int, why: str, own: dict[str, Any], most: int) -> bytes | None:
+    """The event once more, on the name's topic of dead letters and with the hub's ``own`` author, epoch and seq. None
+    for another name's dead letter: two names would hand it to and fro."""
+    topic, detail, meta = revived(name, decode(frame))
+    if topic.startswith(DEAD):
+        return None
+    rest = {key: value for key, value in (meta or {}).items() if key != "ttl"}
+    dead = {"topic": topic, **{key: rest.get(key) for key in own}, "tries": tries, "why": why}
+    letter = encode(DEAD + name, detail, {**rest, **own, "dead": dead})
+    return letter if len(letter) <= most else encode(DEAD + name, None, {**own, "dead": {**dead, "cut": True}})
+
+
+def revived(name: str, event: Message) -> Message:
+    """A dead letter of this name as the event that it was; any other event as it is."""
+    if event.type == DEAD + name:
+        rest = dict(event.meta or {})
+        match rest.pop("dead", None):
+            case {"topic": str(topic), "author": author, "epoch": epoch, "seq": seq}:
+                return Message(topic, event.detail, {**rest, "author": author, "epoch": epoch, "seq": seq})
+    return event

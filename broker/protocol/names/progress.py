@@ -1,0 +1,290 @@
+"""How far a name is in each of its topics, and which stored events it looks at next.
+
+Rules:
+1. A place is settled once, as handled, dead or lost. Only that, and failed tries, are stored; deliveries are not.
+2. A topic is read in the order of its places. Of several topics the run comes first that was stored first.
+3. What the store no longer has is lost, unless a member has it: then the member's word decides.
+
+Not here: members (dealing.py), and the store: the shell reads what `Progress.wanted` says.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+__all__ = ["Loss", "Places", "Progress", "Stored", "Track", "Tried", "Wanted"]
+
+READ_AHEAD: Final = 8 * 1024 * 1024
+"""Bytes that a name has read and not yet looked at, shared among the topics that it is behind in; and one run."""
+MAX_LOSSES: Final = 8
+"""The newest losses are kept by topic and reason; all are counted."""
+
+
+class Stored(NamedTuple):
+    """Events that follow each other from ``place`` on. ``at``, ``expires``: seconds since 1970; 0 for never."""
+
+    place: int
+    at: float
+    expires: float
+    frames: list[bytes]
+
+
+class Tried(NamedTuple):
+    """``due``: when the next try is, ``delay`` seconds after the last."""
+
+    tries: int = 0
+    due: float = 0.0
+    delay: float = 0.0
+    why: str = ""
+
+
+class Loss(NamedTuple):
+    topic: str
+    why: str
+    events: int
+
+
+class Places:
+    """A set of numbers as the edges of its ranges: it has those from ``edges[0]`` to before ``edges[1]``, and so on."""
+
+    __slots__ = ("edges",)
+
+    def __init__(self, edges: Iterable[int] = ()) -> None:
+        self.edges = list(edges)
+
+    def __contains__(self, place: int) -> bool:
+        return bisect_right(self.edges, place) % 2 == 1
+
+    def add(self, begin: int, end: int) -> None:
+        if begin < end:
+            low, high = bisect_left(self.edges, begin), bisect_right(self.edges, end)
+            self.edges[low:high] = [edge for edge, at in ((begin, low), (end, high)) if at % 2 == 0]
+
+    def skip(self, place: int) -> int:
+        """The first number from ``place`` on that it lacks."""
+        at = bisect_right(self.edges, place)
+        return self.edges[at] if at % 2 else place
+
+    def lacks(self, begin: int, end: int) -> int:
+        """How many from ``begin`` to before ``end``."""
+        if begin >= end:
+            return 0
+        low, high = bisect_right(self.edges, begin), bisect_left(self.edges, end)
+        gaps = [begin, *self.edges[low:high], end][low % 2 :]
+        return sum(after - first for first, after in zip(gaps[::2], gaps[1::2], strict=False))
+
+
+@dataclass(slots=True, eq=False)
+class Track:
+    """A name in one topic."""
+
+    topic: str
+    generation: int
+    settled: Places
+    end: int = 0
+    """The place after the last one that is due."""
+    dealt: int = 0
+    """No member has seen an event from this place on."""
+    first: int = 0
+    why: str = ""
+    """The store has nothing before ``first``, for this reason."""
+    tried: dict[int, Tried] = field(default_factory=dict)
+    out: set[int] = field(default_factory=set)
+    """Places that members have."""
+    read: int = 0
+    """What is before it has been looked at."""
+    runs: deque[Stored] = field(default_factory=deque)
+    size: int = 0
+
+
+class Wanted(NamedTuple):
+    """A read: the store has everything from ``place`` to before ``end``, or it is lost."""
+
+    track: Track
+    place: int
+    end: int
+
+
+class Progress:
+    """See the module. ``changed`` and ``retried`` say what is to be stored; who stores it clears them."""
+
+    def __init__(self) -> None:
+        self.tracks: dict[str, Track] = {}
+        self.waiting = 0
+        """Events that are not settled."""
+        self.failed = 0
+        """Those of them with a failed try."""
+        self.lost = 0
+        self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
+        self.changed: dict[str, None] = {}
+        self.retried: dict[tuple[str, int], None] = {}
+        self.behind: dict[str, float] = {}
+        """Topics with more to look at, and when the next of it was stored."""
+        self._unknown: dict[str, None] = {}
+        """Those of which that takes a read to know."""
+        self._order: list[tuple[float, str]] = []
+        self._size = 0
+
+    # Topics.
+
+    def add(self, track: Track) -> None:
+        self.tracks[track.topic] = track
+        self.waiting += track.settled.lacks(0, track.end)
+        self.changed[track.topic] = None
+        self._line_up(track)
+
+    def grow(self, track: Track, end: int, runs: Sequence[Stored] = (), *, attended: bool = False) -> None:
+        """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
+        before, track.end = track.end, end
+        self.waiting += track.settled.lacks(before, end)
+        following = track.runs[-1].place + len(track.runs[-1].frames) if track.runs else track.read
+        if runs and runs[0].place == following:
+            self._keep(track, runs, attended=attended)
+        elif track.topic not in self.behind:
+            self._line_up(track)
+
+    def remove(self, track: Track, first: int, why: str) -> None:
+        """The store has given up what is before ``first``."""
+        track.first, track.why = first, why
+        self.lose(track, 0, first, why)
+        if track.read < first:
+            self._restart(track, first)
+
+    def drop(self, track: Track) -> None:
+        """The topic has ended. Reports about it will name nothing, so what members have counts as lost too."""
+        track.out.clear()
+        self.remove(track, track.end, "size")
+        del self.tracks[track.topic]
+        self.changed[track.topic] = None
+
+    # Outcomes.
+
+    def settle(self, track: Track, place: int) -> None:
+        if place not in track.settled:
+            track.settled.add(place, place + 1)
+            self.waiting -= 1
+            self.changed[track.topic] = None
+            self._forget_tries(track, place)
+
+    def fail(self, track: Track, place: int, tried: Tried) -> None:
+        self.failed += place not in track.tried
+        track.tried[place] = tried
+        self.retried[track.topic, place] = None
+
+    def lose(self, track: Track, begin: int, end: int, why: str) -> None:
+        """All of these places that are neither settled nor with a member."""
+        span, count = range(begin, min(end, track.end)), 0
+        for until in [*sorted(_among(span, track.out)), span.stop]:
+            count += track.settled.lacks(begin, until)
+            track.settled.add(begin, until)
+            begin = until + 1
+        if not count:
+            return
+        for place in _among(span, track.tried):
+            if place in track.settled:
+                self._forget_tries(track, place)
+        self.waiting -= count
+        self.lost += count
+        self.changed[track.topic] = None
+        if self.losses and self.losses[-1][:2] == (track.topic, why):
+            count += self.losses.pop().events
+        self.losses.append(Loss(track.topic, why, count))
+
+    def _forget_tries(self, track: Track, place: int) -> None:
+        if track.tried.pop(place, None) is not None:
+            self.failed -= 1
+            self.retried[track.topic, place] = None
+
+    # Reading.
+
+    def wanted(self, *, hungry: bool) -> Wanted | None:
+        """What to read, one at a time. ``hungry``: a member would take more."""
+        track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if hungry else None
+        return None if track is None or track.runs else Wanted(track, track.read, track.end)
+
+    def took(self, wanted: Wanted, runs: Sequence[Stored], until: int, *, attended: bool) -> None:
+        """What the store has from the wanted place to before ``until``."""
+        track, place, _ = wanted
+        if self.tracks.get(track.topic) is not track or place != track.read or track.runs:
+            return
+        for run in runs:
+            self.lose(track, place, run.place, "damaged")
+            place = run.place + len(run.frames)
+        self.lose(track, place, until, "damaged")
+        if runs := [run for run in runs if run.place < track.end]:
+            track.read = runs[0].place
+            self._keep(track, runs, attended=attended, needed=track.topic in self.behind)
+        else:
+            self._restart(track, until)
+
+    def next(self) -> tuple[Track, Stored] | None:
+        """The run to look at now, if it is at hand."""
+        if self._unknown or (track := self._oldest()) is None or not track.runs:
+            return None
+        run = track.runs.popleft()
+        self._count(track, -sum(map(len, run.frames)))
+        track.read = min(run.place + len(run.frames), track.end)
+        self._line_up(track)
+        return track, run._replace(frames=run.frames[: track.read - run.place])
+
+    def unload(self) -> None:
+        """Whatever is not settled will be looked at again."""
+        for track in self.tracks.values():
+            self._restart(track, 0)
+
+    def _keep(self, track: Track, runs: Sequence[Stored], *, attended: bool, needed: bool = False) -> None:
+        share = READ_AHEAD // (len(self.behind) + len(self._unknown) + 1)
+        if not track.runs:
+            self._queue(track.topic, runs[0].at)
+        for run in runs if attended else ():
+            size = sum(map(len, run.frames))
+            if (track.size + size > share or self._size + size > READ_AHEAD) and (track.runs or not needed):
+                break
+            track.runs.append(run)
+            self._count(track, size)
+
+    def _count(self, track: Track, size: int) -> None:
+        track.size += size
+        self._size += size
+
+    def _restart(self, track: Track, place: int) -> None:
+        track.runs.clear()
+        self._count(track, -track.size)
+        track.read = min(place, track.end)
+        self._line_up(track)
+
+    def _line_up(self, track: Track) -> None:
+        if track.runs:
+            self._queue(track.topic, track.runs[0].at)
+            return
+        track.read = track.settled.skip(track.read)
+        self.behind.pop(track.topic, None)
+        if track.read < track.end:
+            self._unknown[track.topic] = None
+        else:
+            self._unknown.pop(track.topic, None)
+
+    def _queue(self, topic: str, at: float) -> None:
+        self._unknown.pop(topic, None)
+        self.behind[topic] = at
+        heapq.heappush(self._order, (at, topic))
+        if len(self._order) > 2 * len(self.behind) + 16:
+            self._order = sorted((at, topic) for topic, at in self.behind.items())
+
+    def _oldest(self) -> Track | None:
+        while self._order:
+            at, topic = self._order[0]
+            if self.behind.get(topic) == at:
+                return self.tracks[topic]
+            heapq.heappop(self._order)
+        return None
+
+
+def _among(span: range, places: set[int] | dict[int, Tried]) -> list[int]:
+    """What is in both, by a look at the smaller."""
+    return [one for one in span if one in places] if len(span) < len(places) else [one for one in places if one in span]
