@@ -3,6 +3,8 @@
 memory, sqlite, redis   the engines: they block, decide nothing, and are used by one thread at a time
 worker                  runs them beside the loop
 kept                    what the hub writes and when; what its parts use
+topic                   one kept topic: its ring as runs and rows
+opening                 the engine of a config
 retention               what goes
 backlog                 subscribers that read what has left the ring
 
@@ -132,7 +134,7 @@ class Store(Protocol):
         """All or nothing; when it returns, a power cut takes none of it."""
 
     def read(self, topic: str, place: int, most: int) -> list[Run]:
-        """Whole runs that end after a place, in order, until they have ``most`` bytes or there are no more."""
+        """Whole runs that end after a place, in order, until they have ``most`` bytes; of hundreds it may give fewer."""
 
     def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
         """The same of one sequence: runs whose last number is ``first`` or more."""

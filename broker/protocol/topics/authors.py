@@ -85,11 +85,12 @@ class Authors:
     def all(self) -> list[Source]:
         return [*self._silent.values(), *self._others.values(), *self.current.values()]
 
-    def had(self, since: RingSince) -> dict[Source, int]:
+    def had(self, since: RingSince, *, kept: bool = False) -> dict[Source, int]:
         """Up to which number a seeker has each. Positions that do not name a silent one say nothing of it: it may have
-        been silent before the seeker ever subscribed, and then it was not told of it."""
+        been silent before the seeker ever subscribed, and then it was not told of it. Of a ``kept`` topic its events
+        are still to be had, so in doubt they are due."""
         sources = self.all()
-        if isinstance(since, Mapping):
+        if isinstance(since, Mapping) and not kept:
             named = {(author, epoch) for author, (epoch, _) in since.items()}
             sources = [one for one in sources if (key := (one.author, one.epoch)) in named or key not in self._silent]
         return already_had(since, sources)

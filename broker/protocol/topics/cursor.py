@@ -71,16 +71,17 @@ class Disconnect(NamedTuple):
 
 class Source:
     """One (author, epoch). ``indexes`` are its entries in the ring, ``last`` is the newest one that has left it;
-    ``acked`` is what its author may have been told."""
+    ``acked`` is what its author may have been told. Of a kept topic the store has the numbers after ``removed`` and up
+    to ``stored``; the newest came after the hub's ``mark``."""
 
-    __slots__ = ("acked", "author", "dirty", "epoch", "first", "indexes", "last", "newest")
+    __slots__ = ("acked", "author", "dirty", "epoch", "first", "indexes", "last", "mark", "newest", "removed", "stored")
 
     def __init__(self, author: str, epoch: str, first: int) -> None:
         self.author, self.epoch, self.first = author, epoch, first
-        self.newest = self.acked = first - 1
+        self.newest = self.acked = self.stored = self.removed = first - 1
         self.dirty = False
         self.indexes: deque[int] = deque()
-        self.last = -1
+        self.last, self.mark = -1, 0
 
     @property
     def newest_index(self) -> int:
@@ -90,7 +91,8 @@ class Source:
 
 class Cursor:
     """One reader. ``marks``: it was overtaken, and had each source up to there (not named: from its first number on it
-    had nothing). ``skip``: what a seeker has already. ``since``: it holds the ring up, counted up to then."""
+    had nothing). ``skip``: what a seeker has already. ``since``: it holds the ring up, counted up to then.
+    ``past``: it is before the ring of a kept topic, and reads the store."""
 
     __slots__ = (
         "caught_up",
@@ -101,6 +103,7 @@ class Cursor:
         "options",
         "passed_bytes",
         "passed_events",
+        "past",
         "paused",
         "since",
         "skip",
@@ -112,15 +115,20 @@ class Cursor:
         self.marks: dict[Source, int] | None = None
         self.skip: dict[Source, int] = {}
         self.lost: list[Lost] = []
-        self.paused = self.demoted = self.caught_up = False
+        self.paused = self.demoted = self.caught_up = self.past = False
         self.spent = 0.0
         self.since: float | None = None
         self.passed_events = self.passed_bytes = 0
 
     @property
+    def inside(self) -> bool:
+        """Whether the ring has what it reads next."""
+        return self.marks is None and not self.past
+
+    @property
     def blocks(self) -> bool:
         """Whether the ring waits for it."""
-        return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.marks is None
+        return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.inside
 
     @property
     def patience_left(self) -> float:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Mapping
-from itertools import accumulate, islice
+from collections.abc import Iterator, Mapping
+from itertools import accumulate, groupby, islice
 from typing import Final
 
 from broker.protocol.topics.cursor import Source
@@ -24,8 +24,8 @@ class Entries:
 
     __slots__ = ("_base", "_before", "_frames", "_seqs", "_sources")
 
-    def __init__(self) -> None:
-        self._base = 0
+    def __init__(self, base: int = 0) -> None:
+        self._base = base
         self._sources: list[Source | None] = []
         self._seqs = array("Q")
         self._frames: list[bytes] = []
@@ -63,6 +63,20 @@ class Entries:
     def frames(self, begin: int, end: int) -> list[bytes]:
         """From a place to before another."""
         return self._frames[begin - self._base : end - self._base]
+
+    def runs(
+        self, begin: int, until: int, max_events: int, max_bytes: int
+    ) -> Iterator[tuple[int, Source, int, list[bytes]]]:
+        """Between two places, the events that follow each other in a sequence: place, source, first number, frames."""
+        for _, same in groupby(self._sources[begin - self._base : until - self._base]):
+            stop = begin + len(list(same))
+            while begin < stop:
+                end = self.end_of(begin, min(max_events, stop - begin), max_bytes)
+                source, first = self.of(begin)
+                while self.of(end - 1)[1] - first != end - 1 - begin:  # a gap in the numbers
+                    end = (begin + end) // 2
+                yield begin, source, first, self.frames(begin, end)
+                begin = end
 
     def unskipped(
         self, index: int, end: int, skip: Mapping[Source, int], max_events: int, max_bytes: int

@@ -22,7 +22,7 @@ MAX_NAME: Final = 128
 """Characters of an author or epoch from a peer: a NodeId has 64, an epoch 16."""
 
 Positions = Mapping[str, Mapping[str, tuple[str, int]]]
-Since = Literal["start"] | int | Positions | None
+Since = Literal["start", "last"] | int | Positions | None
 RingSince = Literal["start"] | int | Mapping[str, tuple[str, int]] | None
 """The same for one topic: positions are {author: (epoch, seq)}."""
 
@@ -76,16 +76,18 @@ def _is_name(value: object) -> bool:
 
 
 def parse_since(value: Any) -> Since:
-    """The ``since`` of a ``__subscribe``; FrameError when it is none of its four forms."""
+    """The ``since`` of a ``__subscribe``; FrameError when it is none of its five forms."""
     if value is None:
         return None
     if value == "start":
         return "start"
+    if value == "last":
+        return "last"
     if type(value) is int and 0 <= value <= MAX_SEQ:
         return value
     if isinstance(value, dict):
         return {topic: _authors(authors) for topic, authors in value.items()}
-    raise _wrong("since: null, 'start', a number from 0, or {topic: {author: [epoch, seq]}}")
+    raise _wrong("since: null, 'start', 'last', a number from 0, or {topic: {author: [epoch, seq]}}")
 
 
 def _authors(authors: Any) -> dict[str, tuple[str, int]]:

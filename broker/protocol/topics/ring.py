@@ -17,6 +17,9 @@ Rules:
    for catching up. Who has spent it is overtaken like ``drop_oldest`` until it has caught up. All readers together may
    hold the ring for four patiences per capacity of events: many that take turns cost no more than one that reads just
    fast enough.
+5. Of a topic that is kept (`keep`) nothing is acknowledged or given up before it is stored, whatever rule 3 says. A
+   ``block`` reader that is overtaken loses nothing: it is in the `past`, where the store feeds it and it holds nobody
+   up, until it is moved into the ring again.
 
 Call `tick` and then `newly_ackable` after each batch of appends and at `next_deadline`, `newly_ackable` after reads
 too: what was read leaves the ring only then. Not here: sending, and what a frame means.
@@ -26,7 +29,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import Final
@@ -66,7 +69,9 @@ class Ring:
         self._entries = Entries()
         self.first_index = self.next_index = 0
         self.bytes = 0
-        self.held = False
+        self.held = self.kept = False
+        self.stored = _NEVER
+        """What is before this place may be given up."""
         self.authors = Authors()
         self._dirty: list[Source] = []
         self._readers: dict[Peer, Cursor] = {}
@@ -136,8 +141,11 @@ class Ring:
         if source is None:
             return 0
         if not self.held:
-            source.acked = source.newest
+            source.acked = self._safe(source)
         return source.acked
+
+    def _safe(self, source: Source) -> int:
+        return source.stored if self.kept else source.newest
 
     def newly_ackable(self) -> list[Head]:
         """The acknowledgements to send: each author's newest number if it has risen, nothing while the ring is held."""
@@ -147,10 +155,11 @@ class Ring:
             return []
         found: list[Head] = []
         for source in self._dirty:
-            source.dirty = False
-            source.acked = source.newest
-            found.append(Head(source.author, source.epoch, source.newest))
-        self._dirty.clear()
+            source.acked = self._safe(source)
+            source.dirty = source.acked < source.newest
+            if source.acked >= source.first:
+                found.append(Head(source.author, source.epoch, source.acked))
+        self._dirty = [source for source in self._dirty if source.dirty]
         return found
 
     def last_heads(self) -> list[Head]:
@@ -186,6 +195,61 @@ class Ring:
             missing.append((following, b))
         return Span(frames, missing)
 
+    # -- the store
+
+    def restore(self, index: int, forgot: int, sequences: Iterable[tuple[str, str, int, int, int, int, int]]) -> None:
+        """A new ring goes on at a place, with what the store says: of each sequence author, epoch, first, newest and
+        last removed number, and the newest's place and mark. Of marks no more is known than follows from that."""
+        self._entries = Entries(index)
+        self.first_index = self.next_index = self.stored = index
+        self.kept, self.authors.forgot = True, forgot
+        for author, epoch, first, newest, removed, place, mark in sorted(sequences, key=itemgetter(5)):
+            source = self.authors.admit(author, epoch, first)
+            source.newest = source.acked = source.stored = newest
+            source.removed, source.last, source.mark = removed, place, mark
+            self._marks.append((mark + 1, place + 1))
+        self.authors.begun.clear()
+
+    def keep(self) -> None:
+        """What it has and what comes goes into a store."""
+        self.kept, self.stored = True, self.first_index
+        for source in self.authors.all():
+            source.stored = source.removed = self.oldest(source) - 1
+
+    def runs(self, index: int, max_events: int, max_bytes: int) -> Iterator[tuple[int, Source, int, list[bytes]]]:
+        """All from a place on, see `Entries.runs`."""
+        return self._entries.runs(index, self.next_index, max_events, max_bytes)
+
+    @property
+    def unstored_bytes(self) -> int:
+        return self._entries.bytes(self.stored, self.next_index)
+
+    def written(self, index: int) -> None:
+        """The store has all before a place."""
+        for _, source, first, frames in self._entries.runs(self.stored, index, _NEVER, _NEVER):
+            source.stored = first + len(frames) - 1
+        self.stored = index
+        self._make_room()
+
+    def leave_to_store(self, index: int) -> None:
+        """Of what is stored before a place the store alone is to say whether it can be had."""
+        for one in self._readers.values():
+            if one.inside and one.index < index:
+                one.past, one.since, self._stale = True, None, True
+        self.shed(index - self.first_index)
+
+    def past(self, reader: Peer) -> Cursor | None:
+        """A reader's cursor, if the store has to feed it."""
+        one = self._readers.get(reader)
+        return one if one is not None and one.past else None
+
+    def move(self, reader: Peer, index: int, *, back: bool = False) -> None:
+        """A reader goes on at a place, in the ring or before it. ``back``: unless it is further back."""
+        one = self._readers[reader]
+        one.index = min(index, one.index) if back else index
+        one.past, one.marks, one.caught_up, one.since = one.index < self.first_index, None, False, None
+        self._put(reader, one)
+
     # -- marks
 
     def mark(self, number: int) -> None:
@@ -197,6 +261,12 @@ class Ring:
         """The place of the first event that came after a mark."""
         at = bisect_right(self._marks, number, key=itemgetter(0))
         return self._marks[at - 1][1] if at else 0
+
+    def mark_before(self, index: int, newest: int) -> int:
+        """The last mark before the event at a place, of a hub whose ``newest`` is given."""
+        if not self._marks or self._marks[-1][1] <= index:
+            return newest
+        return self._marks[bisect_right(self._marks, index, key=itemgetter(1))][0] - 1
 
     @property
     def spoke(self) -> int:
@@ -229,14 +299,14 @@ class Ring:
         one = self._readers.get(reader)
         if one is None:
             one = Cursor(index, options)
-        elif index < one.index and one.marks is None:
+        elif index < one.index and one.inside:
             # Given back unsent, so not passed either: who refuses everything must lose its patience.
             one.caught_up = False
             one.passed_events -= one.index - index
             one.passed_bytes -= self._entries.bytes(max(index, self.first_index), one.index)
             one.index = index
-        if one.index < self.first_index and one.marks is None:
-            one.marks = {}
+        if one.index < self.first_index and one.inside:
+            one.past, one.marks = self.kept, None if self.kept else {}
         one.options, one.paused = options, False
         self._put(reader, one)
         if self.held:
@@ -255,11 +325,11 @@ class Ring:
         before = self._readers.pop(reader, None)
         self._stale = True
         if since is not None:
-            had = self.authors.had(since)
+            had = self.had(since)
             one = Cursor(self.place_after(had), options)
-            for source, seq in had.items():
-                one.lost += self._left_out(source, seq)
-            one.skip = {source: seq for source, seq in had.items() if source.indexes and seq > 0}
+            if not self.kept:
+                one.lost = self.left_out(had)
+            one.skip = {source: seq for source, seq in had.items() if (source.indexes or self.kept) and seq > 0}
             if before is not None:
                 # Seeking again is no progress, or who seeks every second could hold the ring for ever.
                 one.spent, one.demoted, one.since = before.spent, before.demoted, before.since
@@ -278,6 +348,14 @@ class Ring:
         self._put(reader, one)
         if self.held:
             self._settle(now)
+
+    def had(self, since: RingSince) -> dict[Source, int]:
+        """Up to which number a seeker has each source."""
+        return self.authors.had(since, kept=self.kept)
+
+    def left_out(self, had: Mapping[Source, int]) -> list[Lost]:
+        """What has left the ring of that which comes after these numbers."""
+        return [lost for source, seq in had.items() for lost in self._left_out(source, seq)]
 
     def place_after(self, had: Mapping[Source, int]) -> int:
         """Where a reader begins that has each source up to a number."""
@@ -308,7 +386,7 @@ class Ring:
     def read(self, reader: Peer, max_events: int, max_bytes: int, now: float) -> Batch:
         """The next events for a reader: unless it has caught up or is paused at least one, however large."""
         one = self._readers.get(reader)
-        if one is None or one.paused:
+        if one is None or one.paused or one.past:
             return Batch([], [], one is None, [])
         self._credit(now)
         if self.held and self._patience.passes(one, self._over(), now):
@@ -402,13 +480,13 @@ class Ring:
         """Where in ``source.indexes`` the first number not below ``seq`` is."""
         return bisect_left(source.indexes, seq, key=lambda index: self._entries.of(index)[1])
 
-    def _oldest(self, source: Source) -> int:
+    def oldest(self, source: Source) -> int:
         """The oldest number of a source that can be read, or the next one to come."""
         return self._entries.of(source.indexes[0])[1] if source.indexes else source.newest + 1
 
     def _left_out(self, source: Source, had: int) -> list[Lost]:
         """What of a source has left the ring after the number ``had``."""
-        until = self._oldest(source) - 1
+        until = self.oldest(source) - 1
         return [Lost(source.author, source.epoch, had + 1, until)] if until > had else []
 
     def _missed(self, marks: dict[Source, int]) -> list[Lost]:
@@ -417,7 +495,7 @@ class Ring:
 
     def shed(self, count: int) -> int:
         """Give up the oldest ``count`` entries, whoever needs them: the hub is over a bound of its own."""
-        for _ in range(count := min(count, len(self))):
+        for _ in range(count := max(0, min(count, len(self), self.stored - self.first_index))):
             self._evict()
         self._make_room()
         return count
@@ -426,7 +504,7 @@ class Ring:
         if peer not in self._readers and len(self._readers) >= MAX_READERS:
             raise RuntimeError(f"{MAX_READERS} readers of one topic: more than there can be connections")
         self._readers[peer] = one
-        if one.marks is None:
+        if one.inside:
             self._floor = min(self._floor, one.index)
             if one.blocks:
                 self._hold = min(self._hold, one.index)
@@ -442,11 +520,13 @@ class Ring:
                 if self.first_index >= self._hold:
                     self.held = True
                     return
+            if self.first_index >= self.stored:
+                break
             self._evict()
         self.held = False
 
     def _bounds(self) -> None:
-        self._floor = min((one.index for one in self._readers.values() if one.marks is None), default=_NEVER)
+        self._floor = min((one.index for one in self._readers.values() if one.inside), default=_NEVER)
         self._hold = min((one.index for one in self._readers.values() if one.blocks), default=_NEVER)
         self._stale = False
 
@@ -466,9 +546,12 @@ class Ring:
             self._bounds()
         if self.first_index < self._floor:
             return
-        marks = {one: self._oldest(one) - 1 for one in self.authors.all()}
+        marks = {one: self.oldest(one) - 1 for one in self.authors.all()}
         for peer, one in self._readers.items():
-            if one.marks is not None or one.index > self.first_index:
+            if not one.inside or one.index > self.first_index:
+                continue
+            if self.kept and one.options.policy == "block":
+                one.past, one.since = True, None
                 continue
             if one.options.policy == "disconnect":
                 self._effects.append(Disconnect(peer, self.next_index - one.index))

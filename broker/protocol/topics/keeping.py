@@ -1,0 +1,77 @@
+"""Which topics are kept, and for how long. Not here: where (hub/store/)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from broker.protocol.access.policy import contains
+from broker.protocol.topics.names import matches
+
+__all__ = ["MAX_KEY", "MAX_TTL", "Keep", "event_options", "keeps_all", "keeps_some", "rule_of", "ttl_of"]
+
+MAX_KEY: Final = 255
+"""Characters of an event's key."""
+MAX_TTL: Final = 10 * 365 * 86_400
+
+
+class Keep(NamedTuple):
+    """Seconds, bytes and events beyond which a topic's oldest go; 0 is no bound."""
+
+    age: float = 604_800.0
+    bytes: int = 1 << 30
+    events: int = 0
+
+
+def rule_of(rules: Mapping[str, object], topic: str) -> str | None:
+    """The pattern that counts for a topic: the longest that matches."""
+    return max((pattern for pattern in rules if matches(pattern, topic)), key=_rank, default=None)
+
+
+def keeps_all(rules: Mapping[str, bool], pattern: str) -> bool:
+    """Whether every topic of a pattern is kept, as those are for which there is no rule. In doubt, no."""
+    return not _may_count(rules, pattern, False)
+
+
+def keeps_some(rules: Mapping[str, bool], pattern: str) -> bool:
+    """Whether any is. In doubt, yes."""
+    return pattern.startswith("hub.") or _may_count({">": True, **rules}, pattern, True)
+
+
+def _may_count(rules: Mapping[str, bool], pattern: str, says: bool) -> bool:
+    """Whether a rule that ``says`` so meets the pattern, and longer ones do not cover all of the pattern."""
+    return any(
+        not contains([other for other in rules if _rank(other) > _rank(rule)], pattern)
+        for rule, kept in rules.items()
+        if kept is says and _meet(rule, pattern)
+    )
+
+
+def _rank(pattern: str) -> tuple[int, int, int, str]:
+    return len(pattern), -pattern.count(">"), -pattern.count("*"), pattern
+
+
+def _meet(one: str, other: str) -> bool:
+    """Whether a topic can match both."""
+    for tokens in zip(one.split("."), other.split("."), strict=False):
+        if ">" in tokens:
+            return True
+        if "*" not in tokens and tokens[0] != tokens[1]:
+            return False
+    return one.count(".") == other.count(".")
+
+
+def ttl_of(meta: Mapping[str, Any]) -> float | None:
+    """An event's time to live, if its meta has what can be one."""
+    ttl = meta.get("ttl")
+    return ttl if isinstance(ttl, int | float) and not isinstance(ttl, bool) and 0 <= ttl <= MAX_TTL else None
+
+
+def event_options(key: object, ttl: object) -> dict[str, Any]:
+    """What an author adds to an event's meta; None is left out. ValueError says what is wrong."""
+    meta = {name: value for name, value in (("key", key), ("ttl", ttl)) if value is not None}
+    if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY):
+        raise ValueError(f"key {key!r:.60}: a string of 1 to {MAX_KEY} characters")
+    if ttl is not None and ttl_of(meta) is None:
+        raise ValueError(f"ttl {ttl!r:.60}: seconds from 0 to {MAX_TTL}")
+    return meta
