@@ -26,9 +26,11 @@ from broker.config_values import (
     Count,
     DialledAddress,
     HttpAddress,
+    Network,
     NodeId,
     NodeIds,
     OperationPatterns,
+    Origin,
     PkarrUrl,
     RelayUrl,
     ScopeName,
@@ -60,6 +62,7 @@ __all__ = [
     "ScopeConfig",
     "Table",
     "TopicsConfig",
+    "WebConfig",
     "describe_keys",
     "key_lines",
     "load",
@@ -210,6 +213,28 @@ class MetricsConfig(Table):
     operation_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
 
 
+class WebConfig(Table):
+    """``/ws`` of the HTTP port. Without TLS or a proxy it serves this machine only."""
+
+    enabled: bool = True
+    origins: tuple[Origin, ...] = ()
+    """This hub's names, its own first, and the pages that may connect, as ``https://hub.example.org``. The address that
+    the port is bound to needs no entry."""
+    proxies: tuple[Network, ...] = ()
+    """Addresses or networks that may come without TLS, and whose ``X-Forwarded-For`` is believed."""
+    cert: Path | None = None
+    """PEM chain: the whole port speaks TLS. It is read again when it changes."""
+    key: Path | None = None
+    connections_per_address: Count = 1_000
+    """Of IPv6, a /64 is one address."""
+
+    @model_validator(mode="after")
+    def _both(self) -> Self:
+        if (self.cert is None) != (self.key is None):
+            raise ValueError("cert and key go together")
+        return self
+
+
 class HubConfig(Table):
     """Everything that a hub can be told. Times are seconds, sizes bytes."""
 
@@ -254,6 +279,7 @@ class HubConfig(Table):
     limits: LimitsConfig = LimitsConfig()
     calls: CallsConfig = CallsConfig()
     metrics: MetricsConfig = MetricsConfig()
+    web: WebConfig = WebConfig()
 
     @field_validator("gossip")
     @classmethod

@@ -13,6 +13,7 @@ from broker import _gossip_ext as ext
 from broker.errors import TopicError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
 from broker.protocol.topics.names import check_pattern
+from broker.protocol.url import HubUrl
 from broker.protocol.wire import REALM_SCOPE
 
 __all__ = [
@@ -22,9 +23,11 @@ __all__ = [
     "Count",
     "DialledAddress",
     "HttpAddress",
+    "Network",
     "NodeId",
     "NodeIds",
     "OperationPatterns",
+    "Origin",
     "PkarrUrl",
     "RelayUrl",
     "ScopeName",
@@ -155,6 +158,18 @@ def _pkarr_url(text: str) -> str:
     return text
 
 
+def _origin(text: str) -> str:
+    try:
+        url = HubUrl.read(text)
+        if url.path != "/" or url.invite:
+            raise ValueError("it has no path")
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not an origin, such as https://hub.example.org: {error}") from None
+    return url.origin
+
+
+Origin = Annotated[str, AfterValidator(_origin)]
+Network = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_network(text)))]
 NodeId = Annotated[str, AfterValidator(_node_id)]
 NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]
 ScopeName = Annotated[str, AfterValidator(_own_scope)]

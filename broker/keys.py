@@ -26,10 +26,12 @@ import orjson
 
 from broker import _gossip_ext as ext
 from broker.errors import ConfigError, KeyFileError
+from broker.protocol.access.login import secret_of
 from broker.protocol.values import as_utf8
 
 __all__ = [
     "HubState",
+    "Watched",
     "admin_key_path",
     "check_node_ids",
     "claim_data_dir",
@@ -40,6 +42,7 @@ __all__ = [
     "load_or_create",
     "read_state",
     "save",
+    "secret_of",
     "write_atomically",
     "write_state",
 ]
@@ -83,8 +86,10 @@ def _parse(path: Path, content: bytes) -> bytes:
     text = as_utf8(content).strip()
     if not text:
         raise KeyFileError(f"the identity file {path} is empty\nmake a new one with `broker key new --force {path}`")
+    with contextlib.suppress(ValueError):
+        return secret_of(text.decode())
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
-        raise KeyFileError(f"{path} is not an identity file, which is one line of 64 hex digits")
+        raise KeyFileError(f"{path} is not an identity file, which is one line of 64 hex digits, or a token")
     return bytes.fromhex(text.decode())
 
 
@@ -273,3 +278,27 @@ def write_state(directory: Path, state: HubState) -> None:
         write_atomically(directory / STATE_FILE, orjson.dumps(asdict(state)) + b"\n", mode=0o600)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be written: {error.strerror}", key="data") from None
+
+
+class Watched:
+    """Files that may be replaced at any time."""
+
+    def __init__(self, *paths: Path | None) -> None:
+        self._paths = [path for path in paths if path is not None]
+        self._seen = self._stamps()
+
+    def changed(self) -> bool:
+        """Whether they have, since this was last asked."""
+        before, self._seen = self._seen, self._stamps()
+        return before != self._seen
+
+    def _stamps(self) -> list[tuple[int, int, int] | None]:
+        return [_stamp(path) for path in self._paths]
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size, status.st_ino

@@ -31,6 +31,7 @@ from broker.config import Table, split_address
 from broker.config_values import HttpAddress, NodeId, UdpAddress
 from broker.errors import ConfigError
 from broker.hub.http import serve_http
+from broker.keys import Watched
 from broker.loop import run_network
 from broker.protocol.values import as_utf8
 from broker.version import VERSION
@@ -186,31 +187,7 @@ def _started(config: RelayConfig, certificate: _Certificate, admitted: _Admitted
         raise ConfigError(f"{getattr(config, name)}: {text}", key=name) from None
 
 
-class _Watched:
-    """Files that may be replaced at any time."""
-
-    def __init__(self, *paths: Path | None) -> None:
-        self._paths = [path for path in paths if path is not None]
-        self._seen = self._stamps()
-
-    def changed(self) -> bool:
-        """Whether they have, since this was last asked."""
-        before, self._seen = self._seen, self._stamps()
-        return before != self._seen
-
-    def _stamps(self) -> list[tuple[int, int, int] | None]:
-        return [_stamp(path) for path in self._paths]
-
-
-def _stamp(path: Path) -> tuple[int, int, int] | None:
-    try:
-        status = path.stat()
-    except OSError:
-        return None
-    return status.st_mtime_ns, status.st_size, status.st_ino
-
-
-class _Certificate(_Watched):
+class _Certificate(Watched):
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.tls_cert, config.tls_key)
         self._cert, self._key = config.tls_cert, config.tls_key
@@ -221,7 +198,7 @@ class _Certificate(_Watched):
         return _content(self._cert, "tls_cert"), _content(self._key, "tls_key")
 
 
-class _Admitted(_Watched):
+class _Admitted(Watched):
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.allow_file)
         self._file, self._allow, self._count = config.allow_file, config.allow, 0

@@ -72,7 +72,7 @@ class TicketFile:
 
     def read(self) -> Ticket:
         """Raises TicketError."""
-        return Ticket.decode(read_ticket(self.argument))
+        return Ticket.read(read_ticket(self.argument))
 
     async def wait(self, timeout: float | None, over: asyncio.Event | None = None) -> None:
         """Returns as soon as there is a ticket, or it is ``over``. Raises TicketError for a file with something else in

@@ -1,7 +1,8 @@
-"""``broker key new|show FILE``: an identity in a file."""
+"""``broker key new|show FILE``: an identity in a file. ``broker key token``: one in a string."""
 
 from __future__ import annotations
 
+import secrets
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +11,7 @@ import typer
 from broker import keys
 from broker.cli.options import Json
 from broker.cli.output import dumps
+from broker.protocol.access.login import TOKEN_PREFIX
 
 __all__ = ["app"]
 
@@ -32,6 +34,16 @@ def new(
 def show(file: KeyPath, json: Json = False) -> None:
     """Prints the NodeId of an identity. The secret stays in the file."""
     _show(file, keys.load(file), json)
+
+
+@app.command()
+def token(json: Json = False) -> None:
+    """Makes an identity for WebSocket clients that cannot sign: prints a secret token, then its NodeId."""
+    from broker import _gossip_ext as ext
+
+    made = TOKEN_PREFIX + secrets.token_hex(32)
+    node_id = ext.node_id(keys.secret_of(made))
+    typer.echo(dumps({"token": made, "node_id": node_id}) if json else f"{made}\n{node_id}\n", nl=False)
 
 
 def _show(file: Path, secret: bytes, json: bool) -> None:

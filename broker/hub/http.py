@@ -1,25 +1,32 @@
 """The hub's (or a spoke's) HTTP port: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
 ``/healthz`` says that the process lives; ``/readyz`` says whether to send it work, and if not, why. Nothing here
-changes anything. Not here: what is measured (metrics.py), the console and the gateway.
+changes anything. Not here: what is measured (metrics.py), the console, and ``/ws`` (web.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import AsyncIterator, Callable, Mapping
+import logging
+import ssl
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, Final
 
+import aiofastnet
 from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from broker.config_values import join_address, split_address
-from broker.errors import BindError
+from broker.errors import BindError, ConfigError
 from broker.hub.metrics.exposition import content_type, encode
+from broker.keys import Watched
 
-__all__ = ["serve_http"]
+__all__ = ["Certificate", "serve_http"]
+
+log = logging.getLogger("broker.hub")
 
 SHUTDOWN_SECONDS: Final = 1.0
 """A scrape in flight gets so long to finish when the server stops."""
@@ -27,11 +34,43 @@ IDLE_SECONDS: Final = 30.0
 """A connection on which nothing is asked for so long ends. Scrapers that come every 15 s keep theirs."""
 MOST_CONNECTIONS: Final = 64
 """Beyond them the oldest ends: each is a file of the hub's, and its peers need those."""
+TLS: Final = {
+    "ssl_handshake_timeout": 5.0,
+    "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
+    "ssl_incoming_bio_size": 33_000,
+    "ssl_outgoing_bio_size": 33_000,
+}
+"""Two records each way. asyncio's own TLS holds 256 KiB a connection, which is why aiofastnet has the port."""
 OPENMETRICS: Final = "application/openmetrics-text"
 GZIP_FROM_BYTES: Final = 4_096
 GZIP_ASIDE_FROM_BYTES: Final = 262_144
 """From here on compressing holds the loop up for longer than a thread costs. Some 30 KiB are usual."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
+
+
+class Certificate(Watched):
+    """A renewed one is shown from the next connection on."""
+
+    def __init__(self, cert: Path, key: Path) -> None:
+        super().__init__(cert, key)
+        self._cert, self._key = cert, key
+        self.context = self._into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+
+    def renew(self) -> None:
+        if self.changed():
+            try:
+                self._into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))  # half a pair would spoil the one in use
+                self._into(self.context)
+            except ConfigError as error:
+                log.error("the certificate that was there before stays in force: %s", error)
+
+    def _into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        try:
+            context.load_cert_chain(self._cert, self._key, password="")
+        except OSError as error:
+            what = f"{self._cert} and {self._key} are not a PEM certificate and its key without a password"
+            raise ConfigError(f"{what}: {error.strerror}", key="web.cert") from None
+        return context
 
 
 @asynccontextmanager
@@ -42,19 +81,21 @@ async def serve_http(
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     told: Callable[[], Mapping[str, Any]] = dict,
+    routes: Sequence[web.RouteDef] = (),
+    tls: Certificate | None = None,
 ) -> AsyncIterator[str]:
     """Serves on ``host:port`` while the block runs and gives the address that was bound. ``not_ready`` says why work
     should go elsewhere (``draining``), or None; ``told`` is what ``/readyz`` says besides; ``status`` is the text of
-    the page. Raises :class:`BindError`."""
+    the page. ``routes`` go before the others. Raises :class:`BindError`."""
     runner = web.AppRunner(
-        _application(registry, not_ready, status, told),
+        _application(registry, not_ready, status, told, routes),
         access_log=None,
         shutdown_timeout=SHUTDOWN_SECONDS,
         keepalive_timeout=IDLE_SECONDS,
     )
     await runner.setup()
     try:
-        server = await _bind(runner, address)
+        server = await _bind(runner, address, tls)
         try:
             yield join_address(*server.sockets[0].getsockname()[:2])
         finally:
@@ -63,18 +104,21 @@ async def serve_http(
         await runner.cleanup()
 
 
-async def _bind(runner: web.AppRunner, address: str) -> asyncio.Server:
+async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None) -> asyncio.Server:
     requests = runner.server
     assert requests is not None
 
     def connection() -> web.RequestHandler:
         if len(others := requests.connections) >= MOST_CONNECTIONS:
             others[0].force_close()
+        if tls is not None:
+            tls.renew()
         return requests()
 
     host, port = split_address(address)
+    secure: dict[str, Any] = {} if tls is None else {"ssl": tls.context, **TLS}
     try:
-        return await asyncio.get_running_loop().create_server(connection, host, port)
+        return await aiofastnet.create_server(asyncio.get_running_loop(), connection, host, port, **secure)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             why = "is in use by another program"
@@ -91,6 +135,7 @@ def _application(
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     told: Callable[[], Mapping[str, Any]],
+    routes: Sequence[web.RouteDef],
 ) -> web.Application:
     async def metrics(request: web.Request) -> web.Response:
         openmetrics = OPENMETRICS in request.headers.get("Accept", "")
@@ -114,7 +159,6 @@ def _application(
         return web.Response(text=status(), headers=NO_STORE)
 
     app = web.Application()
-    app.add_routes(
-        [web.get("/", page), web.get("/metrics", metrics), web.get("/healthz", healthz), web.get("/readyz", readyz)]
-    )
+    own = [web.get("/", page), web.get("/metrics", metrics), web.get("/healthz", healthz), web.get("/readyz", readyz)]
+    app.add_routes({(route.method, route.path): route for route in (*own, *routes)}.values())
     return app

@@ -20,8 +20,9 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import TicketError
+from broker.protocol.url import HubUrl, is_url
 
-__all__ = ["MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", "REALM_BYTES", "Ticket"]
+__all__ = ["ANYBODY", "MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", "REALM_BYTES", "Ticket"]
 
 PREFIX: Final = "hub1"
 VERSION: Final = 1
@@ -41,6 +42,8 @@ REALM_BYTES: Final = 32_768
 """The same in a realm that was not told otherwise; its tickets say so."""
 LEAST_MESSAGE, MOST_MESSAGE = 512, 65_536
 """Bytes of a gossip message."""
+ANYBODY: Final = "0" * 64
+"""In place of a NodeId: whichever hub is at a URL."""
 
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
@@ -68,6 +71,22 @@ class Ticket:
         size = self.message_bytes
         if size is not None and not (type(size) is int and LEAST_MESSAGE <= size <= MOST_MESSAGE):
             raise TicketError(f"not a ticket: its gossip messages have {LEAST_MESSAGE} to {MOST_MESSAGE} bytes")
+
+    @staticmethod
+    def read(text: str) -> Ticket:
+        """What a spoke is given: a ticket, or a hub's URL. Raises :class:`TicketError`."""
+        if not is_url(text):
+            return Ticket.decode(text)
+        try:
+            url = HubUrl.read(text)
+        except ValueError as error:
+            raise TicketError(f"not a hub's URL, such as wss://hub.example.org/ws: {error}") from None
+        return Ticket(ANYBODY, (url.socket,), secret=url.invite)
+
+    @property
+    def url(self) -> str | None:
+        """Of one that was read from a URL."""
+        return self.addrs[0] if self.addrs and is_url(self.addrs[0]) else None
 
     def place(self) -> dict[str, Any]:
         """Who it is and where, as JSON."""
@@ -142,6 +161,8 @@ def _cleaned(text: str) -> str:
 def _foreign(text: str) -> str:
     if re.match(r"hub\d", text):
         return f"this ticket starts with {text[:4]!r}, this program reads {PREFIX!r}. Upgrade it, or make a new ticket."
+    if is_url(text):
+        return f"this is a URL, and only iroh will do here: a ticket starts with {PREFIX!r}. {_ADVICE}"
     if _NODE_ID.fullmatch(text):
         return f"this is a bare NodeId, not a ticket: a ticket starts with {PREFIX!r}. {_ADVICE}"
     return f"a ticket starts with {PREFIX!r}, this starts with {text[:8]!r}. {_ADVICE}"

@@ -63,6 +63,9 @@ class Transport(Protocol):
     def send(self, conn: int, frames: Any, lane: int = ...) -> bool:
         """A list of frames, or what :meth:`pack` made; all or none. False: full, and ``drained`` follows; or gone."""
 
+    def send_datagram(self, conn: int, payload: bytes) -> bool:
+        """Once, and it may be lost. False: no room, or gone. EventTooLarge names what the path takes."""
+
     def pack(self, frames: Sequence[bytes]) -> Any:
         """Frames once what is sent to one connection after the other."""
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from broker.clock import Clock
+from broker.errors import EventTooLarge
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.wire import CloseCode
 from broker.transport import CALLS, TOPICS, Handler
@@ -116,8 +117,8 @@ class Connection:
             self._refused = False
             self.owner.tell("drained", self.number)
 
-    def resume(self) -> None:
-        self.paused = False
+    def wake(self) -> None:
+        """It is paused no more."""
         self.owner.unwritten[self] = None
         self.owner.wake()
 
@@ -185,7 +186,10 @@ class Members:
         return full
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        sent = sum(self._owner.send_datagram(conn, payload) for conn in self._members)
+        try:
+            sent = sum(self._owner.send_datagram(conn, payload) for conn in self._members)
+        except EventTooLarge:
+            sent = 0
         return sent, len(self._members) - sent
 
 

@@ -82,7 +82,8 @@ class MemoryTransport(BaseTransport):
         self.connections[conn].paused = True
 
     def resume(self, conn: int) -> None:
-        self.connections[conn].resume()
+        self.connections[conn].paused = False
+        self.connections[conn].wake()
 
     def cut(self, conn: int) -> None:
         """The path dies, with what was queued."""

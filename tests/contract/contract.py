@@ -358,7 +358,7 @@ class RemoteEventTargetContract(EventTargetContract):
         assert (close.detail.code, close.detail.remote) == (code, True)
         [own] = await closes.hears()
         assert (own.detail.code, own.detail.remote, own.detail.error) == (code, False, errors.details[0])
-        assert close.detail.reason == str(errors.details[0])
+        assert close.detail.reason == str(errors.details[0]).removeprefix("the peer broke the protocol: ")
 
     async def test_a_bad_datagram_is_an_error_and_not_the_end(self, remote: RemoteLink) -> None:
         ear, errors = Ear(remote.hub, "t"), Ear(remote.hub, ERROR)

@@ -1,9 +1,9 @@
-"""The contract, held by the targets that are all ours: memory, and iroh on loopback with both factories."""
+"""The contract, held by the targets that are all ours: memory, iroh with both factories, and WebSocket."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import pytest
 
@@ -13,13 +13,16 @@ from broker.targets import (
     CLOSE,
     Event,
     IrohEndpoint,
+    connections,
     create_hub_iroh_event_target,
     create_spoke_iroh_event_target,
-    iroh_endpoint,
 )
+from broker.targets.remote import RemoteEventTarget
+from broker.targets.websocket import create_websocket_client_event_target
 from tests.contract.contract import EventTargetContract, RemoteEventTargetContract
 from tests.contract.links import PATIENCE, Ear, Link, RemoteLink, memory_link, our_connections, our_link
 from tests.rig import until
+from tests.websocket.rig import a_server
 
 
 class TestMemory(EventTargetContract):
@@ -30,6 +33,15 @@ class TestMemory(EventTargetContract):
 class TestIroh(RemoteEventTargetContract):
     def make(self) -> AbstractAsyncContextManager[RemoteLink]:
         return our_link()
+
+
+class TestWebSocket(RemoteEventTargetContract):
+    @asynccontextmanager
+    async def make(self):
+        async with a_server() as (server, url):
+            far = connections.Connections(server, server.attach, max_frame_bytes=server.max_frame_bytes)
+            async with await create_websocket_client_event_target(url) as spoke:
+                yield RemoteLink(spoke, RemoteEventTarget(await far.accept(), subscribe=False))
 
 
 async def refusal(spoke: IrohEndpoint, ticket: str) -> Refused | ConnectionLost:
@@ -110,7 +122,7 @@ class TestIrohEndpoint:
                 await dialled._owner.accept()
 
     async def test_what_nobody_listens_to_is_kept_in_bounds(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(iroh_endpoint, "HELD_BYTES", 1_000)
+        monkeypatch.setattr(connections, "HELD_BYTES", 1_000)
         async with our_connections() as (dialled, accept), await create_spoke_iroh_event_target(dialled) as spoke:
             closes = Ear(spoke, CLOSE)
             spoke.dispatch_event(Event("hub.register", {}))
@@ -125,7 +137,7 @@ class TestIrohEndpoint:
     async def test_of_frames_that_come_together_those_before_the_one_without_room_are_kept(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(iroh_endpoint, "HELD_BYTES", 1_000)
+        monkeypatch.setattr(connections, "HELD_BYTES", 1_000)
         async with our_connections() as (dialled, accept), await create_spoke_iroh_event_target(dialled) as spoke:
             spoke.dispatch_event(Event("hub.register", {}))
             accepted = await accept()
@@ -137,7 +149,7 @@ class TestIrohEndpoint:
             assert [event.type for event in ear.events] == ["hub.register", "a", CLOSE]
 
     async def test_connections_that_nobody_takes_are_kept_in_bounds(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(iroh_endpoint, "ACCEPT_BACKLOG", 1)
+        monkeypatch.setattr(connections, "ACCEPT_BACKLOG", 1)
         hub = await IrohEndpoint.bind(accept=True, open=True)
         async with hub, await IrohEndpoint.bind() as spoke:
             closes = []

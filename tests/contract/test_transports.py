@@ -1,6 +1,7 @@
 """What every Transport keeps: hub and spoke rely on this and no more."""
 
 import asyncio
+import itertools
 from collections import defaultdict
 from contextlib import AsyncExitStack
 
@@ -10,8 +11,10 @@ from broker import _gossip_ext as ext
 from broker.border import attach
 from broker.protocol.codec import decode, encode
 from broker.transport import CALLS, TOPICS
+from broker.transport.both import Both
 from broker.transport.memory import Network
 from tests.contract.links import PATIENCE
+from tests.websocket.rig import a_client, a_server
 
 HELLO = encode("hub.register", {"operations": []})
 LIMIT = 70_000
@@ -47,8 +50,11 @@ class Side:
                 await self._more.wait()
         return self.told[some[0]].pop(0)
 
+    def way_to(self, hub):
+        return [one for one in hub.addrs if ("://" in one) != isinstance(self.transport, ext.Endpoint)]
+
     async def dials(self, hub):
-        self.transport.dial(7, hub.transport.node_id, hub.addrs)
+        self.transport.dial(7, hub.transport.node_id, self.way_to(hub))
         conn, *rest = await self.hears("opened")
         assert rest == [hub.transport.node_id, False, 7]
         self.transport.send(conn, [HELLO])
@@ -87,7 +93,22 @@ async def iroh(stack):
     return side(accept=True, **BOUNDS), side
 
 
-@pytest.fixture(params=[memory, iroh])
+async def websocket(stack):
+    server, url = await stack.enter_async_context(a_server(**BOUNDS))
+    return attached(stack, server, [url]), lambda: attached(stack, a_client())
+
+
+async def both(stack):
+    """Spokes of either kind in turn."""
+    hub, by_iroh = await iroh(stack)
+    server, url = await stack.enter_async_context(a_server(hub.transport.node_id, **BOUNDS))
+    stack.callback(server.attach(hub))
+    hub.transport, hub.addrs = Both(hub.transport, server), [*hub.addrs, url]
+    kinds = itertools.cycle([lambda: attached(stack, a_client()), by_iroh])
+    return hub, lambda: next(kinds)()
+
+
+@pytest.fixture(params=[memory, iroh, websocket, both])
 async def hub(request):
     """``stranger()`` is one that can dial it."""
     async with AsyncExitStack() as stack:
@@ -186,14 +207,22 @@ async def test_who_is_not_admitted_any_more_is_closed_and_stays_out(hub, spoke, 
     assert hub.transport.admit(open=False, allow=allow, deny=deny, draining=how == "draining") == [spoke.far]
     assert (await spoke.hears("closed"))[1] == code
     spoke.opened = lambda conn, *_: spoke.transport.send(conn, [HELLO])
-    spoke.transport.dial(99, hub.transport.node_id, hub.addrs)
+    spoke.transport.dial(99, hub.transport.node_id, spoke.way_to(hub))
     assert code in (await spoke.hears("closed", "dial_failed"))[1:3]
     await friend.joins(hub)  # and the next that opens is not the other
 
 
+async def test_datagrams_go_both_ways_and_to_groups(hub, spoke):
+    group = hub.transport.group()
+    group.add(spoke.far)
+    assert group.datagram(b"{}") == (1, 0)
+    assert spoke.transport.send_datagram(spoke.near, b"[]")
+    assert (await spoke.hears("datagram"), await hub.hears("datagram")) == ((spoke.near, b"{}"), (spoke.far, b"[]"))
+
+
 async def test_a_dial_of_another_than_is_there_fails_with_its_token(hub):
     spoke = hub.stranger()
-    spoke.transport.dial(9, ext.node_id(ext.generate_secret()), hub.addrs, timeout=1.0)
+    spoke.transport.dial(9, ext.node_id(ext.generate_secret()), spoke.way_to(hub), timeout=1.0)
     assert (await spoke.hears("dial_failed"))[::2] == (9, None)
 
 
