@@ -140,7 +140,13 @@ class Server:
 
     async def ask_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
         """In one go, on one connection. ``blocks``: seconds that they may rightly take."""
-        async with self.connection() as connection, asyncio.timeout(ANSWER + blocks):
+        async with self.connection() as connection:
+            return await self.exchange(connection, commands, blocks)
+
+    async def exchange(
+        self, connection: AbstractConnection, commands: Sequence[Command], blocks: float = 0
+    ) -> list[Any]:
+        async with asyncio.timeout(ANSWER + blocks):
             await self.say(connection, commands)
             return [await connection.read_response(True, math.inf) for _ in commands]
 

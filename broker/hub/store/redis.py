@@ -1,0 +1,302 @@
+"""The engine on Redis Streams. Each hub writes its own order of places, under ``broker:hub:NODEID:``.
+
+head               format; the life of the process that may write, and the number of its last commit
+topics, records    hashes of JSON; ``names`` has the records that only the holder of the names' lease may write
+changed            each topic's last commit, for other hubs
+runs:TOPIC         a stream; an entry's id is the place after its run
+index:TOPIC        its runs by sequence and last number
+sequences:TOPIC    a hash of JSON
+
+A batch is one script. It counts once the same connection has shown that Redis syncs before it answers, and the replicas
+have it. Not here: what hubs take from each other's histories (sharing.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Coroutine, Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+import orjson
+
+from broker.hub.store import Batch, Run, Sequence, State, StoreError, StoreLost, Topic, pack, unpack
+from broker.redis.server import Command, RedisFails, Server, script
+
+__all__ = ["DEALER", "HUBS", "LEASE", "NAME", "TERM", "History", "RedisStore"]
+
+T = TypeVar("T")
+
+FORMAT: Final = 1
+HUBS: Final = "broker:hubs"
+"""The set of those that have a history."""
+LEASE, DEALER = "broker:names:lease", "broker:names:dealer"
+"""Which hub may deal names, and whose records of them count."""
+NAME: Final = "name"
+TERM: Final = ("term", "")
+"""The record of the lease's token. A batch with a new one has all records of names."""
+REPLICATED: Final = 5.0
+"""Seconds within which the replicas have a batch."""
+ENDED: Final = 10_000
+"""Ended topics that are remembered, for a Redis that goes back to when they were there."""
+MOST_RUNS: Final = 1_024
+"""Of one answer: Redis serves nobody else meanwhile."""
+
+_OPEN: Final = f"""#!lua flags=allow-oom
+local format, life, commit = unpack(redis.call('HMGET', KEYS[1], 'format', 'life', 'commit'))
+if format and format ~= '{FORMAT}' then return false end
+life = math.max((life or 0) + 1, redis.call('TIME')[1] * 1000)
+redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', life)
+return {{life, tonumber(commit or 0)}}
+"""
+_WRITE: Final = f"""
+local life, commit = unpack(redis.call('HMGET', KEYS[1], 'life', 'commit'))
+life, commit = tonumber(life or 0), tonumber(commit or 0)
+if life > tonumber(ARGV[1]) or commit >= tonumber(ARGV[3]) then return {{'overtaken', commit}} end
+if commit < tonumber(ARGV[2]) then return {{'lost', commit}} end
+if ARGV[4] ~= '' and redis.call('GET', KEYS[2]) ~= ARGV[4] then return {{'fenced', commit}} end
+local own = {{}}
+function own.add(runs, index, id, head, member, frames)
+  if #redis.call('XRANGE', runs, id, '+', 'COUNT', 1) > 0 then return end
+  redis.call('XADD', runs, id, 'run', head, 'index', member, 'frames', frames)
+  redis.call('ZADD', index, 0, member)
+end
+function own.cut(runs, index, place)
+  repeat
+    local entry = redis.call('XRANGE', runs, '-', place, 'COUNT', 1)[1]
+    if entry then redis.call('ZREM', index, entry[2][4]); redis.call('XDEL', runs, entry[1]) end
+  until not entry
+  if redis.call('XLEN', runs) == 0 then redis.call('DEL', runs) end
+end
+local at = 5
+while at <= #ARGV do
+  local last, step = at + ARGV[at], own[ARGV[at + 1]]
+  if step then step(unpack(ARGV, at + 2, last)) else redis.call(unpack(ARGV, at + 1, last)) end
+  at = last + 1
+end
+redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', ARGV[1], 'commit', ARGV[3])
+return {{'done', commit}}
+"""
+# Without a sequence it goes along the stream, with one along the index. No bytes: heads alone.
+_RUNS: Final = """#!lua flags=no-writes
+local found, from, sequence, bytes = {}, ARGV[1], ARGV[2], tonumber(ARGV[3])
+repeat
+  local entry
+  if sequence == '' then entry = redis.call('XRANGE', KEYS[1], from, '+', 'COUNT', 1)[1]
+  else
+    local member = redis.call('ZRANGE', KEYS[2], from, '(' .. sequence .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
+    entry = member and redis.call('XRANGE', KEYS[1], member:match('%d+$'), member:match('%d+$'))[1]
+  end
+  if not entry then break end
+  found[#found + 1] = {entry[2][2], bytes and entry[2][6] or ''}
+  from = '(' .. (sequence == '' and entry[1] or entry[2][4])
+  bytes = bytes and bytes - cjson.decode(entry[2][2])[6]
+until #found >= tonumber(ARGV[4]) or (bytes and bytes <= 0)
+return found
+"""
+_OR: Final = "`store.unsafe = true` accepts that acknowledged events may be lost"
+_SAFE: Final = {
+    "appendonly": "yes",
+    "appendfsync": "always",
+    "no-appendfsync-on-rewrite": "no",
+    "maxmemory-policy": "noeviction",
+}
+
+
+class History:
+    """What one hub has stored, as any hub may read it. Raises RedisFails."""
+
+    def __init__(self, server: Server, hub: str) -> None:
+        self._server, self.hub = server, hub
+
+    def key(self, *words: str) -> str:
+        return ":".join(("broker:hub", self.hub, *words))
+
+    def keys(self, topic: str) -> list[str]:
+        return [self.key(kind, topic) for kind in ("runs", "index", "sequences")]
+
+    async def topics(self) -> dict[str, Topic]:
+        return {name.decode(): Topic(*orjson.loads(row)) for name, row in await self._hash("topics")}
+
+    async def sequences(self, topic: str) -> dict[tuple[str, str], Sequence]:
+        return {_pair(key): Sequence(*orjson.loads(row)) for key, row in await self._hash("sequences", topic)}
+
+    async def records(self, table: str) -> dict[tuple[str, str], bytes]:
+        return {_pair(key): value for key, value in await self._hash(table)}
+
+    async def read(self, topic: str, place: int, most: int | None, count: int = MOST_RUNS) -> list[Run]:
+        """Without ``most``, without frames."""
+        return await self._runs(topic, str(place + 1), b"", most, count)
+
+    async def find(self, topic: str, author: str, epoch: str, first: int, most: int | None) -> list[Run]:
+        """Without ``most``, the first one without its frames."""
+        sequence = orjson.dumps([author, epoch])
+        return await self._runs(topic, b"[%b%020d" % (sequence, first), sequence, most, MOST_RUNS if most else 1)
+
+    async def _runs(self, topic: str, begin: str | bytes, sequence: bytes, most: int | None, count: int) -> list[Run]:
+        found = await self._server.ask(script(_RUNS, self.keys(topic), begin, sequence, most or "", count))
+        return [unpack(Run._make([topic, *orjson.loads(head), []]), packed) for head, packed in found]
+
+    async def _hash(self, *words: str) -> Iterable[tuple[bytes, bytes]]:
+        return _pairs(await self._server.ask(("HGETALL", self.key(*words))))
+
+
+class RedisStore:
+    """See `broker.hub.store.Store`. ``unsafe``: it takes Redis's word, whatever its settings."""
+
+    lasting = True
+
+    def __init__(self, url: str, *, hub: str, unsafe: bool = False) -> None:
+        self._server, self._unsafe = Server(url), unsafe
+        self._history = History(self._server, hub)
+        self._loop = asyncio.SelectorEventLoop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
+        """An engine blocks, and redis/server.py is asyncio's."""
+        self._thread.start()
+        self._life = self._confirmed = self._tried = 0
+        self._sizes: dict[str, int] = {}
+        self._ended: deque[tuple[int, str]] = deque(maxlen=ENDED)
+        self._anew = False
+        """The next batch is the whole state."""
+        self._term = ""
+        self.token = ""
+        """The lease's while this hub deals names; set from the hub's loop. Records of any other term are left out."""
+
+    def load(self) -> State:
+        return self._do(self._load())
+
+    def write(self, batch: Batch) -> None:
+        self._do(self._write(batch))
+
+    def read(self, topic: str, place: int, most: int) -> list[Run]:
+        return self._do(self._history.read(topic, place, most))
+
+    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
+        return self._do(self._history.find(topic, author, epoch, first, most))
+
+    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
+        return self._do(self._history.read(topic, place, None, count))
+
+    def room(self) -> None:
+        """Its memory is others' too: nothing is removed early for their sake."""
+
+    def close(self) -> None:
+        if not self._loop.is_closed():
+            self._do(self._server.aclose())
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+
+    def _do(self, work: Coroutine[Any, Any, T]) -> T:
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        except RedisFails as error:
+            raise StoreError(str(error)) from None
+
+    async def _load(self) -> State:
+        history = self._history
+        await self._server.ask(("PING",))
+        try:
+            await self._commit(("PING",))
+        except RedisFails as error:
+            raise StoreError(f"{error}\nso the hub cannot see whether it syncs to disk; {_OR}") from None
+        if (opened := await self._commit(script(_OPEN, [history.key("head")]))) is None:
+            raise StoreError(
+                f"{self._server.name} has this hub's topics in a newer format: run the version that wrote it"
+            )
+        self._life, self._confirmed = opened
+        self._tried = self._confirmed
+        state = State(await history.topics(), {}, await history.records("records") | await history.records("names"))
+        for topic in state.topics:
+            state.sequences.update(((topic, *key), one) for key, one in (await history.sequences(topic)).items())
+        self._sizes = {name: topic.size for name, topic in state.topics.items()}
+        return state
+
+    async def _write(self, batch: Batch) -> None:
+        self._tried += 1
+        ended = set(batch.ended)
+        if self._anew:
+            ended |= (await self._history.topics()).keys() - batch.topics.keys()
+            ended |= {topic for commit, topic in self._ended if commit > self._confirmed}
+        term = orjson.loads(batch.records.get(TERM) or b"null") or self._term
+        deals = term == self.token and any(key[0] == NAME or key == TERM for key in batch.records)
+        steps = [*self._steps(batch, ended), *(self._names(batch) if deals else ())]
+
+        # A full Redis takes what makes no topic larger, or nothing could ever be removed.
+        before = sum(self._sizes.get(name, 0) for name in {*ended, *batch.topics})
+        flags = "" if sum(topic.size for topic in batch.topics.values()) > before else " flags=allow-oom"
+        head = self._life, self._confirmed, self._tried, term if deals else ""
+        words = (word for step in steps for word in (len(step), *step))
+        command = script(f"#!lua{flags}{_WRITE}", [self._history.key("head"), LEASE], *head, *words)
+        match await self._commit(command):
+            case [b"overtaken", _]:
+                raise StoreError(f"a later hub with the same identity writes to {self._server.name}: end one of them")
+            case [b"fenced", _]:
+                raise StoreError("this hub's lease on the names is over")
+            case [b"lost", commit]:
+                self._confirmed, self._anew = commit, True
+                raise StoreLost(f"{self._server.name} has lost {'some' if commit else 'all'} of what it had confirmed")
+        self._confirmed, self._anew, self._term = self._tried, False, term
+        for topic in ended:
+            self._ended.append((self._tried, topic))
+            self._sizes.pop(topic, None)
+        self._sizes.update((name, topic.size) for name, topic in batch.topics.items())
+
+    def _steps(self, batch: Batch, ended: set[str]) -> Iterator[Command]:
+        key, keys = self._history.key, self._history.keys
+        yield "SADD", HUBS, self._history.hub
+        if self._anew:
+            yield "DEL", key("records")
+        for topic in ended:
+            yield from (("UNLINK", *keys(topic)), ("HDEL", key("topics"), topic), ("ZREM", key("changed"), topic))
+        for topic, place in batch.cuts.items():
+            yield "cut", *keys(topic)[:2], place
+        for topic, row in batch.topics.items():
+            yield "HSET", key("topics"), topic, orjson.dumps(list(row))
+            yield "ZADD", key("changed"), self._tried, topic
+        for run in batch.runs:
+            member = b"%b%020d %d" % (orjson.dumps([run.author, run.epoch]), run.last, run.end)
+            yield "add", *keys(run.topic)[:2], f"{run.end}-0", orjson.dumps(run[1:-1]), member, pack(run)
+        for (topic, author, epoch), one in batch.sequences.items():
+            yield _put(key("sequences", topic), (author, epoch), one and orjson.dumps(list(one)))
+        for pair, value in batch.records.items():
+            if pair[0] != NAME and pair != TERM:
+                yield _put(key("records"), pair, value)
+
+    def _names(self, batch: Batch) -> Iterator[Command]:
+        names = self._history.key("names")
+        if TERM in batch.records:
+            yield from (("DEL", names), ("SET", DEALER, self._history.hub))
+        yield from (_put(names, pair, value) for pair, value in batch.records.items() if pair[0] == NAME)
+
+    async def _commit(self, command: Command) -> Any:
+        """Its answer, when neither a power cut nor a failover would undo it. The settings are read each time: the
+        server may be another one than a moment ago."""
+        if self._unsafe:
+            return await self._server.ask(command)
+        async with self._server.connection() as connection:
+            asked = [command, ("INFO", "replication"), ("CONFIG", "GET", *_SAFE)]
+            answer, replication, settings = await self._server.exchange(connection, asked)
+            has = {key.decode(): value.decode() for key, value in _pairs(settings)}
+            if wrong := [f"`{key} {value}`" for key, value in _SAFE.items() if has.get(key) != value]:
+                raise StoreError(f"{self._server.name} may lose what it has confirmed: set {', '.join(wrong)}\n{_OR}")
+            if replicas := replication.count(b"state=online"):
+                [have] = await self._server.exchange(connection, [("WAIT", replicas, int(REPLICATED * 1000))])
+                if have < replicas:
+                    raise StoreError(f"{replicas - have} replicas of {self._server.name} do not follow it")
+        return answer
+
+
+def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:
+    return ("HDEL", key, orjson.dumps(pair)) if value is None else ("HSET", key, orjson.dumps(pair), value)
+
+
+def _pair(text: bytes) -> tuple[str, str]:
+    one, other = orjson.loads(text)
+    return one, other
+
+
+def _pairs(answer: list[bytes] | dict[bytes, bytes]) -> Iterable[tuple[bytes, bytes]]:
+    """Of either protocol."""
+    return answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)

@@ -1,0 +1,101 @@
+"""The store's engine on redis-server: the contract, what it refuses, and a server that loses what it had."""
+
+from contextlib import ExitStack, closing
+
+import pytest
+
+from broker.hub.store import Batch, State, StoreError, StoreLost, Topic
+from broker.hub.store.redis import DEALER, LEASE, TERM, RedisStore
+from tests.cli.processes import eventually
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
+from tests.store.contract import ALL, RUNS, Contract, batch_of, run
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def opened(server):
+    with ExitStack() as stack:
+        yield lambda url=server.url, **more: stack.enter_context(closing(RedisStore(url, hub="h", **more)))
+
+
+class TestRedis(Contract):
+    @pytest.mark.parametrize(
+        "setting",
+        ["appendonly no", "appendfsync everysec", "no-appendfsync-on-rewrite yes", "maxmemory-policy allkeys-lru"],
+    )
+    def test_settings_that_lose_are_refused_at_the_start_and_later(self, store, opened, server, setting):
+        server.client.config_set(*setting.split())
+        for refused in (opened().load, lambda: store.write(batch_of(*RUNS))):
+            with pytest.raises(StoreError, match=rf"{setting.split()[0]}.*\n.*store\.unsafe"):
+                refused()
+        (unsafe := opened(unsafe=True)).load()
+        unsafe.write(batch_of(*RUNS))
+        assert unsafe.read("t", 0, ALL) == RUNS
+
+    def test_a_server_that_hides_its_settings_is_refused(self, opened, server):
+        server.client.execute_command("ACL", "SETUSER", "default", "-config")
+        with pytest.raises(StoreError, match=r"store\.unsafe"):
+            opened().load()
+
+    def test_a_newer_format_is_refused_and_left_alone(self, opened, server):
+        server.client.hset("broker:hub:h:head", "format", 2)
+        with pytest.raises(StoreError, match="newer format"):
+            opened().load()
+        assert server.client.hgetall("broker:hub:h:head") == {b"format": b"2"}
+
+    def test_of_two_with_one_identity_the_later_writes(self, store, opened):
+        (later := opened()).load()
+        with pytest.raises(StoreError, match="same identity"):
+            store.write(batch_of(*RUNS))
+        assert later.read("t", 0, ALL) == []
+
+    def test_killed_it_has_all_that_was_confirmed(self, store, server):
+        store.write(batch_of(*RUNS[:2]))
+        server.kill()
+        with pytest.raises(StoreError) as caught:
+            store.write(batch_of(*RUNS[2:]))
+        server.start()
+        store.write(batch_of(*RUNS[2:]))
+        assert (store.read("t", 0, ALL), PASSWORD in str(caught.value)) == (RUNS, False)
+
+    def test_full_it_takes_only_what_makes_room(self, store, server):
+        store.write(Batch(topics={"t": Topic(0, 6, 120)}, runs=RUNS[:3]))
+        with server.full():
+            with pytest.raises(StoreError, match="maxmemory"):
+                store.write(Batch(topics={"t": Topic(0, 10, 200)}, runs=RUNS[3:]))
+            assert store.read("t", 0, ALL) == RUNS[:3]
+            store.write(Batch(cuts={"t": 5}, topics={"t": Topic(5, 10, 100)}, runs=RUNS[3:]))
+        assert store.read("t", 0, ALL) == RUNS[2:]
+
+    def test_gone_back_it_says_so_once_and_brings_nothing_removed_to_life(self, opened, tmp_path):
+        with RedisServer(tmp_path / "snapshots") as server:
+            (store := opened(server.url, unsafe=True)).load()
+            store.write(batch_of(*RUNS, run(0, 1, 1, topic="u"), records={("will", "w"): b"1"}))
+            server.client.save()
+            store.write(batch_of(run(0, 50, 1), ended={"t", "u"}, records={("will", "w"): None}))
+            server.kill()
+            server.start()
+            with pytest.raises(StoreLost):
+                store.write(batch := batch_of(run(1, 51, 1)))
+            store.write(batch)
+            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, State(batch.topics))
+
+    def test_nothing_is_confirmed_that_a_replica_lacks(self, store, server, tmp_path, monkeypatch):
+        with RedisServer(tmp_path / "replica", *DURABLE, f"replicaof 127.0.0.1 {server.port}") as replica:
+            eventually(lambda: server.client.info().get("slave0", {}).get("state") == "online")
+            monkeypatch.setattr("broker.hub.store.redis.REPLICATED", 0.1)
+            with replica.frozen(), pytest.raises(StoreError, match="1 replicas"):
+                store.write(batch_of(*RUNS))
+
+    def test_names_are_written_only_under_their_lease(self, store, server):
+        server.client.set(LEASE, "h 1")
+        store.token = "h 1"
+        store.write(Batch(records={TERM: b'"h 1"', ("name", "w"): b"1"}))
+        server.client.set(LEASE, "other 2")
+        with pytest.raises(StoreError, match="lease"):
+            store.write(late := batch_of(*RUNS, records={("name", "w"): b"2"}))
+        store.token = ""
+        store.write(late)
+        assert (store.load().records, server.client.get(DEALER)) == ({("name", "w"): b"1"}, b"h")
+        assert store.read("t", 0, ALL) == RUNS
