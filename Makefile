@@ -53,6 +53,7 @@ EXTENSION_STAMP := .venv/.extension
 FUZZ_STAMP := .venv/.fuzz
 PICTURES_STAMP := .venv/.pictures
 DOCS_STAMP := .venv/.docs
+WHEELS_STAMP := .venv/.wheels
 # A stamp without the thing it stands for (git clean, a copied tree) is no stamp.
 ifeq ($(wildcard $(EXTENSION)),)
 .PHONY: $(EXTENSION_STAMP)
@@ -91,6 +92,10 @@ $(DOCS_STAMP): $(TOOLS_STAMP)
 	.venv/bin/python -m pip install --quiet --group docs
 	@touch $@
 
+$(WHEELS_STAMP): $(TOOLS_STAMP)
+	.venv/bin/python -m pip install --quiet --group wheels
+	@touch $@
+
 $(CARGO_FUZZ):
 	@echo "Building cargo-fuzz into $(FUZZ_HOME) (a minute, once a machine)"
 	CARGO_TARGET_DIR=$(FUZZ_HOME)/target cargo install cargo-fuzz --version '~0.13' --locked --quiet --root $(FUZZ_HOME)
@@ -112,7 +117,7 @@ test-python: setup
 	.venv/bin/python -m pytest -n $(AT_ONCE) --dist worksteal $(ARGS)
 
 .PHONY: test-system
-test-system: setup system-packages $(DOCS_STAMP)  ## The tests that need Debian packages, Docker, namespaces or a browser
+test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## The tests that need Debian packages, Docker, namespaces or a browser
 	.venv/bin/python -m pytest -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
 
 .PHONY: soak
@@ -174,6 +179,10 @@ dashboards: setup  ## Write grafana/dashboards/*.json from grafana/boards/
 .PHONY: docs
 docs: setup $(DOCS_STAMP)  ## Make a site of the README, examples, docs/ and docstrings: build/site/index.html
 	.venv/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
+
+.PHONY: wheels
+wheels: $(WHEELS_STAMP)  ## An sdist and a manylinux wheel for PyPI, checked and run, in dist/ (REPOSITORY=https://...)
+	MAKEFLAGS= .venv/bin/python -m scripts.wheels --repository '$(REPOSITORY)' $(ARGS)
 
 .PHONY: pictures
 pictures: setup system-packages $(PICTURES_STAMP)  ## Draw what the dashboards show of a testbed into docs/images (2 min)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -11,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from scripts.wheels import Repository, address_of, description
 from tests.builds import alone
 
 ROOT = Path(__file__).resolve().parent.parent
 MAX_WHEEL_BYTES = 10 * 1024 * 1024
+PLACE = "https://git.example.org/team/broker"
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 
@@ -36,23 +39,51 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(1200)  # compiles the crate: minutes where the shared target directory is cold
-def test_the_wheel_builds_from_the_sdist_and_is_small(sdist: Path, tmp_path: Path) -> None:
-    pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
+def test_make_wheels_gives_what_pypi_takes(tmp_path: Path) -> None:
+    """The script builds from the sdist, has twine and auditwheel check, and runs the demo in a fresh environment."""
+    command = [sys.executable, "-m", "scripts.wheels", "--repository", PLACE, "--out", tmp_path]
     with alone():
-        subprocess.run([*pip, "--wheel-dir", tmp_path, sdist], cwd=tmp_path, env=TOOLS, check=True)
-    [wheel] = tmp_path.glob("*.whl")
-    assert "-cp311-abi3-" in wheel.name
+        subprocess.run(command, cwd=ROOT, check=True)
+    [wheel], [sdist] = tmp_path.glob("*.whl"), tmp_path.glob("*.tar.gz")
+    assert "-cp311-abi3-manylinux_" in wheel.name
     assert wheel.stat().st_size < MAX_WHEEL_BYTES
-    with zipfile.ZipFile(wheel) as archive:
-        names = archive.namelist()
+    with zipfile.ZipFile(wheel) as archive, tarfile.open(sdist) as source:
+        names, metadata = archive.namelist(), archive.read("iroh_broker-0.1.0.dist-info/METADATA").decode()
+        assert source.extractfile("iroh_broker-0.1.0/PKG-INFO").read().decode() == metadata
     assert {name.partition("/")[0] for name in names} == {"broker", "iroh_broker-0.1.0.dist-info"}
     assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed"} <= set(names)
-    target = tmp_path / "installed"
-    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
-    subprocess.run([*install, target, wheel], cwd=tmp_path, env=TOOLS, check=True)
-    code = "import broker, broker._gossip_ext as ext; print(broker.__file__); print(ext.__file__)"
-    env = {**TOOLS, "PYTHONPATH": str(target)}
-    run = subprocess.run(
-        [sys.executable, "-c", code], cwd=tmp_path, env=env, check=True, capture_output=True, text=True
+    assert f"Project-URL: Source, {PLACE}\n" in metadata
+    assert f"]({PLACE}/blob/" in metadata
+
+
+@pytest.mark.parametrize("repository", [Repository(PLACE, "abc"), None])
+def test_the_description_has_no_link_that_leads_nowhere(repository: Repository | None) -> None:
+    assert re.findall(r"\]\((?!https://|#).*", description((ROOT / "README.md").read_text(), repository)) == []
+
+
+def test_links_lead_to_the_commit_or_become_text() -> None:
+    same = " `a[b](c)` [up](#up) [far](https://example.org)\n```\nd[e](f)\n```"
+    text = "[![p](docs/images/calls.png)](docs/) [`g`](docs/guide.md#topics)" + same
+    assert description(text, None) == " `g`" + same
+    assert description(text, Repository(PLACE, "abc")) == (
+        f"[![p]({PLACE}/raw/abc/docs/images/calls.png)]({PLACE}/tree/abc/docs/) "
+        f"[`g`]({PLACE}/blob/abc/docs/guide.md#topics){same}"
     )
-    assert all(line.startswith(str(target)) for line in run.stdout.split())
+    for broken in ("[a](docs/none.md)", '<img src="docs/images/calls.png">', "[a]: docs/guide.md"):
+        with pytest.raises(SystemExit, match="README"):
+            description(broken, None)
+
+
+@pytest.mark.parametrize(
+    ("given", "remote", "address"),
+    [
+        ("", "", None),
+        ("", "../broker.git", None),
+        ("", "git@inside.example.org:a/b.git", None),
+        ("", "git@github.com:a/b.git", "https://github.com/a/b"),
+        ("", "https://me:token@gitlab.com/a/b/c", "https://gitlab.com/a/b/c"),
+        (f"{PLACE}.git/", "git@github.com:a/b.git", PLACE),
+    ],
+)
+def test_the_address_is_given_or_a_public_remotes(given: str, remote: str, address: str | None) -> None:
+    assert address_of(given, remote) == address
