@@ -41,7 +41,7 @@ async def hub(job: dict[str, Any], io: WorkerIO) -> None:
                 "repairs": router.swarms.totals.repairs_served,
                 "merged": router.swarms.totals.repairs_merged,
                 "repaired": channel.counters.repaired if channel is not None else 0,
-                "carrier": "stream" if channel is None or channel.swarm is None else "gossip",
+                "carrier": "stream" if channel is None else channel.intake.name,
             }
 
         await io.serve(do, ticket=hub.ticket)

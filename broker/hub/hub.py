@@ -1,5 +1,5 @@
-"""A hub's life: identity, endpoint, HTTP port, and an orderly end. What it does meanwhile is router.py, whom it dials
-dialling.py.
+"""A hub's life: identity, endpoint, HTTP port, and an orderly end. What it does meanwhile is put together in
+wiring.py.
 
 async with Hub(HubConfig(open=True)) as hub:
     print(hub.ticket)
@@ -17,27 +17,26 @@ import secrets
 from collections import Counter
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from random import SystemRandom
 from types import TracebackType
 from typing import Any, Self
 
 from broker import _gossip_ext as ext
 from broker.address_book import AddressBook
 from broker.border import attach
+from broker.clock import SystemClock
 from broker.config import HubConfig, split_address
 from broker.config_values import join_address
 from broker.errors import BindError, ConfigError, TicketError, Unreachable
-from broker.hub.access.administration import administer
-from broker.hub.access.admission import Admission
-from broker.hub.calls.operations import HubOperations
 from broker.hub.http import serve_http
 from broker.hub.metrics.extension import RTT_BUCKETS
 from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
 from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
-from broker.hub.router import Router
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.whereabouts import looked_up, watch_places
+from broker.hub.wiring import HubRouter
 from broker.keys import (
     HubState,
     admin_key_path,
@@ -80,7 +79,7 @@ class Hub:
         self.ticket = ""
         self.http_address: str | None = None
         self._stack = AsyncExitStack()
-        self._router: Router | None = None
+        self._router: HubRouter | None = None
         self._draining = False
         self._last = HubState()
         """What the hub before this one left."""
@@ -102,7 +101,7 @@ class Hub:
         await self._stack.aclose()
 
     @property
-    def router(self) -> Router:
+    def router(self) -> HubRouter:
         """The running hub's inside."""
         if self._router is None:
             raise RuntimeError("the hub has not started; use it as `async with Hub(config) as hub:`")
@@ -157,7 +156,7 @@ class Hub:
 
     def _left(self) -> dict[str, int]:
         router = self.router
-        return {"calls": len(router.calls), "queued_bytes": sum(size for _, size in router.endpoint.queued())}
+        return {"calls": len(router.calls), "queued_bytes": sum(size for _, size in router.transport.queued())}
 
     # Start.
 
@@ -166,6 +165,7 @@ class Hub:
         secret, bind = self._identity()
         endpoint = self._bind(secret, bind, await looked_up(config.advertise))
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
+        endpoint.admit(open=False, allow=[], deny=[], draining=True)  # until there is a router: come back in a moment
         self.node_id = endpoint.node_id
         if not self._stack.enter_context(claim_node_id(self.node_id)):
             log.warning(
@@ -173,8 +173,6 @@ class Hub:
                 "come to the one or the other, and what is at one is not at the other; stop one of them",
                 self.node_id,
             )
-        admission = Admission(config, endpoint, data=config.data, admins=self._admins())
-        self._stack.callback(admission.stop)
         metrics = HubMetrics(
             VERSION,
             topic_labels=config.metrics.topic_labels,
@@ -183,16 +181,23 @@ class Hub:
         )
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
         realm = await self._realm(endpoint)
-        router = self._router = Router(
-            endpoint, config, metrics, admission, realm, book=book, on_realm_changed=self._write_ticket
+        router = self._router = HubRouter(
+            config,
+            endpoint,
+            endpoint,
+            metrics,
+            realm,
+            clock=SystemClock(),
+            chance=SystemRandom(),
+            sign=lambda message: ext.sign(secret, message),
+            ticket=self._ticket,
+            book=book,
+            admins=self._admins(),
+            on_realm_changed=self._write_ticket,
         )
-        operations = HubOperations(router)
-        administer(operations, router, self._ticket)
-        router.introductions.begin(operations, lambda message: ext.sign(secret, message))
         if self._last.port is not None:
-            router.topics.places.expect(RETURN_TIME)
+            router.topics.reservations.expect(RETURN_TIME)
             router.topics.marks.restarted(self._last.mark)
-        router.bind_loop(asyncio.get_running_loop())
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
@@ -230,7 +235,7 @@ class Hub:
         """This hub's own, or the one that it joins: then it waits for a hub of that realm, the first time. Only other
         hubs show that it has joined: it may have been killed on the way, or have run alone before."""
         config = self.config
-        realm = Realm.of(config.data, self.node_id)
+        realm = Realm.of(config.data, self.node_id, SystemRandom())
         if config.join is None:
             return realm
         try:
@@ -367,7 +372,7 @@ class Hub:
             addrs=tuple(endpoint.addrs()),
             relays=tuple(self.config.relays),
             secret=secret,
-            others=tuple(self.router.swarms.realm.others.values()),
+            others=tuple(self.router.realm.others.values()),
             message_bytes=None if (size := self.config.gossip.message_bytes) == MESSAGE_BYTES else size,
         )
 
@@ -403,6 +408,7 @@ class Hub:
             endpoint=router.endpoint.counters(),
             overview=overview,
             datagrams_refused=router.datagrams.refused,
+            swarms=router.swarms.totals.families(router.swarms.by_topic.values()),
         )
 
 

@@ -10,15 +10,15 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from broker import _gossip_ext as ext
 from broker.config import LimitsConfig
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.protocol.access.policy import Action
 from broker.protocol.codec import decode, encode
 from broker.protocol.wire import CloseCode
+from broker.transport import CALLS, Transport
 
-__all__ = ["MAX_ABOUT", "Sessions", "reason_of"]
+__all__ = ["MAX_ABOUT", "MAX_SHOWN", "Sessions"]
 
 log = logging.getLogger("broker.hub")
 
@@ -37,14 +37,14 @@ class Sessions(dict[int, Session]):
 
     def __init__(
         self,
-        endpoint: ext.Endpoint,
+        transport: Transport,
         limits: LimitsConfig,
         metrics: HubMetrics,
         *,
         spare: Callable[[int, list[bytes]], list[bytes]],
     ) -> None:
         super().__init__()
-        self._endpoint, self._metrics, self._spare = endpoint, metrics, spare
+        self._transport, self._metrics, self._spare = transport, metrics, spare
         self.max_frame_bytes = limits.max_frame_bytes
         self.by_node: dict[str, dict[int, Session]] = {}
         """Connections by NodeId."""
@@ -72,6 +72,10 @@ class Sessions(dict[int, Session]):
             del self.by_node[session.node_id]
         return session
 
+    def hubs(self) -> list[Session]:
+        """The realm's other hubs that are here now."""
+        return [session for session in self.values() if session.hub and session.registered]
+
     def close(self, peer: int, code: int, reason: str) -> None:
         """Ends one connection. Its ``closed`` follows."""
         session = self.get(peer)
@@ -81,8 +85,8 @@ class Sessions(dict[int, Session]):
             session.closing = True
         if code >= CloseCode.EMPTY_FRAME and code != CloseCode.KICKED:
             log.warning("closing %s: %s (code %d)", session.name if session else peer, reason, code)
-            self._metrics.protocol_error(reason_of(code))
-        self._endpoint.close_connection(peer, code, reason)
+            self._metrics.protocol_error(code)
+        self._transport.close_connection(peer, code, reason)
 
     # What became of the events that they were to get.
 
@@ -145,7 +149,7 @@ class Sessions(dict[int, Session]):
 
     def drained(self, conn: int) -> None:
         """Its lane has room again."""
-        if (held := self._held.pop(conn, None)) is not None and not self._endpoint.send(conn, held, ext.CALLS):
+        if (held := self._held.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
             self._held[conn] = held
 
     def _flush(self, peer: int) -> None:
@@ -160,7 +164,7 @@ class Sessions(dict[int, Session]):
                 # Calls are never dropped: those of who does not read them end with an error at their callers.
                 why = "slow consumer: the queue of calls and control messages is full"
                 self.close(peer, CloseCode.SLOW_CONSUMER, why)
-        elif not self._endpoint.send(peer, frames, ext.CALLS) and self._endpoint.stats(peer) is not None:
+        elif not self._transport.send(peer, frames, CALLS) and self._transport.stats(peer) is not None:
             self._held[peer] = self._spare(peer, frames)
 
     def _too_large(self, session: Session, frame: bytes) -> bytes:
@@ -170,13 +174,3 @@ class Sessions(dict[int, Session]):
         what = f"{decode(frame).type} has {len(frame)} bytes, a frame at most {most} (limits.max_frame_bytes)"
         log.error("not sent to %s: %s", session.name, what)
         return encode("hub.error", {"code": "LIMIT", "message": what, "about": None})
-
-
-def reason_of(code: int | None) -> str:
-    """A label for metrics: a close code of the table by its name."""
-    if code is None:
-        return "path_lost"
-    try:
-        return CloseCode(code).name.lower()
-    except ValueError:
-        return "other"

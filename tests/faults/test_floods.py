@@ -16,8 +16,7 @@ from broker import Hub
 from broker import _gossip_ext as ext
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.hub import sessions
-from broker.hub.topics import readers
-from broker.hub.topics import reservations as places
+from broker.hub.topics import readers, reservations
 from broker.protocol.topics import authors
 from broker.protocol.topics.publication import UNACKED_EVENTS
 from broker.protocol.wire import CloseCode
@@ -143,10 +142,10 @@ async def test_a_subscriber_that_has_used_its_patience_has_no_more_of_it_for_goi
             await pub.publish("a", "x" * 500)
         cut(hub, "stuck")
         await until(lambda: len(hub.router.sessions) == 2)
-        assert not len(hub.router.topics.places), "no place is kept for it"
+        assert not len(hub.router.topics.reservations), "no place is kept for it"
         cut(hub, "quick")
         await until(lambda: len(hub.router.sessions) == 1)
-        assert len(hub.router.topics.places) == 1, "who keeps up has all of its patience"
+        assert len(hub.router.topics.reservations) == 1, "who keeps up has all of its patience"
 
 
 async def test_the_rings_of_all_topics() -> None:
@@ -242,7 +241,7 @@ async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_places_of_those_whose_connection_broke(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(places, "MAX_PLACES", 2)
+    monkeypatch.setattr(reservations, "MAX_RESERVATIONS", 2)
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(a_peer(hub.ticket, name=f"p{number}")) for number in range(5)]
         for peer in peers:
@@ -253,7 +252,7 @@ async def test_places_of_those_whose_connection_broke(monkeypatch: pytest.Monkey
         for number in range(5):
             cut(hub, f"p{number}")
         await until(lambda: len(hub.router.sessions) == 1)
-        assert len(hub.router.topics.places) == 2
+        assert len(hub.router.topics.reservations) == 2
         assert Numbers(hub)("limited_total", limit="places") == 3
         assert hub.router.topics.channels["a"].ring.readers == 2, "the ring waits for no more of them"
 

@@ -9,23 +9,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-__all__ = ["Clock", "FakeEndpoint", "FakeGroup", "FakeSwarm", "Sent"]
-
-
-class Clock:
-    """In place of the module ``time`` in the hub's modules."""
-
-    def __init__(self) -> None:
-        self.now = 1_000.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def time(self) -> float:
-        return 1_700_000_000.0 + self.now
-
-    def time_ns(self) -> int:
-        return int(self.time() * 1e9)
+__all__ = ["FakeEndpoint", "FakeGroup", "FakeSwarm", "Sent"]
 
 
 class Sent(NamedTuple):

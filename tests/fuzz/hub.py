@@ -6,35 +6,27 @@ must hold after every step is in Watch. Not here: the network, and the loop's ti
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import random
-import sys
-import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cache
-from types import ModuleType
+from random import Random
 from typing import Any, Final, cast
 
-from broker import _gossip_ext as ext
 from broker.config import AccessConfig, AdmissionConfig, HubConfig, LimitsConfig, ScopeConfig, TopicsConfig
 from broker.errors import FrameError
-from broker.hub.access.administration import administer
-from broker.hub.access.admission import Admission
-from broker.hub.calls.operations import HubOperations
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.router import Router
+from broker.hub.realm.realm import Realm
+from broker.hub.wiring import HubRouter
 from broker.protocol.codec import decode
 from broker.protocol.gossip.references import Frame
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.names import check_topic, is_reserved, matches
-from tests.fuzz.endpoint import Clock, FakeEndpoint
+from tests.clock import ManualClock
+from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.peers import EPOCHS, NODES, Peers, event
 from tests.fuzz.script import MAX_STEPS, Script
 
-__all__ = ["FEW", "RINGS", "Play", "frozen", "hub"]
+__all__ = ["FEW", "RINGS", "Play", "hub", "router_on"]
 
 MOST_PEERS: Final = 6
 READER: Final = ("a.>", "b")
@@ -112,15 +104,11 @@ class Watch:
 class Play:
     """One hub, and the steps of a script."""
 
-    def __init__(self, script: Script, clock: Clock) -> None:
-        self.script, self.clock = script, clock
+    def __init__(self, script: Script) -> None:
+        self.script, self.clock = script, ManualClock()
         config = SCOPED if script.flag() else OPEN
         self.endpoint, self.peers = FakeEndpoint(), Peers(script)
-        endpoint = cast(ext.Endpoint, self.endpoint)
-        self.admission = Admission(config, endpoint, clock=clock.time)
-        self.router = Router(endpoint, config, _metrics(), self.admission)
-        administer(HubOperations(self.router), self.router, lambda secret: Ticket(NODES[0], secret=secret))
-        self.router.bind_loop(asyncio.get_running_loop())
+        self.router = router_on(self.endpoint, config, self.clock)
         self.watch = Watch(config, self.endpoint, self.peers)
         self.last = 0
 
@@ -136,7 +124,6 @@ class Play:
             self._ends()
         finally:
             self.router.stop()
-            self.admission.stop()
 
     # Steps
 
@@ -150,7 +137,7 @@ class Play:
         if len(self.endpoint.live) < MOST_PEERS:
             self.last += 1
             node_id = self.script.one(NODES)
-            if node_id not in self.admission.policy.deny:  # the extension lets in nobody who is
+            if node_id not in self.router.admission.policy.deny:  # the extension lets in nobody who is
                 self.connect(self.last, node_id)
 
     def connect(self, conn: int, node_id: str) -> None:
@@ -185,12 +172,7 @@ class Play:
             self.router.drained(conn)
 
     def _waits(self) -> None:
-        self.clock.now += self.script.one((0.001, 0.01, 0.5, 2.0, 31.0))
-        self.tick()
-
-    def tick(self) -> None:
-        self.router._tick()
-        self.router.swarms._tick()
+        self.clock.advance(self.script.one((0.001, 0.01, 0.5, 2.0, 31.0)))
 
     def _gossips(self) -> None:
         """Something from a swarm: the extension has checked the signature, and that each event says what its batch says
@@ -238,8 +220,7 @@ class Play:
             self.endpoint.gone(conn)
             self.router.closed(conn, None, "gone", True)
         for _ in range(8):  # what a swarm waits for comes due step by step
-            self.clock.now += 1_000.0
-            self.tick()
+            self.clock.advance(1_000.0)
             self.settle()
         hub = self.router
         assert not any(swarm.overlay.members() for swarm in hub.swarms.by_topic.values())
@@ -250,7 +231,7 @@ class Play:
             hub.sessions._held,
             hub.sessions._out_bytes,
             hub.topics.readers.channels,
-            hub.topics.places._places,
+            hub.topics.reservations._held,
         )
         assert not any(left), left
         assert (len(hub.calls), len(hub.topics.subscriptions), len(hub.topics._pauses)) == (0, 0, 0)
@@ -264,42 +245,27 @@ def _metrics() -> HubMetrics:
     return HubMetrics("fuzz", topic_labels=2, operation_labels=2, gauges=cast("Any", HubGauges))
 
 
-@cache
-def _timed() -> list[ModuleType]:
-    """The hub's modules that read a clock."""
-    return [one for name, one in sys.modules.items() if name.startswith("broker.hub.") and "time" in vars(one)]
-
-
-@contextmanager
-def frozen(clock: Clock) -> Iterator[None]:
-    """The hub's modules with this clock, no log, and the same chance in every run."""
-    modules = [
-        module for name, module in sys.modules.items() if name.startswith("broker.hub.") and "time" in vars(module)
-    ]
-    level, chance = logging.root.manager.disable, random.getstate()
-    logging.disable(logging.CRITICAL)
-    random.seed(0)
-    try:
-        for module in modules:
-            vars(module)["time"] = clock
-        yield
-    finally:
-        logging.disable(level)
-        random.setstate(chance)
-        for module in modules:
-            vars(module)["time"] = time
+def router_on(endpoint: Any, config: HubConfig, clock: ManualClock) -> HubRouter:
+    """A whole hub without a network, with the same chance in every run."""
+    chance = Random(0)
+    return HubRouter(
+        config,
+        endpoint,
+        endpoint,
+        _metrics(),
+        Realm.of(None, endpoint.node_id, chance),
+        clock=clock,
+        chance=chance,
+        sign=lambda _message: bytes(64),
+        ticket=lambda secret: Ticket(NODES[0], secret=secret),
+    )
 
 
 def hub(data: bytes) -> None:
     """No exception, no forged author or identity, nothing sent to whom it is not meant for, and nothing left behind."""
-
-    async def play() -> None:
-        Play(Script(data), clock).run()
-
-    clock = Clock()
-    loop = asyncio.new_event_loop()
+    level = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
     try:
-        with frozen(clock):
-            loop.run_until_complete(play())
+        Play(Script(data)).run()
     finally:
-        loop.close()
+        logging.disable(level)

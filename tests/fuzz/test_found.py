@@ -9,8 +9,7 @@ import orjson
 import pytest
 
 from broker.protocol.codec import decode
-from tests.fuzz.endpoint import Clock
-from tests.fuzz.hub import FEW, RINGS, Play, frozen
+from tests.fuzz.hub import FEW, RINGS, Play
 from tests.fuzz.peers import NODES
 from tests.fuzz.script import Script
 
@@ -20,13 +19,11 @@ ANN, BOB = 1, 2
 @pytest.fixture
 async def play() -> AsyncIterator[Play]:
     """A hub with Ann and Bob, and frames of 2 KiB."""
-    clock = Clock()
-    with frozen(clock):
-        play = Play(Script(b""), clock)
-        play.connect(ANN, NODES[1])
-        play.connect(BOB, NODES[2])
-        yield play
-        play.router.stop()
+    play = Play(Script(b""))
+    play.connect(ANN, NODES[1])
+    play.connect(BOB, NODES[2])
+    yield play
+    play.router.stop()
 
 
 def says(play: Play, conn: int, type: str, detail: Any) -> None:

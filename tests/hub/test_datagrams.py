@@ -225,7 +225,7 @@ async def test_one_whose_path_takes_less_is_left_out_and_counted() -> None:
 
 
 async def test_topics_are_remembered_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(datagrams, "MAX_WAYS", 4)
+    monkeypatch.setattr(datagrams, "MAX_ROUTES", 4)
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub", "sub") as (pub, sub),
@@ -235,7 +235,7 @@ async def test_topics_are_remembered_to_a_bound(monkeypatch: pytest.MonkeyPatch)
         for n in (*range(8), 0):
             await pub.publish(f"t{n}", n, carrier="datagram")
         assert details(await take(events, 9)) == [*range(8), 0]
-        assert list(hub.router.datagrams._ways) == ["t5", "t6", "t7", "t0"]
+        assert list(hub.router.datagrams._routes) == ["t5", "t6", "t7", "t0"]
 
 
 async def test_without_a_hub_they_are_counted_and_nobody_waits() -> None:

@@ -3,19 +3,14 @@ On an endpoint without a network (tests/fuzz/endpoint.py). Not here: seconds (`m
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any, cast
-
 import pytest
 
-from broker import _gossip_ext as ext
 from broker.config import HubConfig
-from broker.hub.access.admission import Admission
-from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.router import Router
 from broker.protocol.codec import encode
+from tests.clock import ManualClock
 from tests.counting import functions_in
 from tests.fuzz.endpoint import FakeEndpoint
+from tests.fuzz.hub import router_on
 
 BATCH = 16
 MOST = 9.5
@@ -30,9 +25,8 @@ def events(first: int) -> list[bytes]:
 
 async def functions_a_batch(subscribers: int) -> int:
     endpoint, config = FakeEndpoint(), HubConfig(open=True, http="")
-    metrics = HubMetrics("test", topic_labels=10, operation_labels=10, gauges=cast("Any", HubGauges))
-    router = Router(cast(ext.Endpoint, endpoint), config, metrics, Admission(config, cast(ext.Endpoint, endpoint)))
-    router.bind_loop(asyncio.get_running_loop())
+    clock = ManualClock()
+    router = router_on(endpoint, config, clock)
 
     def batch(conn: int, frames: list[bytes]) -> None:
         router.frames(conn, frames)
@@ -45,9 +39,9 @@ async def functions_a_batch(subscribers: int) -> int:
             if conn != AUTHOR:
                 batch(conn, [encode("__subscribe", {"topics": ["a"]})])
         batch(AUTHOR, events(1))  # the topic begins
-        router._tick()
+        clock.advance(0.01)
         frames, before = events(1 + BATCH), len(endpoint.sent)
-        count = functions_in(lambda: (batch(AUTHOR, frames), router._tick()))  # type: ignore[func-returns-value]
+        count = functions_in(lambda: (batch(AUTHOR, frames), clock.advance(0.01)))  # type: ignore[func-returns-value]
         assert len(endpoint.sent) - before == BATCH * subscribers + 1, "all deliveries, and the acknowledgement"
         return count
     finally:

@@ -18,6 +18,7 @@ from broker.hub.topics.readers import FEED_EVENTS, Readers
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.ring import Demoted, Disconnect, Ring
+from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 
 FEEDS = 3
@@ -52,13 +53,22 @@ class Table:
 
         endpoint = self.endpoint = Endpoint()
         fan_out = self.fan_out = FanOut(
-            send=nothing, disconnect=nothing, demoted=nothing, limited=nothing, most_bytes=1 << 30
+            ManualClock(),
+            on_refused=lambda *args: self.readers.fell_behind(*args),
+            on_begun=nothing,
+            on_flush=nothing,
+            most_pending=FEED_EVENTS,
+            send=nothing,
+            disconnect=nothing,
+            demoted=nothing,
+            limited=nothing,
+            most_bytes=1 << 30,
         )
         subscriptions = Subscriptions()
         self.readers = Readers(
-            cast(Any, endpoint), fan_out, subscriptions, dropped=nothing, slow=nothing, queue=nothing
+            cast(Any, endpoint), fan_out, subscriptions, ManualClock(), dropped=nothing, slow=nothing, queue=nothing
         )
-        self.channel = Channel("a", ring, cast(Any, endpoint.group()), TopicCounters())
+        self.channel = Channel("a", ring, cast(Any, endpoint.group()), TopicCounters(), fan_out)
         fan_out.channels["a"] = self.channel
         for peer in PEERS:
             endpoint.opened(peer, f"{peer:064x}")

@@ -35,7 +35,7 @@ async def two_hubs(tmp_path: Path, **second: Any) -> AsyncIterator[tuple[Hub, Hu
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
         joining = HubConfig(data=tmp_path / "two", join=realm_ticket(one), **{**FAST, **second})
         async with Hub(joining) as two:
-            await until(lambda: one.router.links.sessions() and two.router.links.sessions())
+            await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             yield one, two
 
 
@@ -46,7 +46,7 @@ async def two_hubs_again(tmp_path: Path) -> AsyncIterator[tuple[Hub, Hub]]:
         Hub(HubConfig(data=tmp_path / "one", **FAST)) as one,
         Hub(HubConfig(data=tmp_path / "two", **FAST)) as two,
     ):
-        await until(lambda: one.router.links.sessions() and two.router.links.sessions())
+        await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
         settled = [hub.router.admission.told() for hub in (one, two)]
         await until(lambda: [hub.router.admission.told() for hub in (one, two)] != settled or settled[0] == settled[1])
         yield one, two
@@ -218,7 +218,7 @@ async def test_a_hub_comes_back_into_its_realm_without_an_invite(tmp_path: Path)
             topic_id = two.router.swarms.realm.id("x", 1)
         async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
             assert two.router.swarms.realm.id("x", 1) == topic_id == one.router.swarms.realm.id("x", 1)
-            await until(lambda: two.router.links.sessions() and one.router.links.sessions())
+            await until(lambda: two.router.sessions.hubs() and one.router.sessions.hubs())
 
 
 async def test_a_hub_that_has_run_alone_joins(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ async def test_a_hub_that_was_killed_while_it_joined_joins(tmp_path: Path, monke
             with pytest.raises(RuntimeError, match="killed"):
                 await Hub(joining).__aenter__()
         async with Hub(joining) as two:
-            await until(lambda: one.router.links.sessions() and two.router.links.sessions())
+            await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
 
 
 async def test_a_hub_of_one_realm_does_not_join_another(tmp_path: Path) -> None:
@@ -274,7 +274,7 @@ async def test_two_hubs_keep_one_connection(tmp_path: Path) -> None:
     async with two_hubs(tmp_path) as (one, two):
         one._dials.keep(Ticket(two.node_id, tuple(two.router.endpoint.addrs())))
         two._dials.keep(Ticket(one.node_id, tuple(one.router.endpoint.addrs())))
-        await until(lambda: len(one.router.links.sessions()) == 1 == len(two.router.links.sessions()))
+        await until(lambda: len(one.router.sessions.hubs()) == 1 == len(two.router.sessions.hubs()))
         async with (
             connect(one.ticket) as a,
             connect(two.ticket) as b,

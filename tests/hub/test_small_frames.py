@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import orjson
-import pytest
 
 from broker import Hub
 from broker.config import HubConfig
-from broker.hub.router import Router
-from tests.hub.gossips import GossipPeer, a_gossiper, gossipers
+from tests.hub.gossips import GossipPeer, a_gossiper
 from tests.hub.test_realm import realm_ticket
 from tests.rig import Numbers, Peer, a_hub, a_peer, until
 
@@ -65,26 +62,6 @@ async def test_a_frame_that_is_too_large_takes_no_other_along() -> None:
         assert Numbers(hub)("limited_total", limit="frame_bytes") == 1
 
 
-async def test_a_timer_whose_turn_failed_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both timers of a hub: that of the calls, and that of the swarms."""
-    async with a_hub(**SMALL, topics={"carrier": "gossip"}) as hub, gossipers(hub, "x", want=True):
-        router, loop = hub.router, asyncio.get_running_loop()
-        reported: list[dict[str, Any]] = []
-        loop.set_exception_handler(lambda _loop, context: reported.append(context))
-
-        def failing(self: Router) -> None:
-            raise RuntimeError("a bug")
-
-        with monkeypatch.context() as patch:
-            patch.setattr(Router, "settle", failing)
-            router._loop.call_soon(router._tick)
-            router._loop.call_soon(router.swarms._tick)
-            await until(lambda: len(reported) >= 2)
-        assert router._timer is not None
-        assert router.swarms._timer is not None
-        loop.set_exception_handler(None)
-
-
 def authors_told(hub: Hub) -> int:
     swarm = hub.router.swarms.by_topic.get("a")
     return len((swarm and swarm.authors) or ())
@@ -124,7 +101,7 @@ async def test_hubs_with_small_frames_agree_on_all_that_was_decided(tmp_path: Pa
         realm._base, realm._kept = 7, dict(kept)
         joining = HubConfig.model_validate({"data": tmp_path / "two", "join": realm_ticket(one), **fast})
         async with Hub(joining) as two:
-            await until(lambda: one.router.links.sessions() and two.router.links.sessions())
+            await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             other = two.router.swarms.realm
             await until(lambda: {topic: other.generation(topic) for topic in kept} == kept)
             assert other.generation("another") == 7

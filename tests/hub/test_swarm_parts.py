@@ -11,7 +11,7 @@ from broker import _gossip_ext as ext
 from broker.hub.gossip import forwards, peers, swarms
 from broker.hub.gossip import members as swarm_members
 from broker.hub.gossip.forwards import GOSSIP_HEADS, RUN_EVENTS, STREAM_HEADS, Forwards, Heads
-from broker.hub.gossip.repairs import DENIALS, REFILL_ASKS, REFILL_EVENTS, REFILL_PAUSE, REFILL_PEERS, Holes
+from broker.hub.gossip.repairs import DENIALS, REFILL_ASKS, REFILL_EVENTS, REFILL_PAUSE, REFILL_PEERS, Repairs
 from broker.protocol.topics.sequence import Sequences
 from tests.hub.gossips import EPOCH, a_gossiper, gossipers, heard, out_of_stream
 from tests.rig import Numbers, a_hub, a_peer, until
@@ -104,14 +104,14 @@ def test_an_end_is_told_at_growing_intervals_and_then_no_more() -> None:
     assert one.due(101.0) == [(KEY, 8)]
 
 
-def asked() -> tuple[Holes, list[tuple[int, int, int]]]:
+def asked() -> tuple[Repairs, list[tuple[int, int, int]]]:
     questions: list[tuple[int, int, int]] = []
 
     def ask(peer: int, detail: dict[str, Any]) -> None:
         assert (detail["topic"], detail["epoch"]) == ("a", EPOCH)
         questions.append((peer, detail["from"], detail["to"]))
 
-    return Holes("a", ask), questions
+    return Repairs("a", ask), questions
 
 
 def test_a_hole_is_asked_of_the_author_else_of_members_in_turn() -> None:

@@ -6,6 +6,7 @@ import base64
 import stat
 import time
 from pathlib import Path
+from random import SystemRandom
 from statistics import median
 from typing import Any
 
@@ -198,12 +199,12 @@ async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back
         try:
             swarm = hub.router.swarms.by_topic["a"]
             y.say("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": 30})
-            await until(lambda: swarm.holes.refilling() == [(author.node_id, EPOCH)])
+            await until(lambda: swarm.repairs.refilling() == [(author.node_id, EPOCH)])
             await author.hello(hub.ticket, name="author")
             author.say("topic.head", {"topic": "a", "epoch": EPOCH, "seq": 30, "first": 1, "acked": 0, "gossip": 30})
             author.publish("a", *range(1, 31))
             await author.hears("topic.ack", seq=30)
-            await until(lambda: not swarm.holes.refilling())
+            await until(lambda: not swarm.repairs.refilling())
             assert not [message for message in y.received if message["type"] == "topic.repair"]
             assert Numbers(hub)("swarm_sequences", verdict="complete") == 1
         finally:
@@ -291,11 +292,11 @@ async def test_what_is_under_way_of_a_banned_author_is_not_taken() -> None:
 
 
 def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
-    one = Realm.of(tmp_path, "hub")
+    one = Realm.of(tmp_path, "hub", SystemRandom())
     assert one.generation("a") == 1
     assert not one.is_old(1)
     assert one.rekey({"b": 1}) == 2
-    again = Realm.of(tmp_path, "hub")
+    again = Realm.of(tmp_path, "hub", SystemRandom())
     assert again.id("a", 2) == one.id("a", 2)
     assert (again.generation("a"), again.generation("b")) == (2, 1)
     assert again.is_old(2)
@@ -303,7 +304,7 @@ def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
     assert again.generation("b") == 3
     for name in ("realm.key", "realm.json"):
         assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o600
-    assert Realm.of(None, "hub").id("a", 1) != one.id("a", 1)
+    assert Realm.of(None, "hub", SystemRandom()).id("a", 1) != one.id("a", 1)
 
 
 @pytest.mark.parametrize(
@@ -317,4 +318,4 @@ def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
 def test_generations_that_cannot_be_read_are_not_forgotten(tmp_path: Path, content: str) -> None:
     (tmp_path / "realm.json").write_text(content)
     with pytest.raises(ConfigError, match=r"realm\.json: (.|\n)*banned NodeIds"):
-        Realm.of(tmp_path, "hub")
+        Realm.of(tmp_path, "hub", SystemRandom())

@@ -181,13 +181,13 @@ async def test_of_a_run_only_what_the_log_has_not_is_passed_on_and_acknowledged(
         for first, last in ((1, 2), (2, 3), (2, 3), (4, 1_000)):
             run = [frames[seq] for seq in range(first, last + 1)]
             topics.accept(topics.channel("a"), author, meta["epoch"], first, run)
-        topics.settle(topics.channel("a"))
+        assert topics.channel("a").unacked == 1_000
+        topics.touch()
         assert details(await take(events, 1_000)) == list(range(1, 1_001))
         assert events.verdict == "complete"
         numbers = Numbers(hub)
         assert numbers("events_duplicates_total", topic="a") == 3
         assert numbers("events_published_total", topic="a") == 1_000
-        assert topics.channel("a").unacked == 1_000
 
 
 async def test_however_many_authors_wait_each_is_acknowledged() -> None:
@@ -202,6 +202,7 @@ async def test_however_many_authors_wait_each_is_acknowledged() -> None:
         await until(lambda: channel.published == count + 1)
         channel.withheld = False
         hub.router.topics.released(channel)
+        hub.router.topics.touch()
         await until(lambda: sum(message["type"] == "topic.ack" for message in author.received) == count)
 
 

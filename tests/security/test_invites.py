@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable
 from pathlib import Path
+from random import SystemRandom
 from typing import Any
 
 import iroh
@@ -15,10 +15,11 @@ import pytest
 from broker import Hub, HubConfig, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, Refused, ValidationFailed
-from broker.hub.access import guests
+from broker.hub.access import gate
 from broker.hub.access.admission import Admission, read_admissions
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import ALPN, CloseCode
+from tests.clock import ManualClock
 from tests.ext import raw
 from tests.rig import FAST, PATIENCE, Numbers, a_peer, until
 from tests.security.rig import admin_of, closed_hub, identity
@@ -110,26 +111,16 @@ async def test_scopes_are_labels_where_none_is_defined(tmp_path: Path) -> None:
             assert (await spoke.call("who"))["scopes"] == ["blue", "green"]
 
 
-class Time:
-    """A clock that is set by hand."""
-
-    def __init__(self) -> None:
-        self.now = 1_000_000.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
-def lists(data: Path, clock: Callable[[], float]) -> tuple[Admission, ext.Endpoint]:
+def lists(data: Path, clock: ManualClock) -> tuple[Admission, ext.Endpoint]:
     endpoint = ext.Endpoint.bind(ext.generate_secret(), accept=True)
-    return Admission(HubConfig(), endpoint, data=data, clock=clock), endpoint
+    return Admission(HubConfig(), endpoint, clock, SystemRandom(), data=data), endpoint
 
 
 async def test_an_expired_invite_admits_nobody(tmp_path: Path) -> None:
-    clock = Time()
+    clock = ManualClock()
     admission, endpoint = lists(tmp_path, clock)
     secret, expires = admission.invite((), 60)
-    assert (expires, admission.invites) == (clock.now + 60, True)
+    assert (expires, admission.invites) == (clock.time() + 60, True)
     clock.now += 61
     assert not admission.invites
     assert not admission.redeem(identity()[1], secret)
@@ -151,7 +142,7 @@ async def test_the_door_closes_when_the_last_invite_expires(tmp_path: Path) -> N
 
 async def test_an_invite_that_was_spent_stays_spent_when_the_hub_dies_before_it_is_used(tmp_path: Path) -> None:
     """Spending is durable before anything follows from it: here the hub dies in between."""
-    admission, endpoint = lists(tmp_path, Time())
+    admission, endpoint = lists(tmp_path, ManualClock())
     secret, _ = admission.invite((), 60)
 
     def dies() -> None:
@@ -164,7 +155,7 @@ async def test_an_invite_that_was_spent_stays_spent_when_the_hub_dies_before_it_
     admission.stop()
     state = read_admissions(tmp_path / "admissions.json")
     assert (list(state.admitted), state.invites) == ([node_id], ())
-    again, other = lists(tmp_path, Time())
+    again, other = lists(tmp_path, ManualClock())
     assert not again.redeem(identity()[1], secret)
     for one in (endpoint, other):
         one.close()
@@ -219,20 +210,20 @@ async def test_a_guest_that_begins_otherwise_is_ended_at_once_and_nothing_of_it_
             assert not guest.received, "a stranger is told nothing"
             assert not hub.router.sessions
             assert not hub.router.topics.channels
-            assert not hub.router.guests
+            assert not hub.router.gate.guests
             assert hub.router.admission.invites
 
 
 async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guests, "MAX_GUESTS", 3)
-    monkeypatch.setattr(guests, "GUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr(gate, "MAX_GUESTS", 3)
+    monkeypatch.setattr(gate, "GUEST_SECONDS", PATIENCE)
     secret, _ = identity()
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         await join(await invited(hub), secret)
         await invited(hub)
         flood = [await begun(strangers, hub) for _ in range(10)]
         await until(lambda: Numbers(hub)("limited_total", limit="guests") == 7)
-        assert len(hub.router.guests) == 3
+        assert len(hub.router.gate.guests) == 3
         await join(hub.ticket, secret)  # the admitted do not notice
         ends = [asyncio.create_task(raw.closed(connection)) for connection, _ in flood]
         await until(lambda: sum(end.done() for end in ends) == 7)
@@ -243,12 +234,12 @@ async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatc
 async def test_a_guest_that_does_not_say_enough_is_ended_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guests, "GUEST_SECONDS", 0.2)
+    monkeypatch.setattr(gate, "GUEST_SECONDS", 0.2)
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         ticket = await invited(hub)
         connection, _stream = await begun(strangers, hub)
         assert "no hub.register within 0.2 s" in await raw.closed(connection)
-        assert len(hub.router.guests) == 0
+        assert len(hub.router.gate.guests) == 0
         await join(ticket)
 
 
@@ -272,7 +263,7 @@ async def test_an_invite_costs_nothing_for_those_who_are_admitted() -> None:
             return []
 
     endpoint = Endpoint()
-    admission = Admission(HubConfig(), endpoint)
+    admission = Admission(HubConfig(), endpoint, ManualClock(), SystemRandom())
     try:
         policy = admission.policy
         secrets = [admission.invite((), 10.0)[0] for _ in range(10)]

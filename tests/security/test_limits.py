@@ -230,10 +230,9 @@ async def test_buckets_of_those_who_have_gone_are_forgotten(monkeypatch: pytest.
         async with a_peer(hub.ticket) as peer:
             for number in range(25):
                 peer.say("a.b", number)
-            await until(lambda: hub.router.of_node._buckets)
-        await until(lambda: not hub.router.of_node._buckets)
-        assert not hub.router.of_node._held
-        assert not hub.router.of_node._timers
+            await until(lambda: hub.router.limits._buckets)
+        await until(lambda: not hub.router.limits._buckets)
+        assert not hub.router.limits._held
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.integers(0, 50)), max_size=40), st.floats(1, 100))

@@ -1,6 +1,6 @@
 """A simulated hub: broker/hub's own router with all it has, and its dialling of other hubs, on a simulated endpoint.
 
-Not here: its HTTP port, its files, the operations that it offers itself (broker/hub/hub.py), and the message by which a
+Not here: its HTTP port, its files (broker/hub/hub.py), and the message by which a
 further hub asks for the realm's secret (broker/hub/realm/joining.py), of which `admits` is the answer.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from typing import Any, cast
 
 from broker.config import (
@@ -21,22 +22,20 @@ from broker.config import (
     ScopeConfig,
     TopicsConfig,
 )
-from broker.hub.access import limits
-from broker.hub.access.admission import Admission
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.realm.realm import Realm
-from broker.hub.router import Router
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.marks import Marks
+from broker.hub.wiring import HubRouter, Machines
 from broker.protocol.calls.table import CallTable, Effect, Ended
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.wire import CloseCode
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker
 from tests.sim.endpoint import SimEndpoint
-from tests.sim.gossip import Gossip
+from tests.sim.gossip import Gossip, open_batch
 from tests.sim.network import Wire
-from tests.sim.recorders import RecordedRing
+from tests.sim.recorders import RecordedRing, recorders
 from tests.sim.scenario import Rings
 from tests.sim.world import Failure, Process
 
@@ -102,8 +101,7 @@ class SimHub(Process):
         self.endpoint.dials = lambda token, whom: dial(self, token, whom)
         self.place = Ticket(node_id, tuple(self.endpoint.addrs()))
         self.realm: Realm
-        self.admission: Admission
-        self.router: Router
+        self.router: HubRouter
         self.run(self._begin, config, kept, realm)
 
     def _begin(self, config: HubConfig, kept: SimHub | None, realm: Mapping[str, Any] | None) -> None:
@@ -111,18 +109,25 @@ class SimHub(Process):
         if kept is not None:
             self.realm = _restored(kept.realm)
         else:
-            self.realm = Realm.given(None, self.node_id, realm) if realm else Realm.of(None, self.node_id)
-        self.admission = Admission(config, endpoint)
+            self.realm = Realm.given(None, self.node_id, realm) if realm else Realm.of(None, self.node_id, self.chance)
+        recorded = recorders(self.world, self._checker)
+        machines = Machines(partial(RecordedCalls, self._asks), recorded["Ring"], recorded["Sequences"], open_batch)
+        router = self.router = HubRouter(
+            config,
+            endpoint,
+            endpoint,
+            HubMetrics(),
+            self.realm,
+            clock=self.clock,
+            chance=self.chance,
+            sign=lambda _message: bytes(64),
+            ticket=lambda _secret: self.place,
+            admissions=None if kept is None else kept.admission._state,
+            machines=machines,
+        )
+        self.admission = router.admission
         if kept is not None:
-            self.admission._state = kept.admission._state
-            self.admission._apply()
-        router = self.router = Router(endpoint, config, HubMetrics(), self.admission, self.realm)
-        router.calls = router.call_messages.table = RecordedCalls(router.calls, self._asks)
-        loop = cast(Any, limits).asyncio.get_running_loop()  # on the stage, the process's
-        router.bind_loop(loop)
-        router.swarms.start(loop)
-        if kept is not None:
-            router.topics.places.expect(config.topics.patience)
+            router.topics.reservations.expect(config.topics.patience)
             router.topics.marks.restarted(kept.last_mark)
         self._record(router.topics.marks)
         self.endpoint.of_swarms = router.swarms
@@ -213,7 +218,7 @@ class SimHub(Process):
         router = self.router
         if len(router.calls):
             return f"{self.name}: {len(router.calls)} calls"
-        here = {session.node_id for session in router.links.sessions()}
+        here = {session.node_id for session in router.sessions.hubs()}
         if away := [one[-4:] for one in self.realm.others if one not in here]:
             return f"{self.name}: is without the hubs {away}"
         if over := [conn for conn, wire in self.endpoint.wires.items() if wire.over]:
@@ -221,7 +226,7 @@ class SimHub(Process):
         for topic, channel in router.topics.channels.items():
             if channel.ring.readers or channel.pending or channel.unacked:
                 return f"{self.name}: {topic} has {channel.ring.readers} readers, {channel.unacked} unacknowledged"
-            if channel.swarm is not None and channel.swarm.sequences.next_due() is not None:
+            if (swarm := router.swarms.by_topic.get(topic)) is not None and swarm.sequences.next_due() is not None:
                 return f"{self.name}: {topic} has holes"
         return None
 
@@ -254,8 +259,8 @@ class SimHub(Process):
 class RecordedCalls(CallTable):
     """The router's table, whose ends are counted."""
 
-    def __init__(self, table: CallTable, asks: Asks) -> None:
-        self.__dict__.update(table.__dict__)
+    def __init__(self, asks: Asks, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
         self._asks = asks
 
     def _counted(self, effects: list[Effect]) -> list[Effect]:

@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 from broker.hub.gossip.forwards import Heads
-from broker.hub.realm.links import RealmLinks
+from broker.hub.gossip.messages import SwarmMessages
 from broker.protocol.calls.answering import Answering
 from broker.protocol.calls.caller import Caller
 from broker.protocol.calls.table import CallTable
@@ -194,7 +194,7 @@ def what_the_swarm_announces_is_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 def another_hubs_ring_is_not_asked(patch: pytest.MonkeyPatch) -> None:
     """Only where there are two hubs: what a hub missed while it was away stays missing there."""
-    patch.setattr(RealmLinks, "event", lambda self, session, message, frame: None)
+    patch.setattr(SwarmMessages, "relayed", lambda self, session, message, frame: None)
 
 
 MUTATIONS: dict[str, Patch] = {

@@ -270,7 +270,7 @@ class Run:
             hub = self.world.chance("ban", who).choice(list(self.hubs.values()))
             hub.ban(self.node_ids[who])
             loss = self.scenario.weather.loss
-            told = loss < 0.1 if len(self.hubs) == 1 else not loss and hub.router.links.sessions()
+            told = loss < 0.1 if len(self.hubs) == 1 else not loss and hub.router.sessions.hubs()
             if not self.scenario.disturbed() - {"ban"} and told:
                 self.checker.banned_at[who] = self.world.now + 2 * self.scenario.weather.jitter
 
@@ -404,7 +404,7 @@ class Run:
         for hub in self.hubs.values():
             for topic, channel in hub.router.topics.channels.items():
                 for author, epoch, _, seq in channel.beginnings("start"):
-                    given_up = 0 if channel.swarm is None else channel.swarm.top((author, epoch))
+                    given_up = 0 if channel.intake.name == "stream" else channel.intake.top((author, epoch))
                     far.setdefault((topic, author, epoch), set()).add(max(seq, given_up))
         for key, newest in far.items():
             if len(newest) > 1 and not self.spokes[self.names[key[1]]].banned:

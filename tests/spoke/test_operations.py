@@ -79,7 +79,7 @@ async def test_a_thousand_operations_that_a_connected_spoke_adds_are_a_few_messa
             told += 1
             receive(session, detail)
 
-        monkeypatch.setitem(hub.router._controls, "hub.register", counted)
+        monkeypatch.setitem(hub.router._routes, "hub.register", (hub.router.registrations, counted))
         for number in range(MAX_OPERATIONS):
             many.offer(f"t.{number}", lambda input, _call: input, quick=True)
             if number % 10 == 0:

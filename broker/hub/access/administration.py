@@ -15,10 +15,12 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFailed
-from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES
-from broker.hub.calls.listings import in_turn, keyed
+from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
+from broker.hub.calls.listings import Listings, in_turn, keyed
 from broker.hub.calls.operations import HubOperations
-from broker.hub.router import Router
+from broker.hub.realm.realm import Realm
+from broker.hub.sessions import Sessions
+from broker.hub.spokes.dialling import Dialling
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
 
@@ -53,9 +55,18 @@ _INVITE_INPUT: Final = {
 }
 
 
-def administer(operations: HubOperations, router: Router, ticket: Callable[[str | None], Ticket]) -> None:
-    """Adds the operations. ``ticket`` makes the hub's ticket with an invite's secret."""
-    admission, dialling, listings = router.admission, router.dialling, operations.listings
+def administer(
+    operations: HubOperations,
+    listings: Listings,
+    sessions: Sessions,
+    admission: Admission,
+    dialling: Dialling,
+    realm: Realm,
+    *,
+    end: Callable[[str, str], int],
+    ticket: Callable[[str | None], Ticket],
+) -> None:
+    """Adds the operations. ``end`` kicks a NodeId; ``ticket`` makes the hub's ticket with an invite's secret."""
 
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
         secret, expires = admission.invite(**wanted)
@@ -63,14 +74,14 @@ def administer(operations: HubOperations, router: Router, ticket: Callable[[str 
         return {**answer, "durable": admission.durable}
 
     def ban(node_id: str, caller: str) -> dict[str, Any]:
-        if node_id in (caller, router.endpoint.node_id):
+        if node_id in (caller, realm.hub):
             raise ValidationFailed("neither yourself nor the hub: nobody could take that back")
-        if node_id in router.swarms.realm.others:
+        if node_id in realm.others:
             raise ValidationFailed(
                 "this is a hub of the realm, and knows its secret: a ban would keep nothing from it. Stop it, and give "
                 "the others a new realm (docs/hub.md)"
             )
-        ended = len(router.sessions.by_node.get(node_id, ()))
+        ended = len(sessions.by_node.get(node_id, ()))
         changed = admission.ban(node_id)
         return {"node_id": node_id, "changed": changed, "connections": ended, "durable": admission.durable}
 
@@ -80,7 +91,7 @@ def administer(operations: HubOperations, router: Router, ticket: Callable[[str 
         return {"node_id": node_id, "changed": changed, "admitted": admitted, "durable": admission.durable}
 
     def kick(node_id: str, _: str) -> dict[str, Any]:
-        return {"node_id": node_id, "connections": router.kick(node_id, "kicked by an administrator")}
+        return {"node_id": node_id, "connections": end(node_id, "kicked by an administrator")}
 
     def place_of(input: Any) -> Ticket:
         try:

@@ -3,34 +3,34 @@
 State is what was decided live: NodeIds that an invite admitted, NodeIds that are banned, invites not yet spent (as
 hashes: who reads the file cannot join). With a data directory it is written before it counts; a ban counts at once.
 The extension holds the resulting sets, so that a refused handshake costs no Python. While there are unspent
-invites it lets strangers through the handshake; what they are until they bring one is guests.py. Not here: who may ask
+invites it lets strangers through the handshake; what they are until they bring one is gate.py. Not here: who may ask
 for a change (administration.py), what the admitted may do (protocol/access/policy.py).
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 import logging
 import re
-import secrets
-import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from random import Random
 from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker import _gossip_ext as ext
+from broker.clock import Alarm, Clock
 from broker.config import HubConfig, scope_name
 from broker.errors import ConfigError, ExecutionFailed, ValidationFailed
+from broker.hub.part import Part
 from broker.keys import check_node_ids, write_atomically
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
 from broker.protocol.access.policy import MAX_ENTRIES, Grant, Policy, Scope
 from broker.protocol.wire import REALM_SCOPE
+from broker.transport import Transport
 
 __all__ = ["Admission", "Invite", "State", "read_admissions"]
 
@@ -81,36 +81,40 @@ class State:
     invites: tuple[Invite, ...] = ()
 
 
-class Admission:
-    """The lists of one hub. ``admins`` are beside the config's. Without ``data`` nothing outlasts the process."""
+class Admission(Part):
+    """The lists of one hub. ``admins`` are beside the config's. Without ``data`` nothing outlasts the process;
+    ``state`` stands for what is there. ``connected``: NodeIds with a connection. ``on_change`` is told after each
+    change, with the connections that the transport has ended for it."""
 
     def __init__(
         self,
         config: HubConfig,
-        endpoint: ext.Endpoint,
+        transport: Transport,
+        clock: Clock,
+        chance: Random,
         *,
         data: Path | None = None,
         admins: Iterable[str] = (),
-        clock: Callable[[], float] = time.time,
+        state: State | None = None,
+        connected: Container[str] = (),
+        on_change: Callable[[list[int]], None] = lambda _ended: None,
     ) -> None:
-        self.on_change: Callable[[list[int]], None] = lambda _ended: None
-        """Told after each change, with the connections that the extension has ended for it."""
-        self.connected: Container[str] = ()
-        """NodeIds with a connection; set by the router."""
-        self._config, self._endpoint, self._clock = config, endpoint, clock
+        self._config, self._transport, self._clock, self._chance = config, transport, clock, chance
+        self._connected, self._on_change = connected, on_change
         self._path = data / FILE if data is not None else None
         self._admins = frozenset(config.admission.admins).union(admins)
         self._allowed, self._denied = frozenset(config.admission.allow), frozenset(config.admission.deny)
         self._in_order: tuple[list[str], list[str]] | None = None
         """Who is admitted and who is banned, sorted when somebody asks."""
         self._scopes = {name: Scope(**dict(scope)) for name, scope in config.access.scopes.items()}
-        self._state = read_admissions(self._path) if self._path is not None else State()
+        self._state = state or (State() if self._path is None else read_admissions(self._path))
         self._grants: dict[tuple[str, ...], Grant] = {}
         self._hubs: frozenset[str] = frozenset()
         self._draining: list[str] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self.policy = Policy()
-        self._apply()
+        self._expiry = Alarm(clock, self._expired)
+        self.policy = self._policy()
+        self._arm()
+        self._admit()
 
     @property
     def durable(self) -> bool:
@@ -119,12 +123,12 @@ class Admission:
     @property
     def invites(self) -> bool:
         """Whether there are any that can be used now."""
-        now = self._clock()
+        now = self._clock.time()
         return self._draining is None and any(invite.expires > now for invite in self._state.invites)
 
     def admits(self, node_id: str) -> bool:
         """Whether it belongs here: the lists say so, or it is here since the hub has dialled it."""
-        return bool(self.policy.admitted(node_id)) or (node_id in self.connected and node_id not in self.policy.deny)
+        return bool(self.policy.admitted(node_id)) or (node_id in self._connected and node_id not in self.policy.deny)
 
     def grant(self, node_id: str) -> Grant:
         """What a NodeId may do."""
@@ -145,8 +149,7 @@ class Admission:
         self._apply()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._expiry.cancel()
 
     # What other hubs of the realm decide.
 
@@ -197,11 +200,11 @@ class Admission:
             self._check_scope(scope)
         if not 0 < ttl <= MAX_TTL:
             raise ValidationFailed(f"ttl is seconds above 0, at most {MAX_TTL:g}")
-        now = self._clock()
+        now = self._clock.time()
         live = tuple(invite for invite in self._state.invites if invite.expires > now)
         if len(live) >= MAX_INVITES:
             raise ExecutionFailed(f"{MAX_INVITES} invites are unspent, which is the limit; some expire with time")
-        secret = secrets.token_hex(SECRET_BYTES)
+        secret = self._chance.randbytes(SECRET_BYTES).hex()
         made = Invite(hash=_hash(secret), scopes=scopes, expires=now + ttl)
         self._become(replace(self._state, invites=(*live, made)))
         return secret, made.expires
@@ -210,7 +213,7 @@ class Admission:
         """Whether ``secret`` is an unspent invite's. Then it is spent, durably, and the NodeId is admitted."""
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
             return False
-        wanted, now, found = _hash(secret), self._clock(), None
+        wanted, now, found = _hash(secret), self._clock.time(), None
         for invite in self._state.invites:  # all of them: the time taken tells nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
@@ -264,7 +267,7 @@ class Admission:
             return
         self._arm()  # invites alone: nobody may do anything else than before, and strangers may be let in
         if self.invites != door:
-            self._admit()
+            self._on_change(self._admit())
 
     def _take(self, state: State) -> None:
         """From now on this. ValueError, and nothing has changed, when the extension knows no key for a NodeId in it."""
@@ -286,9 +289,9 @@ class Admission:
 
     # What follows from a change.
 
-    def _apply(self) -> None:
+    def _policy(self) -> Policy:
         config, state = self._config, self._state
-        self.policy = Policy(
+        return Policy(
             open=config.open,
             allow=self._allowed.union(state.admitted, self._hubs),
             deny=self._denied | bans.banned(state.bans),
@@ -297,19 +300,19 @@ class Admission:
             nodes=self._nodes(),
             default=config.access.default,
         )
+
+    def _apply(self) -> None:
+        self.policy = self._policy()
         self._in_order = None
         self._grants.clear()
         self._arm()
-        self._admit()
+        self._on_change(self._admit())
 
-    def _admit(self) -> None:
+    def _admit(self) -> list[int]:
         policy, deny = self.policy, list(self.policy.deny)
         if self._draining is not None:
-            ended = self._endpoint.admit(open=False, allow=self._draining, deny=deny, draining=True)
-        else:
-            allow = [*policy.allow, *policy.admins]
-            ended = self._endpoint.admit(open=policy.open or self.invites, allow=allow, deny=deny)
-        self.on_change(ended)
+            return self._transport.admit(open=False, allow=self._draining, deny=deny, draining=True)
+        return self._transport.admit(open=policy.open or self.invites, allow=[*policy.allow, *policy.admins], deny=deny)
 
     def _nodes(self) -> dict[str, tuple[str, ...]]:
         """The config's scopes of each NodeId, and its invite's besides."""
@@ -318,18 +321,17 @@ class Admission:
             nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *one.scopes)))
         return nodes
 
-    def _arm(self) -> None:
-        """The door closes when the last invite expires."""
-        self.stop()
-        self._timer = None
-        last = max((invite.expires for invite in self._state.invites), default=0.0)
-        if (left := last - self._clock()) > 0:
-            self._timer = asyncio.get_running_loop().call_later(left, self._expired)
+    def _arm(self) -> bool:
+        """The door closes when the last invite expires. False: it has."""
+        self._expiry.cancel()
+        left = max((invite.expires for invite in self._state.invites), default=0.0) - self._clock.time()
+        if left > 0:
+            self._expiry.set(self._clock.monotonic() + left)
+        return left > 0
 
     def _expired(self) -> None:
-        self._arm()  # the wall clock may have been set meanwhile
-        if self._timer is None:
-            self._admit()
+        if not self._arm():  # the wall clock may have been set meanwhile
+            self._on_change(self._admit())
 
     def _save(self, state: State) -> None:
         if self._path is None:
@@ -357,7 +359,7 @@ class Admission:
         """Each list's keys in order, and what makes a row of one: a page does not need them all."""
         if self._in_order is None:
             self._in_order = sorted(self.policy.allow | self.policy.admins), sorted(self.policy.deny)
-        (admitted, banned), now = self._in_order, self._clock()
+        (admitted, banned), now = self._in_order, self._clock.time()
         live = (one for one in self._state.invites if one.expires > now)
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 

@@ -9,17 +9,21 @@ and the call table's own.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import time
-from typing import TYPE_CHECKING, Any, Final
+import math
+from typing import Any, Final
 
+from broker.clock import Clock
+from broker.config import LimitsConfig
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Agenda, Part
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import Refused
+from broker.protocol.calls.table import CallTable
+from broker.protocol.topics.names import Subscriptions
 from broker.protocol.wire import CloseCode
-
-if TYPE_CHECKING:
-    from broker.hub.router import Router
-    from broker.hub.session import Session
+from broker.transport import Transport
 
 __all__ = ["LOOK_INTERVAL", "MOST_AHEAD", "Bucket", "Limits"]
 
@@ -50,23 +54,39 @@ class Bucket:
         return self._tokens >= self._rate
 
 
-class Limits:
+class Limits(Part):
     """The limits of every NodeId at one hub."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions, self._config = router, router.sessions, router.limits
+    def __init__(
+        self,
+        config: LimitsConfig,
+        transport: Transport,
+        sessions: Sessions,
+        calls: CallTable,
+        subscriptions: Subscriptions,
+        metrics: HubMetrics,
+        agenda: Agenda,
+        clock: Clock,
+    ) -> None:
+        self._config, self._transport, self._sessions, self._calls = config, transport, sessions, calls
+        self._subscriptions, self._metrics, self._agenda, self._clock = subscriptions, metrics, agenda, clock
         self._buckets: dict[str, Bucket] = {}
         self._held: dict[str, dict[tuple[int, str, str], Any]] = {}
         """NodeIds over their rate, and the newest acknowledgement that waits for each of their sequences."""
-        self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._looking: asyncio.TimerHandle | None = None
+        self._look_at = clock.monotonic() + LOOK_INTERVAL
 
-    def start(self) -> None:
-        self._looking = asyncio.get_running_loop().call_later(LOOK_INTERVAL, self._look)
+    def tick(self, now: float) -> None:
+        for node_id in [one for one in self._held if not self._buckets[one].take(0, now)]:
+            for (peer, _, _), detail in self._held.pop(node_id).items():
+                self._sessions.send(peer, "topic.ack", detail)
+        if now >= self._look_at:
+            self._look_at = now + LOOK_INTERVAL
+            self._look(now)
 
-    def stop(self) -> None:
-        for timer in (*self._timers.values(), *filter(None, [self._looking])):
-            timer.cancel()
+    def settle(self, now: float) -> float | None:
+        owed = min((self._buckets[one].take(0, now) for one in self._held), default=math.inf)
+        # Not sooner than the clock can tell: a timer may come a little before its time.
+        return max(min(self._look_at, now + owed / self._config.publish_rate_per_node), now + 0.001)
 
     # Connections, operations, calls, subscriptions.
 
@@ -74,10 +94,10 @@ class Limits:
         """Why one more connection is too many, or nothing."""
         most = self._config
         if len(self._sessions) >= most.connections:
-            self._count("hub_connections")
+            self._metrics.limited("hub_connections")
             return f"the hub has {most.connections} connections, which is its limit (limits.connections)"
         if len(self._sessions.by_node.get(node_id, ())) >= most.connections_per_node:
-            self._count("connections")
+            self._metrics.limited("connections")
             return (
                 f"this NodeId has {most.connections_per_node} connections, which is the limit "
                 "(limits.connections_per_node)"
@@ -88,7 +108,7 @@ class Limits:
         """How many of the operations that it offers there is room for; it is told of the others."""
         most = self._config.operations_per_peer
         if len(ids) > most:
-            self._count("operations")
+            self._metrics.limited("operations")
             message = (
                 f"{len(ids)} operations of this connection, {most} is the limit (limits.operations_per_peer); "
                 f"those from {ids[most]} on are not offered"
@@ -99,10 +119,10 @@ class Limits:
     def call(self, session: Session) -> Refused | None:
         """Why one more call is too many. A roll-call counts as often as it asks somebody, but is never refused for that
         alone: a hub may have more spokes than one NodeId may have calls."""
-        most, table = self._config.calls_in_flight_per_node, self._router.calls
+        most, table = self._config.calls_in_flight_per_node, self._calls
         if sum(map(table.asked, self._sessions.by_node[session.node_id])) < most:
             return None
-        self._count("calls_in_flight")
+        self._metrics.limited("calls_in_flight")
         message = (
             f"{most} calls of this NodeId are in flight, which is the limit (limits.calls_in_flight_per_node); a "
             "roll-call counts once for each spoke that it asks"
@@ -111,7 +131,7 @@ class Limits:
 
     def subscriptions(self, session: Session, patterns: list[str]) -> list[str]:
         """Those of ``patterns`` that there is room for; it is told of the others."""
-        most, table = self._config.subscriptions_per_node, self._router.topics.subscriptions
+        most, table = self._config.subscriptions_per_node, self._subscriptions
         room = most - sum(map(table.count, self._sessions.by_node[session.node_id]))
         if len(patterns) <= room:
             return patterns
@@ -119,7 +139,7 @@ class Limits:
         new = [pattern for pattern in dict.fromkeys(patterns) if pattern not in known]
         refused = set(new[max(room, 0) :])
         if refused:
-            self._count("subscriptions")
+            self._metrics.limited("subscriptions")
         for pattern in refused:
             message = f"this NodeId has {most} subscriptions, which is the limit (limits.subscriptions_per_node)"
             self._sessions.complain(session.peer, "LIMIT", message, pattern, "subscribe")
@@ -129,14 +149,14 @@ class Limits:
 
     def published(self, session: Session, count: int) -> None:
         """One batch of its events has been taken in."""
-        node_id, now, rate = session.node_id, time.monotonic(), self._config.publish_rate_per_node
+        node_id, now, rate = session.node_id, self._clock.monotonic(), self._config.publish_rate_per_node
         owed = self._bucket(node_id, now).take(count, now)
         if not owed:
             return
         if node_id not in self._held:
-            self._count("publish_rate")
+            self._metrics.limited("publish_rate")
             self._held[node_id] = {}
-            self._timers[node_id] = asyncio.get_running_loop().call_later(owed / rate, self._release, node_id)
+            self._agenda.touch(self)
             if session.epochs:  # it waits for no acknowledgement, so it must be told
                 message = (
                     f"more than {rate:g} events/s of this NodeId, which is the limit (limits.publish_rate_per_node)"
@@ -148,7 +168,7 @@ class Limits:
 
     def datagram(self, node_id: str) -> bool:
         """Whether one datagram more is within the rate. What is not is dropped: nothing waits for it."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         bucket = self._bucket(node_id, now)
         if bucket.take(0, now):
             return False
@@ -169,37 +189,19 @@ class Limits:
                 return
         self._sessions.send(peer, type, detail)
 
-    def _release(self, node_id: str) -> None:
-        rate = self._config.publish_rate_per_node
-        if owed := self._buckets[node_id].take(0, time.monotonic()):
-            # Not sooner than the clock can tell: a timer may come a little before its time.
-            self._timers[node_id] = asyncio.get_running_loop().call_later(
-                max(owed / rate, 0.001), self._release, node_id
-            )
-            return
-        del self._timers[node_id]
-        for (peer, _, _), detail in self._held.pop(node_id).items():
-            self._sessions.send(peer, "topic.ack", detail)
-        self._router.settle()
-
     # Queued bytes.
 
-    def _look(self) -> None:
-        self.start()
-        router, now = self._router, time.monotonic()
+    def _look(self, now: float) -> None:
         queued: dict[str, list[tuple[int, int]]] = {}
-        for conn, size in router.endpoint.queued():
+        for conn, size in self._transport.queued():
             if (session := self._sessions.get(conn)) is not None and not session.closing:
                 queued.setdefault(session.node_id, []).append((size, conn))
         most = self._config.queued_bytes_per_node
         for sizes in queued.values():
             if (total := sum(size for size, _ in sizes)) > most:
-                self._count("queued_bytes")
+                self._metrics.limited("queued_bytes")
                 why = f"{total} bytes wait for this NodeId, the limit is {most} (limits.queued_bytes_per_node)"
                 self._sessions.close(max(sizes)[1], CloseCode.LIMIT, why)
         for node_id in [one for one in self._buckets if one not in self._sessions.by_node and one not in self._held]:
             if self._buckets[node_id].full(now):
                 del self._buckets[node_id]
-
-    def _count(self, limit: str) -> None:
-        self._router.metrics.limited(limit)

@@ -2,8 +2,8 @@
 
 A page is asked for with ``{"after"?, "limit"?}`` and answered with ``{"rows", "next"}``: ``next`` is what to ask for
 ``after`` then, null on the last page. Rows come in the order of their keys, so what is there from the first page to the
-last is listed once, whatever comes and goes meanwhile. Not here: who may ask (router.py), what administrators may list
-(administration.py).
+last is listed once, whatever comes and goes meanwhile. Not here: who may ask (messages.py), what administrators may
+list (administration.py).
 """
 
 from __future__ import annotations
@@ -11,15 +11,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import orjson
 
 from broker.errors import ValidationFailed
-
-if TYPE_CHECKING:
-    from broker.hub.router import Router
-    from broker.hub.session import Session
+from broker.hub.calls.operations import HubOperations
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.hub.topics.topics import Topics
+from broker.protocol.calls.table import CallTable
+from broker.transport import Transport
 
 __all__ = ["MOST_ROWS", "PAGE_ROWS", "Listings", "in_turn", "keyed"]
 
@@ -57,14 +59,19 @@ class Names:
 
 
 class Listings:
-    """All listings of a router."""
+    """All listings of a hub; it adds hub.operations, hub.spokes and hub.topics to ``operations``."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions = router, router.sessions
+    def __init__(
+        self, transport: Transport, sessions: Sessions, calls: CallTable, topics: Topics, operations: HubOperations
+    ) -> None:
+        self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
         self._names = Names()
         """Of topics."""
-        self._most_bytes = router.limits.max_frame_bytes - ENVELOPE
-        self._most_spokes = min(MOST_SPOKES, max(1, router.limits.max_frame_bytes // SPOKE_BYTES))
+        self._most_bytes = sessions.max_frame_bytes - ENVELOPE
+        self._most_spokes = min(MOST_SPOKES, max(1, sessions.max_frame_bytes // SPOKE_BYTES))
+        operations.add("hub.operations", "what can be called now, and at whom", self.operations)
+        operations.add("hub.spokes", "who is connected, how, and how far behind", self.spokes)
+        operations.add("hub.topics", "topics that have events or subscribers", self.topics)
 
     def operations(self, input: Any, _caller: str) -> Any:
         return self.answer(self._operations, input)
@@ -73,7 +80,7 @@ class Listings:
         return self.answer(self._spokes, input)
 
     def topics(self, input: Any, _caller: str) -> Any:
-        return self.answer(self._topics, input)
+        return self.answer(self._topic_rows, input)
 
     # Whole, and by pages.
 
@@ -104,7 +111,7 @@ class Listings:
         """ValidationFailed, with the way to ask for pages, when a frame does not take so many bytes."""
         if size > self._most_bytes:
             raise ValidationFailed(
-                f"this list is longer than a frame takes ({self._router.limits.max_frame_bytes} bytes): ask for pages "
+                f"this list is longer than a frame takes ({self._sessions.max_frame_bytes} bytes): ask for pages "
                 f'with {{"limit": {PAGE_ROWS}}}, and for each further one with {{"after": next}}, as `broker ls` does'
             )
 
@@ -119,7 +126,7 @@ class Listings:
 
     def _operations(self, after: str) -> Iterator[tuple[str, Row]]:
         most = self._most_spokes
-        for operation, spokes in self._router.calls.operations_from(after.partition(" ")[0]):
+        for operation, spokes in self._calls.operations_from(after.partition(" ")[0]):
             for part in range(0, len(spokes), most):
                 # A blank sorts before whatever an id may have.
                 if (key := f"{operation.id} {part:08}") <= after:
@@ -143,7 +150,7 @@ class Listings:
                 yield key, self._spoke(keys[key])
 
     def _spoke(self, session: Session) -> Row:
-        stats = self._router.endpoint.stats(session.peer)
+        stats = self._transport.stats(session.peer)
         return {
             "node_id": session.node_id,
             "name": session.name,
@@ -154,12 +161,12 @@ class Listings:
             "queued_bytes": stats.queued_bytes if stats else 0,
             "dropped": session.dropped,
             "slow": session.slow,
-            "lagging": self._router.topics.readers.lag_of(session.peer),
+            "lagging": self._topics.readers.lag_of(session.peer),
             "operations": len(session.registration.operations),
         }
 
-    def _topics(self, after: str) -> Iterator[tuple[str, Row]]:
-        topics = self._router.topics
+    def _topic_rows(self, after: str) -> Iterator[tuple[str, Row]]:
+        topics = self._topics
         patterns = dict(topics.subscriptions.rows())
         for name in self._names.after(after, topics.channels, patterns):
             if (channel := topics.channels.get(name)) is None:
@@ -171,7 +178,7 @@ class Listings:
                     {
                         "topic": name,
                         "subscribers": len(topics.subscriptions.match(name)),
-                        "carrier": "stream" if channel.swarm is None else "gossip",
+                        "carrier": channel.intake.name,
                         "authors": len({author for author, _, _ in channel.ring.heads()}),
                         "events": channel.published,
                         "kept": len(channel.ring),

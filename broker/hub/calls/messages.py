@@ -5,10 +5,10 @@ Not here: what a call is and who is asked (protocol/calls/table.py), and the hub
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
+from broker.clock import Clock
 from broker.hub.access.limits import Limits
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Part
@@ -17,17 +17,27 @@ from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import Refused
 from broker.protocol.calls.table import HUB, CallTable, Complain, Effect, Ended, Send
 from broker.protocol.codec import decode, encode, encode_again
+from broker.protocol.registration import Registration
 
 __all__ = ["CallMessages"]
 
 
 class CallMessages(Part):
-    """All calls by way of a hub."""
+    """All calls by way of a hub. ``on_local_call`` takes the messages for the hub's own operations."""
 
-    def __init__(self, sessions: Sessions, table: CallTable, of_node: Limits, metrics: HubMetrics) -> None:
-        self._sessions, self.table, self._of_node, self._metrics = sessions, table, of_node, metrics
-        self.on_local_call: Callable[[str, dict[str, Any]], None] = lambda _type, _detail: None
-        """Messages for the hub's own operations."""
+    def __init__(
+        self,
+        sessions: Sessions,
+        table: CallTable,
+        limits: Limits,
+        metrics: HubMetrics,
+        clock: Clock,
+        *,
+        on_local_call: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._sessions, self.table, self._limits, self._metrics = sessions, table, limits, metrics
+        self._clock = clock
+        self._on_local_call = on_local_call
         self.controls = {
             "call.requested": self._requested,
             "call.responded": lambda session, detail: self._told(self.table.responded, session, detail),
@@ -38,18 +48,29 @@ class CallMessages(Part):
         }
 
     def _requested(self, session: Session, detail: Any) -> None:
-        now_ms = time.time_ns() / 1e6
+        now_ms = self._clock.time() * 1e3
         operation = detail.get("operationId") if type(detail) is dict else None
-        refused = self._of_node.call(session)
+        refused = self._limits.call(session)
         if type(operation) is str and not session.grant.may("call", operation):
             refused = Refused("ACCESS_DENIED", session.grant.denial("call", operation))
-        self.perform(self.table.requested(session.peer, session.identity, detail, time.monotonic(), now_ms, refused))
+        self.perform(
+            self.table.requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
+        )
 
     def _told(self, take: Callable[[int, Any, float], list[Effect]], session: Session, detail: Any) -> None:
-        self.perform(take(session.peer, detail, time.monotonic()))
+        self.perform(take(session.peer, detail, self._clock.monotonic()))
+
+    def opened(self, session: Session) -> None:
+        self.table.register(session.peer, session.node_id, None, Registration())
+
+    def tick(self, now: float) -> None:
+        self.perform(self.table.tick(now))
+
+    def settle(self, now: float) -> float | None:
+        return self.table.next_deadline()
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:
-        self.perform(self.table.gone(session.peer, time.monotonic()))
+        self.perform(self.table.gone(session.peer, self._clock.monotonic()))
 
     def perform(self, effects: list[Effect]) -> None:
         """Carries out what the call table decided."""
@@ -57,7 +78,7 @@ class CallMessages(Part):
         for effect in effects:
             if type(effect) is Send:
                 if effect.peer == HUB:
-                    self.on_local_call(effect.type, effect.detail)
+                    self._on_local_call(effect.type, effect.detail)
                 elif effect.type != "call.completed" or failed != (effect.peer, effect.detail["requestId"]):
                     sent = self._send(effect) or "from" in effect.detail
                     failed = None if sent else (effect.peer, effect.detail["requestId"])
@@ -75,14 +96,14 @@ class CallMessages(Part):
         if len(frame) > most:
             why = f"{effect.type} has {len(frame)} bytes, and a frame at most {most}"
             if effect.type not in ("call.error", "call.completed"):
-                self.perform(self.table.undeliverable(effect, why, time.monotonic(), retryable=False))
+                self.perform(self.table.undeliverable(effect, why, self._clock.monotonic(), retryable=False))
                 return False
             code = effect.detail.get("code", "EXECUTION_ERROR")
             error = {"requestId": effect.detail["requestId"], "code": code, "message": why}
             frame = encode("call.error", error)
         elif effect.type in ("call.requested", "call.responded") and self._sessions.crowded(effect.peer, len(frame)):
             why = "the spoke that this was for has a full queue: it is sent more at once than it reads"
-            self.perform(self.table.undeliverable(effect, why, time.monotonic()))
+            self.perform(self.table.undeliverable(effect, why, self._clock.monotonic()))
             return False
         self._sessions.queue(effect.peer, frame)
         return True
@@ -99,7 +120,7 @@ class CallMessages(Part):
                 if request_id not in ended and self.table.asks(peer, request_id):
                     ended.add(request_id)
                     why = "the caller does not read this stream as fast as it comes, and gives no credit"
-                    self.perform(self.table.undeliverable(Send(peer, type, detail), why, time.monotonic()))
+                    self.perform(self.table.undeliverable(Send(peer, type, detail), why, self._clock.monotonic()))
                 if request_id in ended:
                     continue
             kept.append(frame)

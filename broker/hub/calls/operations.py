@@ -1,4 +1,4 @@
-"""The operations that the hub itself offers: hub.operations, hub.spokes, hub.topics. Answered from live state.
+"""The operations that the hub itself offers; parts add theirs.
 
 In the call table the hub is a peer like any other, so these are called, listed and balanced like a spoke's. Not here:
 what they list (listings.py), administration (administration.py) and introductions (introductions.py).
@@ -7,14 +7,14 @@ what they list (listings.py), administration (administration.py) and introductio
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
+from broker.clock import Clock
 from broker.errors import CallError
-from broker.hub.calls.deferred import Later
-from broker.hub.calls.listings import Listings
-from broker.hub.router import Router
+from broker.hub.calls.messages import CallMessages
+from broker.hub.part import Agenda
 from broker.protocol.calls.table import HUB
 from broker.protocol.registration import Kind, Operation, Registration
 
@@ -23,21 +23,17 @@ __all__ = ["Handler", "HubOperations"]
 log = logging.getLogger("broker.hub")
 
 Handler = Callable[[Any, str], Any]
-"""From the input and the caller's NodeId to the output. A CallError it raises is the answer; a `Later` will have it."""
+"""From the input and the caller's NodeId to the output. A CallError it raises is the answer. An answer that is not
+there at once is a ``concurrent.futures.Future``, which is given its result or its error on the hub's loop."""
 
 
 class HubOperations:
-    """Attaches itself to a router's call table."""
+    """The hub as a peer of its own call table."""
 
-    def __init__(self, router: Router) -> None:
-        self._router = router
+    def __init__(self, node_id: str, calls: CallMessages, agenda: Agenda, clock: Clock) -> None:
+        self._node_id, self._calls, self._agenda, self._clock = node_id, calls, agenda, clock
         self._handlers: dict[str, Handler] = {}
         self._operations: list[Operation] = []
-        self.listings = listings = Listings(router)
-        self.add("hub.operations", "what can be called now, and at whom", listings.operations)
-        self.add("hub.spokes", "who is connected, how, and how far behind", listings.spokes)
-        self.add("hub.topics", "topics that have events or subscribers", listings.topics)
-        router.call_messages.on_local_call = self._on_message
 
     def add(
         self,
@@ -52,32 +48,27 @@ class HubOperations:
         self._handlers[id] = handler
         self._operations.append(Operation(id=id, kind=kind, description=description, input_schema=input_schema))
         registration = Registration(operations=tuple(self._operations), name="hub")
-        self._router.calls.register(HUB, self._router.endpoint.node_id, "hub", registration)
+        self._calls.table.register(HUB, self._node_id, "hub", registration)
 
-    def _on_message(self, type: str, detail: dict[str, Any]) -> None:
-        if type != "call.requested":
-            return  # aborts and credits: every answer here is given at once
-        self._router.moved = True
-        id, table, now = detail["requestId"], self._router.calls, time.monotonic()
+    def take(self, type: str, detail: dict[str, Any]) -> None:
+        """A message of the call table's. Aborts and credits change nothing: no answer here is a stream."""
+        if type == "call.requested":
+            handler = self._handlers[detail["operationId"]]
+            self._answer(detail, lambda: handler(detail.get("input"), detail["identity"]["id"]))
+
+    def _answer(self, call: dict[str, Any], result: Callable[[], Any]) -> None:
+        table = self._calls.table
         try:
-            output = self._handlers[detail["operationId"]](detail.get("input"), detail["identity"]["id"])
+            output = result()
         except CallError as error:
-            self._fail(id, error)
+            tell, wire = table.error, {"code": error.code, "message": error.message, "details": error.details}
         except Exception:
-            log.exception("%s failed", detail["operationId"])
-            wire = {"requestId": id, "code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
-            self._router.call_messages.perform(table.error(HUB, wire, now))
+            log.exception("%s failed", call["operationId"])
+            tell, wire = table.error, {"code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
         else:
-            if isinstance(output, Later):
-                output.give = lambda later: self._give(id, later)
-                output.fail = lambda error: self._fail(id, error)
-            else:
-                self._give(id, output)
-
-    def _give(self, id: str, output: Any) -> None:
-        detail = {"requestId": id, "output": output}
-        self._router.call_messages.perform(self._router.calls.responded(HUB, detail, time.monotonic()))
-
-    def _fail(self, id: str, error: CallError) -> None:
-        wire = {"requestId": id, "code": error.code, "message": error.message, "details": error.details}
-        self._router.call_messages.perform(self._router.calls.error(HUB, wire, time.monotonic()))
+            if isinstance(output, Future):
+                output.add_done_callback(lambda done: self._answer(call, done.result))
+                return
+            tell, wire = table.responded, {"output": output}
+        self._calls.perform(tell(HUB, {"requestId": call["requestId"], **wire}, self._clock.monotonic()))
+        self._agenda.touch(self._calls)

@@ -7,17 +7,18 @@ who hears a swarm (protocol/gossip/overlay.py), and which topics have one (swarm
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import random
-import time
 from collections.abc import Iterable, Sequence
+from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
+from broker.clock import Clock
+from broker.hub.access.admission import Admission
 from broker.hub.gossip.peers import AWAY, Peers
 from broker.hub.gossip.repairs import Key
 from broker.hub.part import Part
 from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
 from broker.protocol.chunks import parts
 from broker.protocol.gossip import overlay
@@ -45,17 +46,26 @@ RETURN_TIME: Final = 10.0
 class SwarmMembers(Part):
     """The members of all swarms of a hub."""
 
-    def __init__(self, swarms: Swarms) -> None:
-        self._swarms, self._router, self._sessions = swarms, swarms.router, swarms.router.sessions
-        self._frame_bytes = self._router.limits.max_frame_bytes
+    def __init__(
+        self,
+        swarms: Swarms,
+        peers: Peers,
+        sessions: Sessions,
+        admission: Admission,
+        clock: Clock,
+        chance: Random,
+        idle_timeout: float,
+    ) -> None:
+        self._swarms, self.peers, self._sessions, self._admission = swarms, peers, sessions, admission
+        self._clock, self._chance = clock, chance
+        self._frame_bytes, self._idle_timeout = sessions.max_frame_bytes, idle_timeout
         self.most_authors = min(MAX_AUTHORS_LISTED, self._frame_bytes // 2 // ID_BYTES)
         """Authors that a topic over gossip can have, if not everybody may publish to it."""
-        self.peers = Peers(self._router.endpoint, swarms.realm.hubs, swarms.queue, most=self._frame_bytes)
-        self._began = time.monotonic()
+        self._began = self._clock.monotonic()
         """When the hub was last alone."""
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
         """Swarms, and who must leave them by another hub's decision."""
-        self._denied = self._router.admission.policy.deny
+        self._denied = self._admission.policy.deny
         self._invites: dict[tuple[str, int], tuple[str, ...]] = {}
         """(topic, peer) -> bootstrap: invitations that wait."""
 
@@ -69,12 +79,12 @@ class SwarmMembers(Part):
         return session is not None and not session.closing and session.grant.may("subscribe", topic)
 
     def may_publish(self, author: str, topic: str) -> bool:
-        admission = self._router.admission
+        admission = self._admission
         return admission.admits(author) and admission.grant(author).may("publish", topic)
 
     def authors_of(self, channel: Channel) -> dict[str, None] | None:
         """Who may publish on a topic; None: whoever is in its swarm."""
-        if not self._router.admission.policy.scopes:
+        if not self._admission.policy.scopes:
             return None
         authors = dict.fromkeys(author for author, _, _ in channel.ring.heads())
         return {author: None for author in authors if self.may_publish(author, channel.topic)}
@@ -101,12 +111,12 @@ class SwarmMembers(Part):
         hubs."""
         peer = swarm.channel.authors.get(key)
         session = None if peer is None else self._sessions.get(peer)
-        hubs = [session.peer for session in self._router.links.sessions()]
+        hubs = [session.peer for session in self._sessions.hubs()]
         if session is not None and session.node_id == key[0]:
             return peer, [], hubs
         newest = self.connection(key[0])
         others = [peer for peer in swarm.overlay.joined() if peer != newest]
-        random.shuffle(others)
+        self._chance.shuffle(others)
         members = [peer for peer in others if peer not in hubs]
         members = members if newest is None else [newest, *members]
         return None, members, hubs
@@ -163,14 +173,14 @@ class SwarmMembers(Part):
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None:
         """Of topics over gossip that these cover it is told now; of others when they appear."""
         if self._swarms.by_topic and session.peer in self.peers.sessions:
-            now = time.monotonic()
+            now = self._clock.monotonic()
             for swarm in list(self._swarms.by_topic.values()):
                 if any(matches(pattern, swarm.topic) for pattern in patterns):
                     self.admit(swarm, session.peer, reads=True, now=now)
 
     def unsubscribed(self, peer: int) -> None:
         """It has fewer subscriptions than before. Where it publishes it stays."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         for swarm in list(self._swarms.by_topic.values()):
             wanted = self._swarms.topics.subscriptions.match(swarm.topic)
             if peer in swarm.overlay and peer not in wanted and peer not in swarm.channel.authors.values():
@@ -180,6 +190,7 @@ class SwarmMembers(Part):
 
     def tell(self, swarm: TopicSwarm, peer: int, bootstrap: tuple[str, ...]) -> None:
         self._invites[swarm.topic, peer] = bootstrap
+        self._swarms.touch()
 
     def dismiss(self, swarm: TopicSwarm, peer: int) -> None:
         self._invites.pop((swarm.topic, peer), None)
@@ -190,11 +201,6 @@ class SwarmMembers(Part):
         """Its swarm is over."""
         for key in [key for key in self._invites if key[0] == topic]:
             del self._invites[key]
-
-    @property
-    def waiting(self) -> bool:
-        """Whether :meth:`flush` may have something to tell."""
-        return bool(self._invites) or self.peers.changed
 
     def flush(self, now: float) -> None:
         """Tells the peers of each other, and then those who are invited."""
@@ -208,7 +214,7 @@ class SwarmMembers(Part):
                     self.peers.tell(peer)
                     detail = self._invitation(swarm, bootstrap)
                     for frame in parts("topic.swarm", detail, self._frame_bytes, cut=("bootstrap",)):
-                        self._swarms.queue(peer, frame)
+                        self._sessions.queue(peer, frame)
 
     def _invitation(self, swarm: TopicSwarm, bootstrap: tuple[str, ...]) -> dict[str, Any]:
         swarms, generation = self._swarms, swarm.overlay.generation
@@ -234,7 +240,7 @@ class SwarmMembers(Part):
         """A spoke has said what it can do."""
         others = [one for one in self._sessions.values() if one.registered and not one.hub]
         if not any(one is not session for one in others):
-            self._began = time.monotonic()  # the hub was cut off: all that were here are on their way back
+            self._began = self._clock.monotonic()  # the hub was cut off: all that were here are on their way back
         place, limit = session.registration.gossip, self._swarms.message_bytes
         if not self._swarms.enabled or not session.registration.gossips or place is None:
             return
@@ -242,16 +248,16 @@ class SwarmMembers(Part):
             why = f"its gossip messages have at most {place.max} bytes, this realm's {limit} (gossip.message_bytes)"
             self._sessions.complain(session.peer, "NO_SWARM", f"{why}; it gets every topic by stream", None)
             return
-        now = time.monotonic()
+        now = self._clock.monotonic()
         try:
             self.peers.registered(session, place, now)
         except ValueError as error:
             self._sessions.complain(session.peer, "VALIDATION_ERROR", f"hub.register: gossip: {error}", None)
             return
-        self._swarms.due(self.peers.next_due())
+        self._swarms.touch()
         if len(self._sharing(session)) > 1:
-            wait = 2 * self._router.limits.idle_timeout  # a connection that broke is here for one after it was replaced
-            asyncio.get_running_loop().call_later(wait, self._tell_of_shared_key, session)
+            wait = 2 * self._idle_timeout  # a connection that broke is here for one after it was replaced
+            self._clock.call_later(wait, self._tell_of_shared_key, session)
         self.subscribed(session, self._swarms.topics.subscriptions.patterns(session.peer))
 
     def _sharing(self, session: Session) -> list[Session]:
@@ -274,16 +280,16 @@ class SwarmMembers(Part):
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:
         """Its connection ended."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         for swarm in list(self._swarms.by_topic.values()):
             swarm.gone(session.peer, now)
         self.peers.gone(session, code, now)
-        self._swarms.due(self.peers.next_due())
+        self._swarms.touch()
 
     def access_changed(self, sessions: Sequence[Session]) -> None:
         """The lists of who may do what are others now: who must not hear a topic any more leaves it, and what it knew
         of is worth nothing."""
-        now, admission = time.monotonic(), self._router.admission
+        now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
         out = {one for one in self.peers.node_ids() if not admission.admits(one)}
         # Nothing but a ban takes admission away, so these are all that were told of a swarm and must not hear it now.
@@ -304,12 +310,10 @@ class SwarmMembers(Part):
             swarm.authors_changed(now)
         self.flush(now)
         self._swarms.due(now)
-        if not self._swarms.realm.adopting:
-            self._router.links.changed()
 
     def adopt(self, out: frozenset[str]) -> None:
         """Another hub of the realm has told of hubs and generations: swarms move to theirs, ``out`` stay behind."""
-        now, realm = time.monotonic(), self._swarms.realm
+        now, realm = self._clock.monotonic(), self._swarms.realm
         self.peers.hubs_changed(realm.hubs, now)
         for swarm in list(self._swarms.by_topic.values()):
             if (generation := realm.generation(swarm.topic)) > swarm.overlay.generation:

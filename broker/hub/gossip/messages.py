@@ -9,44 +9,68 @@ from __future__ import annotations
 
 import base64
 import binascii
-import time
-from typing import TYPE_CHECKING, Any, Final
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
-from broker import _gossip_ext as ext
+from broker.clock import Clock
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.repairs import DENIALS
 from broker.hub.gossip.swarm import TopicSwarm
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Part
+from broker.hub.realm.realm import ticket_at
 from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.codec import Message
 from broker.protocol.gossip import overlay
+from broker.protocol.gossip.references import Frame
+from broker.protocol.topics.positions import origin
 from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
-if TYPE_CHECKING:
-    from broker.hub.router import Router
+__all__ = ["OpenBatch", "SwarmMessages"]
 
-__all__ = ["SwarmMessages"]
+log = logging.getLogger("broker.hub")
 
+OpenBatch = Callable[[str, bytes, Sequence[str]], tuple[str, str, int, list[Frame]]]
+"""``ext.open_batch``."""
+
+MAX_BOOTSTRAP: Final = 16
 MAX_GENERATION: Final = 2**53
 MAX_BATCH: Final = 90_000
 """Characters of a batch, whose parts are held until the last is there: the largest gossip message is 64 KiB."""
 
 
 class SwarmMessages(Part):
-    """What spokes say about swarms."""
+    """What spokes and other hubs say about swarms."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions, self._swarms = router, router.sessions, router.swarms
+    def __init__(
+        self, sessions: Sessions, swarms: Swarms, metrics: HubMetrics, clock: Clock, open_batch: OpenBatch
+    ) -> None:
+        self._sessions, self._swarms, self._metrics, self._clock = sessions, swarms, metrics, clock
+        self._open_batch = open_batch
         self.controls = {
             "topic.swarm": self.swarm,
             "topic.batch": self.batch,
             "topic.lost": self.lost,
+            "hub.peers": self._peers,
         }
+
+    def settle(self, now: float) -> None:
+        self._swarms.touch()
+
+    def subscribed(self, session: Session, patterns: Sequence[str]) -> None:
+        self._swarms.members.subscribed(session, patterns)
+
+    def unsubscribed(self, peer: int) -> None:
+        self._swarms.members.unsubscribed(peer)
 
     def swarm(self, session: Session, detail: Any) -> None:
         """A spoke hears a swarm, or does not, or wants one."""
         if session.hub and isinstance(detail, dict) and "id" in detail:
-            self._router.links.invited(session, detail)
+            self._invited(session, detail)
             return
         match detail:
             case {"topic": str(topic), "generation": int(generation), "joined": bool(joined)} if (
@@ -62,7 +86,7 @@ class SwarmMessages(Part):
     def _swarm(
         self, session: Session, topic: str, generation: int, *, joined: bool, want: bool, lagged: bool = False
     ) -> None:
-        swarms, now = self._swarms, time.monotonic()
+        swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
         if not joined and not want:
             if swarm is not None:
@@ -135,13 +159,13 @@ class SwarmMessages(Part):
         if (swarm := swarms.by_topic.get(topic)) is None or session.peer not in swarm.overlay:
             return
         try:
-            author, epoch, first, frames = ext.open_batch(
+            author, epoch, first, frames = self._open_batch(
                 topic, base64.b64decode(data, validate=True), swarms.realm.hubs
             )
         except (ValueError, binascii.Error) as error:
             self._sessions.complain(session.peer, "VALIDATION_ERROR", f"topic.batch: {error}", topic)
             return
-        if swarm.holes.was_asked((author, epoch)) and swarms.members.may_publish(author, topic):
+        if swarm.repairs.was_asked((author, epoch)) and swarms.members.may_publish(author, topic):
             swarms.taken(swarm, author, swarm.batch(author, epoch, first, frames))
 
     def lost(self, session: Session, detail: Any) -> None:
@@ -157,27 +181,27 @@ class SwarmMessages(Part):
                 pass
             case _:
                 raise FrameError("topic.lost needs topic, author, epoch, from, to", close_code=CloseCode.BAD_MESSAGE)
-        swarm, key, now = self._swarms.by_topic.get(topic), (author, epoch), time.monotonic()
-        if swarm is None or not swarm.holes.was_asked(key):
+        swarm, key, now = self._swarms.by_topic.get(topic), (author, epoch), self._clock.monotonic()
+        if swarm is None or not swarm.repairs.was_asked(key):
             return
         owner = swarm.channel.authors.get(key)
         its_own = author == session.node_id and owner == session.peer
         if swarm.shared and (session.hub or its_own):
             # It has passed that hub's ring, or its author's memory: what no hub of the realm has any more is lost, as
             # with one hub. One that is away may have it until the hole is given up.
-            hubs = [one.peer for one in self._router.links.sessions()]
+            hubs = [one.peer for one in self._sessions.hubs()]
             asked = {*hubs, *([owner] if owner in self._sessions else [])}
             whole = len(hubs) >= len(self._swarms.realm.others)
-            gone = swarm.holes.denied(key, session.peer, first, last, lambda peers: whole and asked.issubset(peers))
+            gone = swarm.repairs.denied(key, session.peer, first, last, lambda peers: whole and asked.issubset(peers))
             if gone is None and its_own:
                 swarm.spare(key, first, last)
-                swarm.holes.ask(key, first, last, None, (), hubs)
+                swarm.repairs.ask(key, first, last, None, (), hubs)
         elif its_own:
             gone = first, last
         elif session.peer in swarm.overlay and not swarm.shared and self._swarms.members.is_gone(author, now):
             # Where there are other hubs, its author may be at one of them.
             most = min(DENIALS, len(swarm.overlay.joined()))
-            gone = swarm.holes.denied(key, session.peer, first, last, lambda peers: len(peers) >= most)
+            gone = swarm.repairs.denied(key, session.peer, first, last, lambda peers: len(peers) >= most)
         else:
             return
         if gone is not None:
@@ -197,8 +221,60 @@ class SwarmMessages(Part):
             options = swarms.topics.subscriptions.match(topic).get(session.peer)
             if options is None or options.policy != "block":
                 return
-            if swarm.pacing.heard(key, session.peer, seq, options.patience, time.monotonic()):
+            if swarm.pacing.heard(key, session.peer, seq, options.patience, self._clock.monotonic()):
                 swarms.topics.pace(swarm.channel, author, epoch)
         else:  # its author would send again what the hub does not have
-            swarm.holes.reported(key, session.peer, seq, swarm.top(key), time.monotonic())
+            swarm.repairs.reported(key, session.peer, seq, swarm.top(key), self._clock.monotonic())
             swarms.touched(swarm)
+
+    # -- what other hubs say
+
+    def _peers(self, session: Session, detail: Any) -> None:
+        match detail:
+            case {"add": list(add), "remove": list(remove), "full": bool(full)} if session.hub and all(
+                type(one) is str and len(one) == 64 for one in (*add, *remove)
+            ):
+                peers = self._swarms.members.peers
+                if left_out := peers.heard(session.node_id, add, remove, full, self._clock.monotonic()):
+                    self._metrics.limited("remote_peers")
+                    log.warning("%d peers of %s are left out: too many", left_out, session.name)
+            case _:
+                raise FrameError("hub.peers needs add, remove and full, from a hub", close_code=CloseCode.BAD_MESSAGE)
+
+    def _invited(self, session: Session, detail: Any) -> None:
+        """Another hub has a topic and invites this one into its swarm."""
+        match detail:
+            case {"topic": str(topic), "id": str(), "generation": int(generation), "bootstrap": list(bootstrap)}:
+                pass
+            case {"topic": str(), "id": None}:
+                return  # it ends there; here it ends when nobody wants it
+            case _:
+                raise FrameError("topic.swarm needs topic, id and bootstrap", close_code=CloseCode.BAD_MESSAGE)
+        swarms = self._swarms
+        known: list[str] = []
+        for place in bootstrap[:MAX_BOOTSTRAP]:
+            one = ticket_at(place)
+            if one is not None and one.node_id != swarms.realm.hub:
+                swarms.endpoint.learn(one.node_id, list(one.addrs), list(one.relays))
+                known.append(one.node_id)
+        try:
+            swarm = swarms.open(swarms.topics.channel(topic), shared=True)
+        except TopicError as error:
+            self._sessions.complain(session.peer, error.code, str(error), topic)
+            return
+        if swarm is None or swarm.handle is None:
+            self._sessions.complain(session.peer, "NO_SWARM", "this hub has too many swarms, or does not gossip", topic)
+            return
+        swarm.handle.join_peers(known)
+        swarms.members.authors_elsewhere(swarm, detail.get("authors"), self._clock.monotonic())
+        swarms.invite_hub(session, swarm)
+        answer = {"topic": topic, "generation": generation, "joined": True, "neighbours": 1}
+        self._sessions.send(session.peer, "topic.swarm", answer)
+
+    def relayed(self, session: Session, message: Message, frame: bytes) -> None:
+        """An event that was asked of another hub: what it had in its ring."""
+        place = origin(message.meta)
+        swarm = self._swarms.by_topic.get(message.type)
+        if swarm is None or place is None or not self._swarms.members.may_publish(place.author, message.type):
+            return
+        swarm.from_gossip(place.author, place.epoch, place.seq, [frame])

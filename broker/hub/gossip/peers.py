@@ -19,6 +19,7 @@ from broker.hub.session import Session
 from broker.protocol.chunks import parts
 from broker.protocol.registration import GossipPlace
 from broker.protocol.wire import CloseCode
+from broker.transport import Transport
 
 __all__ = ["Peers"]
 
@@ -39,9 +40,15 @@ class Peers:
     at most ``most`` bytes."""
 
     def __init__(
-        self, endpoint: ext.Endpoint, hubs: Iterable[str], queue: Callable[[int, bytes], None], *, most: int
+        self,
+        transport: Transport,
+        endpoint: ext.Endpoint,
+        hubs: Iterable[str],
+        queue: Callable[[int, bytes], None],
+        *,
+        most: int,
     ) -> None:
-        self._endpoint, self._queue, self._most = endpoint, queue, most
+        self._transport, self._endpoint, self._queue, self._most = transport, endpoint, queue, most
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
         """Connections of spokes that can gossip."""
@@ -127,7 +134,7 @@ class Peers:
         """A spoke that can gossip is there, or has said anew where it is. ValueError when nobody could dial that."""
         node_id = session.node_id
         addrs = list(place.addrs)
-        stats = self._endpoint.stats(session.peer)
+        stats = self._transport.stats(session.peer)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs.append(stats.remote_addr)  # behind a NAT it does not know this one itself
         self._endpoint.learn(node_id, addrs, list(place.relays))

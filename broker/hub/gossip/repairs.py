@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from broker.protocol.topics.authors import MAX_AUTHORS
 
-__all__ = ["Holes"]
+__all__ = ["Repairs"]
 
 DENIALS: Final = 3
 """Members that say they do not have a range, or all there are, before it is lost."""
@@ -55,7 +55,7 @@ class _Refill:
         self.asks = 0
 
 
-class Holes:
+class Repairs:
     """One topic's. ``ask(peer, detail)`` sends ``topic.repair``."""
 
     def __init__(self, topic: str, ask: Ask) -> None:

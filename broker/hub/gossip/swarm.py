@@ -10,15 +10,16 @@ from __future__ import annotations
 
 import logging
 import re
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from broker import _gossip_ext as ext
+from broker.clock import Clock
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.forwards import Forwards, Heads
-from broker.hub.gossip.repairs import Holes, Key
-from broker.hub.topics.channel import Channel
+from broker.hub.gossip.repairs import Key, Repairs
+from broker.hub.part import earliest
+from broker.hub.topics.channel import Channel, Found, Intake
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.carrier import Carrier
@@ -42,6 +43,8 @@ HOLD: Final = 0.1
 """Seconds after new lists of authors in which members get them: what a new author sends before would be refused."""
 LINGER: Final = 2.0
 """Seconds after the swarm is left in which what comes by stream is still put in order with what came by gossip."""
+HELD: Final = 64
+"""Events given at a time of those that wait behind a hole of the hub's own."""
 
 EPOCH: Final = re.compile("[0-9a-f]{16}")
 """What a signed batch can carry."""
@@ -51,18 +54,26 @@ log = logging.getLogger("broker.hub")
 Item = tuple[Key, int, bytes]
 
 
-class TopicSwarm:
-    """See the module."""
+class TopicSwarm(Intake):
+    """The intake of a topic while it travels by gossip."""
+
+    name = "gossip"
 
     def __init__(
-        self, swarms: Swarms, channel: Channel, carrier: Carrier, authors: dict[str, None] | None = None
+        self,
+        swarms: Swarms,
+        channel: Channel,
+        carrier: Carrier,
+        authors: dict[str, None] | None,
+        clock: Clock,
+        make_sequences: Callable[..., Sequences[Item]],
     ) -> None:
-        self._swarms, self.channel, self.carrier = swarms, channel, carrier
+        self._swarms, self.channel, self.carrier, self._clock = swarms, channel, carrier, clock
         self.topic = channel.topic
         self.overlay = self._new_overlay()
         self.handles: dict[int, ext.Swarm] = {}
         """By generation, the present one last."""
-        self.sequences: Sequences[Item] = Sequences(since="start", patience={self.topic: REORDERED})
+        self.sequences = make_sequences(since="start", patience={self.topic: REORDERED})
         self.named = Named(ext.event_hash)
         self.pacing = Pacing()
         self.authors = authors
@@ -74,13 +85,13 @@ class TopicSwarm:
         self._again: dict[Key, None] = {}
         """Sequences of which the batch brought what the hub has: their authors do not know that."""
         self._forwards, self._heads = Forwards(), Heads()
-        self.holes = Holes(self.topic, swarms.ask)
+        self.repairs = Repairs(self.topic, swarms.ask)
         self._beats = Beats()
         self._hold_until = 0.0
         """Nothing is put into the swarm before its members have the new lists."""
         self._over_at: float | None = None
         for author, epoch, seq in channel.ring.heads():
-            self.sequences.begin(self.topic, author, epoch, seq + 1, time.monotonic())
+            self.sequences.begin(self.topic, author, epoch, seq + 1, self._clock.monotonic())
 
     # -- life
 
@@ -105,7 +116,9 @@ class TopicSwarm:
     @property
     def over(self) -> bool:
         """Nothing is left of it."""
-        return self._over_at is not None and time.monotonic() >= self._over_at and self.sequences.next_due() is None
+        return (
+            self._over_at is not None and self._clock.monotonic() >= self._over_at and self.sequences.next_due() is None
+        )
 
     def close(self) -> None:
         """Leaves at once, whoever is in it: the topic is closed, or the hub stops. What waits behind a hole goes on,
@@ -118,7 +131,7 @@ class TopicSwarm:
             self._leave(generation)
         for peer in self.overlay.members():
             self._swarms.members.dismiss(self, peer)
-        self.channel.swarm = None
+        self._swarms.topics.install(self.channel, None)
         self.channel.by_gossip.clear()
         self._release(True)
         self._swarms.closed(self)
@@ -132,7 +145,7 @@ class TopicSwarm:
             match effect:
                 case overlay.Tell(peer, bootstrap):
                     swarms.members.tell(self, peer, bootstrap)
-                    if self.overlay.settles(now := time.monotonic()):
+                    if self.overlay.settles(now := self._clock.monotonic()):
                         self._beats.told(now, len(self.overlay))
                 case overlay.Dismiss(peer):
                     if peer not in self.overlay:
@@ -150,7 +163,7 @@ class TopicSwarm:
                 case overlay.Leave(generation):
                     self._leave(generation)
                 case overlay.Finished():
-                    self._over_at = time.monotonic() + LINGER
+                    self._over_at = self._clock.monotonic() + LINGER
 
     def _leave(self, generation: int) -> None:
         handle = self.handles.pop(generation)
@@ -161,7 +174,7 @@ class TopicSwarm:
         """A connection ended."""
         self.channel.by_gossip.discard(peer)
         self.carrier.unpin(peer)
-        self.holes.gone(peer)
+        self.repairs.gone(peer)
         self.pacing.gone(peer)
         self.step(overlay.Gone(peer), now)
 
@@ -199,9 +212,9 @@ class TopicSwarm:
 
     # -- what comes in
 
-    def from_stream(self, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
+    def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
         """An event that came over its author's connection."""
-        now, key = time.monotonic(), (author, epoch)
+        now, key = self._clock.monotonic(), (author, epoch)
         check_seq(seq, 1)
         if self.channel.authors.get(key) != peer:
             if not EPOCH.fullmatch(epoch):
@@ -253,7 +266,7 @@ class TopicSwarm:
     def from_gossip(self, author: str, epoch: str, first: int, frames: list[Frame], *, asked: bool = False) -> int:
         """A batch of consecutive events, signed by or for their author. Returns how many events it had; 0: one is no
         JSON, or not the one that was named."""
-        now, key = time.monotonic(), (author, epoch)
+        now, key = self._clock.monotonic(), (author, epoch)
         last = first + len(frames) - 1
         check_seq(last, 1)
         found = list(runs(first, frames))
@@ -293,7 +306,7 @@ class TopicSwarm:
 
     def head(self, author: str, epoch: str, seq: int) -> None:
         """The swarm says how far a sequence is, signed."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         check_seq(seq, 0)
         if seq:
             self._hear((author, epoch), seq)
@@ -302,7 +315,7 @@ class TopicSwarm:
 
     def announced(self, peer: int, author: str, epoch: str, first: int, gossiped: int) -> None:
         """An author that (re)connects holds its events from ``first`` on. Gossip has had those up to ``gossiped``."""
-        now, key = time.monotonic(), (author, epoch)
+        now, key = self._clock.monotonic(), (author, epoch)
         self.pacing.forget(key)
         if gossiped:
             self._hear(key, gossiped)
@@ -313,7 +326,7 @@ class TopicSwarm:
 
     def lost(self, key: Key, first: int, last: int) -> None:
         """Nobody has these any more."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         self._take(key, self.sequences.lost(self.topic, *key, first, last, now), now)
         self._show_given_up(key)
         self._swarms.touched(self)
@@ -374,11 +387,11 @@ class TopicSwarm:
         if self._given_up(key):
             self._show_lost_beginning(key, self.top(key) + 1)
             self._swarms.topics.goes_to(self.channel, *key, self.top(key))
-            self.tell_hubs(key, self.top(key))
+            self.coming(key, self.top(key))
 
-    def tell_hubs(self, key: Key, seq: int) -> None:
-        """How far a sequence is, where the swarm may not have told them."""
-        self._swarms.router.links.head(self.topic, *key, seq)
+    def coming(self, key: Key, seq: int) -> None:
+        """How far a sequence is, of which the swarm may not have told other hubs."""
+        self._swarms.tell_hubs(self.topic, *key, seq)
 
     def hub_came(self, now: float) -> None:
         """Another hub can be asked for what is missing."""
@@ -405,7 +418,7 @@ class TopicSwarm:
         if handle is None or not self._forwards:
             self._release(True)
             return
-        if time.monotonic() < self._hold_until:
+        if self._clock.monotonic() < self._hold_until:
             return
         others = [other for other in self.handles.values() if other is not handle]
         self._release(self._forwards.flush(handle, others))
@@ -416,6 +429,17 @@ class TopicSwarm:
             channel.withheld = False
             self._swarms.topics.released(channel)
         channel.withheld = not free
+
+    def beyond(self, author: str, epoch: str, first: int, last: int) -> Found:
+        """The hub may miss what comes before, and go on asking for it for as long as its subscribers ask for this."""
+        items, gone, following = self.sequences.beyond(self.topic, author, epoch, first, last, HELD)
+        return [frame for _, _, frame in items], gone, following
+
+    def acknowledged(self, events: int) -> None:
+        self.pacing.acknowledged(events, self._clock.monotonic())
+
+    def window(self, key: Key, seq: int) -> int | None:
+        return self.pacing.window(key, seq, self._clock.monotonic())
 
     def served(self) -> None:
         """Somebody has asked for a repair."""
@@ -437,7 +461,7 @@ class TopicSwarm:
             return
         for (author, epoch), seq in self._heads.due(now):
             handle.head(epoch, seq, author=author)
-            self.tell_hubs((author, epoch), seq)
+            self.coming((author, epoch), seq)
         if self._beats.tick(now, len(self.overlay), settling=self.overlay.settles(now)):
             for one in self.handles.values():
                 one.head(self._swarms.epoch, 0)
@@ -450,7 +474,7 @@ class TopicSwarm:
         if (due := sequences.next_due()) is not None and due <= now:
             for repair in sequences.wanted(now):
                 key = repair.author, repair.epoch
-                self.holes.ask(key, repair.a, repair.b, *self._swarms.members.who_has(self, key))
+                self.repairs.ask(key, repair.a, repair.b, *self._swarms.members.who_has(self, key))
             for item in sequences.expire(now):
                 self._take(item[0], [item], now)
             for key in [(one.author, one.epoch) for one in sequences.changed()]:
@@ -459,7 +483,7 @@ class TopicSwarm:
 
     def _refill(self, now: float) -> None:
         """What members reported is asked of them when the author is not there to send it: it has more of it."""
-        members, holes = self._swarms.members, self.holes
+        members, holes = self._swarms.members, self.repairs
         for key in holes.refilling():
             if members.connection(key[0]) is not None:
                 holes.forget(key)
@@ -471,13 +495,13 @@ class TopicSwarm:
     def next_due(self) -> float | None:
         """When :meth:`tick` has something to do."""
         holes = self.sequences.next_due()
-        dues = [self.overlay.next_due(), self.holes.next_due(), self.pacing.next_due(), holes]
+        dues = [self.overlay.next_due(), self.repairs.next_due(), self.pacing.next_due(), holes]
         dues.append(self._over_at if holes is None else None)
         if self.handles:
             dues += [self._beats.due, self._heads.next_due()]
         if self._forwards and not self.channel.withheld:
             dues.append(self._hold_until)
-        return min((due for due in dues if due is not None), default=None)
+        return earliest(*dues)
 
 
 def _runs(items: list[Item]) -> Iterator[tuple[int, list[bytes]]]:

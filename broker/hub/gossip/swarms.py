@@ -8,29 +8,34 @@ A topic gets a swarm when the config says so, when a spoke asks for one, or when
 from __future__ import annotations
 
 import logging
-import random
-import secrets
-import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.clock import Clock
+from broker.config import HubConfig
 from broker.config_values import relay_url
+from broker.hub.access.admission import Admission
+from broker.hub.access.limits import Limits
 from broker.hub.gossip.members import SwarmMembers
+from broker.hub.gossip.peers import Peers
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.metrics.gossip import SwarmTotals
-from broker.hub.part import Part
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Agenda, Part, earliest
 from broker.hub.realm.realm import Realm
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
+from broker.hub.topics.topics import Topics
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS, Budget, Carrier, Choice, Load, weigh
 from broker.protocol.gossip.references import Frame
 from broker.protocol.registration import GossipPlace
 from broker.protocol.topics.names import matches
-
-if TYPE_CHECKING:
-    from broker.config import HubConfig
-    from broker.hub.router import Router
+from broker.protocol.topics.sequence import Sequences
+from broker.transport import Transport
 
 __all__ = ["Swarms"]
 
@@ -50,20 +55,39 @@ KEEP_BYTES: Final = 65_536
 
 
 class Swarms(Part):
-    """All swarms of a hub; the border's SwarmHandler. ``queue`` hands an encoded message to a connection."""
+    """All swarms of a hub; the border's SwarmHandler."""
 
-    def __init__(self, router: Router, config: HubConfig, realm: Realm, *, queue: Callable[[int, bytes], None]) -> None:
-        self.router, self.realm, self.queue = router, realm, queue
+    def __init__(
+        self,
+        config: HubConfig,
+        transport: Transport,
+        endpoint: ext.Endpoint,
+        sessions: Sessions,
+        topics: Topics,
+        realm: Realm,
+        admission: Admission,
+        limits: Limits,
+        metrics: HubMetrics,
+        agenda: Agenda,
+        clock: Clock,
+        chance: Random,
+        *,
+        make_sequences: Callable[..., Sequences[Any]],
+    ) -> None:
+        self.endpoint, self._sessions, self.topics, self.realm = endpoint, sessions, topics, realm
+        self._limits, self._metrics, self._agenda, self._clock = limits, metrics, agenda, clock
+        self._chance = chance
+        self._make_sequences = make_sequences
         self._config = config.topics
         self._relays = config.relays
         self.enabled, self.message_bytes = config.gossip.enabled, config.gossip.message_bytes
-        self.node_id = router.endpoint.node_id
-        self.epoch = secrets.token_hex(8)
+        self.node_id = endpoint.node_id
+        self.epoch = self._chance.randbytes(8).hex()
         """Of the heartbeats."""
-        self.topics = router.topics
         self.by_topic: dict[str, TopicSwarm] = {}
         self.totals = SwarmTotals()
-        self.members = SwarmMembers(self)
+        peers = Peers(transport, endpoint, realm.hubs, sessions.queue, most=sessions.max_frame_bytes)
+        self.members = SwarmMembers(self, peers, sessions, admission, clock, chance, config.limits.idle_timeout)
         self._budget = Budget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -71,27 +95,12 @@ class Swarms(Part):
         """What topics had published at the last look."""
         self._given_up: dict[str, None] = {}
         """Topics that no swarm can carry."""
-        self._looked_at = time.monotonic()
-        self._loop: Any = None
-        self._timer: Any = None
-        self._timer_at = 0.0
-        router.metrics.swarms = lambda: self.totals.families(self.by_topic.values())
-        self.topics.in_a_realm = lambda: realm.shared
-        if self.enabled:
-            self.topics.on_open = self._opened
+        self._looked_at = self._clock.monotonic()
+        self._due: float | None = None
 
     # -- life
 
-    def start(self, loop: Any) -> None:
-        self._loop = loop
-        if self.enabled:
-            self.due(time.monotonic() + LOOK)
-
     def stop(self) -> None:
-        self._loop = None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         for swarm in self.by_topic.values():
             for handle in swarm.handles.values():
                 handle.leave()
@@ -105,7 +114,7 @@ class Swarms(Part):
         """Where this hub is, for ``hub.register`` and as bootstrap."""
         if not self.enabled:
             return None
-        endpoint = self.router.endpoint
+        endpoint = self.endpoint
         # A spoke takes some of them, and home is where the hub is reached.
         relays = dict.fromkeys(map(relay_url, (*endpoint.relay_urls(), *self._relays)))
         return GossipPlace(addrs=tuple(endpoint.addrs()), relays=tuple(relays), max=self.message_bytes)
@@ -119,7 +128,7 @@ class Swarms(Part):
         found = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
         return self._config.carriers[max(found, key=len)] if found else self._config.carrier
 
-    def _opened(self, channel: Channel) -> None:
+    def topic_opened(self, channel: Channel) -> None:
         if self.realm.shared:
             self.open(channel, shared=True)
         elif self.choice(channel.topic) == "gossip":
@@ -130,27 +139,26 @@ class Swarms(Part):
         ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream."""
         swarm, choice = self.by_topic.get(channel.topic), self.choice(channel.topic)
         if swarm is not None and shared and swarm.handle is None:
-            swarm.begin(time.monotonic())  # it ended a moment ago
+            swarm.begin(self._clock.monotonic())  # it ended a moment ago
         if swarm is not None or not self.enabled or (choice == "stream" and not shared):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
-            self.router.metrics.limited("swarms")
+            self._metrics.limited("swarms")
             log.warning("%s goes by stream: %d topics have a swarm, which is the limit", channel.topic, MAX_SWARMS)
             return None
         authors = self.members.authors_of(channel)
         if authors is not None and len(authors) > self.members.most_authors:
             self._keep_to_stream(channel.topic, f"more than {self.members.most_authors} authors publish to it")
             return None
-        self.topics.settle(channel)
-        swarm = TopicSwarm(self, channel, Carrier(choice, self._budget), authors)
+        swarm = TopicSwarm(self, channel, Carrier(choice, self._budget), authors, self._clock, self._make_sequences)
         swarm.carrier.found()
-        self.by_topic[channel.topic] = channel.swarm = swarm
-        channel.counters = self.router.metrics.topic(channel.topic, "gossip")
+        self.by_topic[channel.topic] = swarm
+        self.topics.install(channel, swarm)
         self.totals.switches["gossip"] += 1
-        swarm.begin(time.monotonic())
+        swarm.begin(self._clock.monotonic())
         self.touched(swarm)
-        self.due(time.monotonic())
-        self.router.links.opened(channel.topic)
+        self.due(self._clock.monotonic())
+        self._invite_hubs(swarm)
         return swarm
 
     def want(self, topic: str) -> TopicSwarm | None:
@@ -167,15 +175,13 @@ class Swarms(Part):
 
     def _keep_to_stream(self, topic: str, why: str) -> None:
         log.warning("%s goes by stream: %s", topic, why)
-        self.router.metrics.limited("swarm_authors")
+        self._metrics.limited("swarm_authors")
         if len(self._given_up) >= MAX_GIVEN_UP:
             del self._given_up[next(iter(self._given_up))]
         self._given_up[topic] = None
 
     def closed(self, swarm: TopicSwarm) -> None:
         """It is over: the topic goes by stream alone."""
-        self.topics.settle(swarm.channel)
-        swarm.channel.counters = self.router.metrics.topic(swarm.topic)
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
         self.members.forget(swarm.topic)
@@ -187,13 +193,12 @@ class Swarms(Part):
         """Whether topics should change their carrier."""
         channels, loads = self.topics.channels, self._loads(self._moved(now))
         for topic in weigh(loads, self._budget, now):
-            channel = channels[topic]
-            if channel.swarm is None:
+            if (swarm := self.by_topic.get(topic)) is None:
                 log.info("%s goes by gossip: the streams cost more than topics.uplink_bytes or cpu_deliveries", topic)
-                self.open(channel)
-            elif not channel.swarm.carrier.gossip:
+                self.open(channels[topic])
+            elif not swarm.carrier.gossip:
                 log.info("%s goes back to streams", topic)
-                channel.swarm.end(now)
+                swarm.end(now)
 
     def _moved(self, now: float) -> dict[str, float]:
         """Events a second since the last look: of topics that had any, and of those over gossip."""
@@ -215,8 +220,8 @@ class Swarms(Part):
         enough = len(self.members.peers.sessions) >= LEAST_SUBSCRIBERS
         for topic, events in moved.items():
             channel = self.topics.channels[topic]
-            if channel.swarm is not None:
-                carrier = channel.swarm.carrier
+            if (swarm := self.by_topic.get(topic)) is not None:
+                carrier = swarm.carrier
             elif enough and self.choice(topic) == "auto":
                 carrier = Carrier("auto", self._budget)
             else:
@@ -229,11 +234,11 @@ class Swarms(Part):
     # -- what a topic's swarm asks for (swarm.py)
 
     def choose(self, among: Sequence[str], most: int) -> list[str]:
-        return random.sample(among, min(most, len(among)))
+        return self._chance.sample(among, min(most, len(among)))
 
     def join(self, swarm: TopicSwarm, generation: int) -> ext.Swarm:
         members = self.members.node_ids(swarm.overlay.members())
-        handle = self.router.endpoint.join(
+        handle = self.endpoint.join(
             swarm.topic,
             self.realm.id(swarm.topic, generation),
             self.choose(members, overlay.BOOTSTRAP),
@@ -253,23 +258,48 @@ class Swarms(Part):
 
     def ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
         """An author need not wait, or send again, up to a number."""
-        self.router.sessions.send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": seq})
+        self._sessions.send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": seq})
 
     def ask(self, peer: int, detail: dict[str, Any]) -> None:
         self.totals.repairs_asked += 1
-        self.router.sessions.send(peer, "topic.repair", detail)
+        self._sessions.send(peer, "topic.repair", detail)
 
     def touched(self, swarm: TopicSwarm) -> None:
         """Something of it has to be sent, or will be due."""
         self._touched[swarm] = None
+        self._agenda.touch(self)
+
+    # -- the realm's other hubs
+
+    def share(self, hub: Session) -> None:
+        """Another hub has come: every topic here becomes one of the realm's, and it a member of its swarm."""
+        for known in self.by_topic.values():
+            known.hub_came(self._clock.monotonic())
+        for channel in list(self.topics.channels.values()):
+            if (swarm := self.open(channel, shared=True)) is not None:
+                self.invite_hub(hub, swarm)
+
+    def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
+        swarm.carrier.share(hub.peer)
+        self.members.admit(swarm, hub.peer, reads=True, now=self._clock.monotonic())
+
+    def _invite_hubs(self, swarm: TopicSwarm) -> None:
+        for hub in self._sessions.hubs():
+            self.invite_hub(hub, swarm)
+
+    def tell_hubs(self, topic: str, author: str, epoch: str, seq: int) -> None:
+        """How far a sequence is: they need not have heard it in the swarm."""
+        for hub in self._sessions.hubs():
+            self._sessions.send(hub.peer, "topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": seq})
 
     # -- broker.border.SwarmHandler
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (one := self._by_id.get(swarm)) is not None:
             log.debug("%s: neighbour %s %s", one.topic, node_id[:10], "up" if up else "down")
-            if up:
-                self.router.links.neighbour(node_id, one)
+            for session in self._sessions.by_node.get(node_id, {}).values():
+                if up and session.hub:  # what it does not have by now it will not hear
+                    self.topics.readers.tell_heads(one.channel, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
         one = self._by_id.get(swarm)
@@ -283,7 +313,7 @@ class Swarms(Part):
             self.totals.contradicted += 1
             log.warning("%s: a batch of %s is not what it says; it is dropped", swarm.topic, author[:10])
         elif (peer := self.members.connection(author)) is not None:
-            self.router.of_node.published(self.router.sessions[peer], count)
+            self._limits.published(self._sessions[peer], count)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         one = self._by_id.get(swarm)
@@ -292,7 +322,7 @@ class Swarms(Part):
 
     def lagged(self, swarm: int) -> None:
         if (one := self._by_id.get(swarm)) is not None:
-            one.pacing.overrun(time.monotonic())
+            one.pacing.overrun(self._clock.monotonic())
 
     def swarm_drained(self, swarm: int) -> None:
         if (one := self._by_id.get(swarm)) is not None:
@@ -300,38 +330,31 @@ class Swarms(Part):
 
     # -- time
 
-    def settle(self) -> None:
-        """After each batch from the network: what it brought for swarms goes out."""
-        if not self._touched and not self.members.waiting:
-            return
-        now = time.monotonic()
+    def touch(self) -> None:
+        """Something may have to be told, or will be due."""
+        self._agenda.touch(self)
+
+    def due(self, at: float) -> None:
+        """There is something to do then."""
+        self._due = earliest(self._due, at)
+        self._agenda.touch(self)
+
+    def settle(self, now: float) -> float | None:
+        """What the batch brought for swarms goes out."""
+        if not self.enabled:
+            return None
         self.members.flush(now)
-        dues = [self.members.peers.next_due()]
+        dues = [self._due, self._looked_at + LOOK, self.members.peers.next_due()]
+        self._due = None
         while self._touched:
             swarm = next(iter(self._touched))
             del self._touched[swarm]
             swarm.flush()
             dues.append(swarm.next_due())
-        self.due(min((due for due in dues if due is not None), default=None))
+        self.topics.touch()
+        return max(earliest(*dues) or now, now + SOONEST)
 
-    def due(self, at: float | None) -> None:
-        """There is something to do then."""
-        if at is None or self._loop is None or (self._timer is not None and self._timer_at <= at):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._loop.call_later(max(at - time.monotonic(), SOONEST), self._tick)
-
-    def _tick(self) -> None:
-        self._timer = None
-        now = time.monotonic()
-        try:
-            self._turn(now)
-        finally:  # also after a bug of ours
-            self.due(now + LOOK)
-
-    def _turn(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         self.members.peers.tick(now)
         if now >= self._looked_at + LOOK:
             self._look(now)
@@ -341,14 +364,12 @@ class Swarms(Part):
                 self._over(swarm, now)
             else:
                 self.touched(swarm)
-        self.router.settle()
-        self.due(self._looked_at + LOOK)
 
     def _over(self, swarm: TopicSwarm, now: float) -> None:
         """Everybody has left. It may be wanted again by now."""
         if swarm.carrier.gossip:
             swarm.begin(now)
             self.touched(swarm)
-            self.router.links.opened(swarm.topic)
+            self._invite_hubs(swarm)
         else:
             swarm.close()

@@ -206,6 +206,8 @@ class HubGauges:
     overview: ext.Overview | None = None
     datagrams_refused: Mapping[str, int] = field(default_factory=dict)
     """Datagrams that came and were not passed on, by reason. Only grows."""
+    swarms: Iterable[Metric] = ()
+    """What there is to tell of topics over gossip (gossip.py)."""
 
 
 _GAUGES: Final = {
@@ -232,8 +234,6 @@ class HubMetrics(Collector):
         gauges: Callable[[], HubGauges] = HubGauges,
     ) -> None:
         self.gauges = gauges
-        self.swarms: Callable[[], Iterable[Metric]] = lambda: ()
-        """What there is to tell of topics over gossip (gossip.py)."""
         self.connects = 0
         self.grants_issued = self.grants_withdrawn = 0
         self._grants_refused = _Reasons()
@@ -293,7 +293,7 @@ class HubMetrics(Collector):
         yield from self._connections(gauges)
         yield from self._calls.families("broker")
         yield from self._topics.families("broker")
-        yield from self.swarms()
+        yield from gauges.swarms
         for name, text in _GAUGES.items():
             yield GaugeMetricFamily(f"broker_{name}", text, value=getattr(gauges, name))
         yield CounterMetricFamily(

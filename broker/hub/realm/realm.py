@@ -9,9 +9,9 @@ here: who knows which id (protocol/gossip/overlay.py), and what hubs tell each o
 from __future__ import annotations
 
 import logging
-import secrets
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 import orjson
@@ -22,7 +22,7 @@ from broker.keys import check_node_ids, load_or_create, save, write_atomically
 from broker.protocol.access.bans import MOST
 from broker.protocol.ticket import Ticket
 
-__all__ = ["Realm"]
+__all__ = ["Realm", "ticket_at"]
 
 log = logging.getLogger("broker.hub")
 
@@ -57,10 +57,10 @@ class Realm:
         self._restored = self._old = base if restored else 0
 
     @classmethod
-    def of(cls, data: Path | None, hub: str) -> Realm:
+    def of(cls, data: Path | None, hub: str, chance: Random) -> Realm:
         """The realm of a data directory, made on its first start; without one, a realm for as long as the process."""
         if data is None:
-            return cls(secrets.token_bytes(32), hub)
+            return cls(chance.randbytes(32), hub)
         restored = (data / KEY_FILE).exists()
         secret = load_or_create(data / KEY_FILE)
         base, kept, others = _read(data / STATE_FILE)
@@ -161,6 +161,14 @@ class Realm:
                 self._path.name,
                 error.strerror,
             )
+
+
+def ticket_at(value: Any) -> Ticket | None:
+    """Where another hub says that somebody is; None if that cannot be read."""
+    try:
+        return Ticket.at(value)
+    except TicketError:
+        return None
 
 
 def _generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:

@@ -7,21 +7,22 @@ the address book knows. Not here: what a connection is for once it is there (rou
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import random
 import re
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
 from broker.address_book import AddressBook
+from broker.clock import Clock, Timer
+from broker.config import HubConfig
 from broker.errors import TicketError, Unreachable
+from broker.hub.access.admission import Admission
 from broker.hub.part import Part
 from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import CloseCode
-
-if TYPE_CHECKING:
-    from broker.hub.router import Router
+from broker.protocol.wire import REALM_SCOPE, CloseCode
+from broker.transport import Transport
 
 __all__ = ["Dialling"]
 
@@ -52,15 +53,25 @@ class _Dialled:
         self.conn: int | None = None
         """The connection that came of it, once the peer has registered."""
         self.failure: str | None = None
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: Timer | None = None
 
 
 class Dialling(Part):
     """Of one hub. With a relay or a lookup service a bare NodeId may be found."""
 
-    def __init__(self, router: Router, book: AddressBook, *, relays: tuple[str, ...], lookup: bool) -> None:
-        self._router, self._sessions, self.book = router, router.sessions, book
-        self._relays, self._lookup = relays, lookup
+    def __init__(
+        self,
+        config: HubConfig,
+        transport: Transport,
+        sessions: Sessions,
+        admission: Admission,
+        book: AddressBook,
+        clock: Clock,
+        chance: Random,
+    ) -> None:
+        self._transport, self._sessions, self._admission, self.book = transport, sessions, admission, book
+        self._clock, self._chance = clock, chance
+        self._relays, self._lookup = config.relays, config.lookup is not None
         self._dialled: dict[str, _Dialled] = {}
         self._tokens: dict[int, str] = {}
         self._stopped = False
@@ -88,7 +99,7 @@ class Dialling(Part):
         """From now on there is a connection to it. TicketError when that cannot be dialled."""
         if self._stopped:
             return
-        if place.node_id == self._router.endpoint.node_id:
+        if place.node_id == self._transport.node_id:
             raise TicketError("a hub does not dial itself: this ticket is its own")
         dialled = self._dialled.get(place.node_id)
         if dialled is None:
@@ -170,13 +181,13 @@ class Dialling(Part):
         dialled.conn, dialled.failure = None, failure
         attempts = dialled.attempts
         dialled.attempts = min(attempts + 1, MOST_ATTEMPTS)
-        delay = random.uniform(0, min(BACKOFF_FIRST * 2**attempts, self._most(dialled)))
+        delay = self._chance.uniform(0, min(BACKOFF_FIRST * 2**attempts, self._most(dialled)))
         log.info("dialling %s again in %.1f s: %s", dialled.place.node_id[:10], delay, failure)
         self._later(delay, dialled)
 
     def _seen(self, dialled: _Dialled) -> None:
         """Where it answered is where it will be looked for first."""
-        stats = self._router.endpoint.stats(dialled.conn) if dialled.conn is not None else None
+        stats = self._transport.stats(dialled.conn) if dialled.conn is not None else None
         if stats is not None and stats.path == "direct" and stats.remote_addr:
             self.book.learn(Ticket(dialled.place.node_id, (stats.remote_addr,)))
 
@@ -185,9 +196,9 @@ class Dialling(Part):
     def _attempt(self, dialled: _Dialled) -> None:
         self._cancel(dialled)
         addrs, relays = self._places(dialled.place)
-        token = random.getrandbits(62)
+        token = self._chance.getrandbits(62)
         try:
-            self._router.endpoint.dial(token, dialled.place.node_id, list(addrs), list(relays))
+            self._transport.dial(token, dialled.place.node_id, list(addrs), list(relays))
         except ValueError as error:
             self._dialled.pop(dialled.place.node_id, None)
             raise TicketError(f"{dialled.place.node_id[:10]}… cannot be dialled: {error}") from None
@@ -202,17 +213,17 @@ class Dialling(Part):
     def _later(self, delay: float, dialled: _Dialled) -> None:
         self._cancel(dialled)
         if not self._stopped:
-            dialled.timer = asyncio.get_running_loop().call_later(delay, self._again, dialled)
+            dialled.timer = self._clock.call_later(delay, self._again, dialled)
 
     def _again(self, dialled: _Dialled) -> None:
-        if self._router.links.connected(dialled.place.node_id):  # it has dialled us meanwhile, as another hub does
+        if dialled.place.node_id in self._sessions.by_node:  # it has dialled us meanwhile, as another hub does
             self._later(self._most(dialled), dialled)
         else:
             self._attempt(dialled)
 
     def _most(self, dialled: _Dialled) -> float:
         """Seconds between two attempts, at most."""
-        return HURRIED if self._router.links.is_hub(dialled.place.node_id) else BACKOFF_MOST
+        return HURRIED if REALM_SCOPE in self._admission.grant(dialled.place.node_id).scopes else BACKOFF_MOST
 
     def _cancel(self, dialled: _Dialled) -> None:
         if dialled.timer is not None:

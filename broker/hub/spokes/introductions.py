@@ -10,25 +10,26 @@ watched too. Not here: what a grant is (protocol/access/grants.py), and what spo
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import secrets
-import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
+from broker.clock import Clock
 from broker.errors import AccessDenied, CallError, ExecutionFailed, FrameError, ValidationFailed
-from broker.hub.calls.deferred import Later
-from broker.hub.part import Part
+from broker.hub.access.admission import Admission
+from broker.hub.calls.operations import HubOperations
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Agenda, Part
 from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.protocol.access.grants import Claims, make
+from broker.protocol.calls.table import CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_PLACE, MAX_RELAYS
 from broker.protocol.wire import DIRECT, CloseCode
-
-if TYPE_CHECKING:
-    from broker.hub.calls.operations import HubOperations
-    from broker.hub.router import Router
+from broker.transport import Transport
 
 __all__ = ["GRANT_SECONDS", "Introductions"]
 
@@ -71,8 +72,8 @@ class _Waiting:
     asker: str
     callee: Session
     grant: dict[str, Any]
-    answer: Later
-    timer: asyncio.TimerHandle
+    answer: Future[Any]
+    until: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,30 +84,39 @@ class _Pair:
 
 
 class Introductions(Part):
-    """Spokes that speak to each other."""
+    """Spokes that speak to each other. ``sign`` signs with the hub's key."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions = router, router.sessions
-        self._sign: Callable[[bytes], bytes]
+    def __init__(
+        self,
+        transport: Transport,
+        sessions: Sessions,
+        calls: CallTable,
+        admission: Admission,
+        operations: HubOperations,
+        metrics: HubMetrics,
+        agenda: Agenda,
+        clock: Clock,
+        chance: Random,
+        sign: Callable[[bytes], bytes],
+    ) -> None:
+        self._transport, self._sessions, self._calls, self._admission = transport, sessions, calls, admission
+        self._metrics, self._agenda, self._clock, self._chance = metrics, agenda, clock, chance
+        self._sign = sign
         self._waiting: dict[str, _Waiting] = {}
         self._pairs: dict[tuple[str, str], _Pair] = {}
         """Who was granted something here: (who calls, who is called)."""
         self.controls = {"hub.introduced": self._told}
-
-    def begin(self, operations: HubOperations, sign: Callable[[bytes], bytes]) -> None:
-        """Offers the operation. ``sign`` with the hub's key."""
-        self._sign = sign
         what = "the way to another spoke, and a grant to call it directly"
         operations.add("hub.introduce", what, self._introduce, kind="mutation", input_schema=_INPUT)
 
     # -- an introduction
 
-    def _introduce(self, input: Any, asker: str) -> Later:
+    def _introduce(self, input: Any, asker: str) -> Future[Any]:
         try:
             spoke, place = _input_of(input)
             return self._ask(asker, self._find(spoke, asker), place)
         except _Refused as no:
-            self._router.metrics.grant_refused(no.reason)
+            self._metrics.grant_refused(no.reason)
             raise no.error from None
 
     def _find(self, spoke: str, asker: str) -> Session:
@@ -127,7 +137,7 @@ class Introductions(Part):
             raise _Refused("takes_none", AccessDenied(why))
         return callee
 
-    def _ask(self, asker: str, callee: Session, place: dict[str, Any]) -> Later:
+    def _ask(self, asker: str, callee: Session, place: dict[str, Any]) -> Future[Any]:
         session = next(reversed(self._sessions.by_node[asker].values()))
         allowed = self._allowed(session, callee)
         if not allowed:
@@ -137,27 +147,27 @@ class Introductions(Part):
             why = f"{MAX_WAITING} introductions are under way, which is the limit"
             raise _Refused("limit", ExecutionFailed(why, retryable=True))
         grant = self._granted(session, callee, allowed)
-        ref = secrets.token_hex(8)
-        answer = Later()
-        timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, self._silent, ref)
-        self._waiting[ref] = _Waiting(asker, callee, grant, answer, timer)
+        ref = self._chance.randbytes(8).hex()
+        answer = Future[Any]()
+        self._agenda.touch(self)
+        self._waiting[ref] = _Waiting(asker, callee, grant, answer, self._clock.monotonic() + ANSWER_SECONDS)
         about = {"id": asker, "name": session.registration.name, **self._seen(session, place)}
-        self._sessions.send(callee.peer, "hub.introduce", {"ref": ref, **about, "grant": grant, "now": _now_ms()})
+        self._sessions.send(callee.peer, "hub.introduce", {"ref": ref, **about, "grant": grant, "now": self._now_ms()})
         return answer
 
     def _allowed(self, session: Session, callee: Session) -> frozenset[str]:
-        offered = self._router.calls.offered(callee.peer)
+        offered = self._calls.offered(callee.peer)
         return frozenset(one.id for one in offered if session.grant.may("call", one.id))
 
     def _granted(self, session: Session, callee: Session, allowed: frozenset[str]) -> dict[str, Any]:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         if len(self._pairs) >= MAX_PAIRS:
             self._pairs = {key: pair for key, pair in self._pairs.items() if pair.until > now}
         if len(self._pairs) >= MAX_PAIRS:
             why = f"{MAX_PAIRS} introductions are in force, which is the limit"
             raise _Refused("limit", ExecutionFailed(why, retryable=True))
         self._pairs[session.node_id, callee.node_id] = _Pair(allowed, now + GRANT_SECONDS)
-        issued = _now_ms()
+        issued = self._now_ms()
         claims = Claims(
             caller=session.node_id,
             callee=callee.node_id,
@@ -166,11 +176,11 @@ class Introductions(Part):
             issued=issued,
             until=issued + int(GRANT_SECONDS * 1000),
         )
-        return make(self._router.endpoint.node_id, claims, self._sign)
+        return make(self._transport.node_id, claims, self._sign)
 
     def _seen(self, session: Session, said: dict[str, Any]) -> dict[str, Any]:
         """Where a spoke says it is, and from where the hub sees it come: behind a NAT it does not know that itself."""
-        stats = self._router.endpoint.stats(session.peer)
+        stats = self._transport.stats(session.peer)
         addrs = said["addrs"]
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs = [*addrs, stats.remote_addr]
@@ -189,30 +199,34 @@ class Introductions(Part):
             return  # too late, or not its to answer
         if (why := detail.get("refused")) is not None:
             text = f"{session.name} does not take the introduction: {str(why)[:300]}"
-            self._settle(ref, "spoke_refused", AccessDenied(text))
+            self._conclude(ref, "spoke_refused", AccessDenied(text))
         else:
-            self._settle(ref, None, None, _place_of(detail))
+            self._conclude(ref, None, None, _place_of(detail))
 
-    def _settle(
+    def _conclude(
         self, ref: str, reason: str | None, error: CallError | None, place: dict[str, Any] | None = None
     ) -> None:
         waiting = self._waiting.pop(ref)
-        waiting.timer.cancel()
         if error is not None or place is None:
             self._pairs.pop((waiting.asker, waiting.callee.node_id), None)
-            self._router.metrics.grant_refused(reason or "malformed")
-            waiting.answer.fail(error or ExecutionFailed("the other spoke's answer cannot be read"))
+            self._metrics.grant_refused(reason or "malformed")
+            waiting.answer.set_exception(error or ExecutionFailed("the other spoke's answer cannot be read"))
             return
-        self._router.metrics.grants_issued += 1
+        self._metrics.grants_issued += 1
         callee = waiting.callee
         about = {"id": callee.node_id, "name": callee.registration.name, **self._seen(callee, place)}
-        waiting.answer.give({**about, "grant": waiting.grant, "now": _now_ms()})
+        waiting.answer.set_result({**about, "grant": waiting.grant, "now": self._now_ms()})
 
-    def _silent(self, ref: str) -> None:
-        waiting = self._waiting[ref]
-        why = f"{waiting.callee.name} did not say in {ANSWER_SECONDS:g} s whether it takes the introduction"
-        self._settle(ref, "silent", ExecutionFailed(why, retryable=True))
-        self._router.settle()
+    def tick(self, now: float) -> None:
+        for ref, waiting in [one for one in self._waiting.items() if one[1].until <= now]:
+            why = f"{waiting.callee.name} did not say in {ANSWER_SECONDS:g} s whether it takes the introduction"
+            self._conclude(ref, "silent", ExecutionFailed(why, retryable=True))
+
+    def settle(self, now: float) -> float | None:
+        return min((waiting.until for waiting in self._waiting.values()), default=None)
+
+    def _now_ms(self) -> int:
+        return int(self._clock.time() * 1000)
 
     # -- what is over
 
@@ -220,11 +234,11 @@ class Introductions(Part):
         """Its connection ended. What it was asked for has no answer; what it was granted counts on."""
         for ref in [ref for ref, waiting in self._waiting.items() if waiting.callee is session]:
             why = f"{session.name} went away before it answered"
-            self._settle(ref, "not_here", ExecutionFailed(why, retryable=True))
+            self._conclude(ref, "not_here", ExecutionFailed(why, retryable=True))
 
     def access_changed(self, sessions: Sequence[Session]) -> None:
         """The lists of who may do what are others now."""
-        admission, now = self._router.admission, time.monotonic()
+        admission, now = self._admission, self._clock.monotonic()
         left = (one for one in list(self._pairs.items()) if one[0] in self._pairs)  # one that is cut takes others along
         for (caller, callee), pair in left:
             if pair.until <= now:
@@ -249,7 +263,7 @@ class Introductions(Part):
 
     def _over(self, caller: str, callee: str, why: str) -> None:
         if self._pairs.pop((caller, callee), None) is not None:
-            self._router.metrics.grants_withdrawn += 1
+            self._metrics.grants_withdrawn += 1
             for one, other in ((caller, callee), (callee, caller)):
                 for peer in self._sessions.by_node.get(one, ()):
                     self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": why})
@@ -259,16 +273,12 @@ class Introductions(Part):
         name each other when they come, so each is told by its own word."""
         admitted = set()
         for other in others:
-            if not self._router.admission.admits(other):
+            if not self._admission.admits(other):
                 why = {"id": other, "grant": None, "reason": "it is not admitted any more"}
                 self._sessions.send(session.peer, "hub.introduce", why)
             else:
                 admitted.add(other)
         session.introduced = frozenset(admitted)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _input_of(input: Any) -> tuple[str, dict[str, Any]]:

@@ -5,37 +5,66 @@ Not here: the reading of the fields and the balancing of calls (protocol/registr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker import _gossip_ext as ext
+from broker.config import HubConfig
+from broker.hub.access.admission import Admission
+from broker.hub.access.limits import Limits
+from broker.hub.gossip.swarms import Swarms
 from broker.hub.part import Part
 from broker.hub.session import Session
-from broker.protocol.calls.table import HUB
+from broker.hub.sessions import MAX_SHOWN, Sessions
+from broker.hub.spokes.dialling import Dialling
+from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, PROTOCOL_VERSION, REALM, CloseCode
-
-if TYPE_CHECKING:
-    from broker.hub.router import Router
+from broker.transport import Transport
 
 __all__ = ["Registrations"]
+
+log = logging.getLogger("broker.hub")
 
 CAPABILITIES = ("topic.ack", "topic.repair", BEGIN, "call.credit", "call.all", DIRECT)
 
 
 class Registrations(Part):
-    """Who is there and what they offer."""
+    """Who is there and what they offer. ``greeted`` takes the registration of another hub, and says whether it was
+    one; ``on_registered`` is told of those of spokes."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions = router, router.sessions
-        self.controls = {"hub.register": self.receive}
+    def __init__(
+        self,
+        config: HubConfig,
+        transport: Transport,
+        endpoint: ext.Endpoint,
+        sessions: Sessions,
+        calls: CallTable,
+        admission: Admission,
+        limits: Limits,
+        dialling: Dialling,
+        swarms: Swarms,
+        *,
+        greeted: Callable[[Session, Any], bool],
+        on_registered: Callable[[Session], None],
+    ) -> None:
+        self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
+        self._limits, self._dialling, self._swarms, self._transport = limits, dialling, swarms, transport
+        self._name, self._greeted, self._on_registered = config.name or "hub", greeted, on_registered
+        self.controls = {"hub.register": self.receive, "hub.error": _complaint}
+
+    def opened(self, session: Session) -> None:
+        if not session.incoming:
+            self.hello(session, self._dialling.secret(session.dialled))
 
     def receive(self, session: Session, detail: Any) -> None:
         """A peer's ``hub.register``; a later one takes the place of the earlier."""
         if isinstance(detail, dict) and type(secret := detail.get("invite")) is str:
             # If it is spent, this one is a spoke that came back.
-            self._router.admission.redeem(session.node_id, secret)
-        if self._router.links.greeted(session, detail):
+            self._admission.redeem(session.node_id, secret)
+        if self._greeted(session, detail):
             return
         session.registration = parse(detail)
         if "join" in detail:
@@ -44,11 +73,10 @@ class Registrations(Part):
             return
         session.registered = True
         if session.registration.capabilities:
-            self._router.endpoint.write_at_once(session.peer)  # none of upstream's kind on PyPI's iroh
+            self._transport.write_at_once(session.peer)  # none of upstream's kind on PyPI's iroh
         self.hello(session)
         self.offer(session)
-        for part in self._router.parts:
-            part.registered(session)
+        self._on_registered(session)
 
     def access_changed(self, sessions: Sequence[Session]) -> None:
         for session in sessions:
@@ -67,16 +95,16 @@ class Registrations(Part):
                 self._say(session, None)
 
     def _say(self, session: Session, invite: str | None) -> None:
-        endpoint = self._router.endpoint
+        endpoint = self._endpoint
         registration = Registration(
-            operations=self._router.calls.offered(HUB),
-            name=self._router.name,
+            operations=self._calls.offered(HUB),
+            name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, GOSSIP, REALM) if self._router.swarms.enabled else CAPABILITIES,
-            max_frame_bytes=self._router.limits.max_frame_bytes,
+            capabilities=(*CAPABILITIES, GOSSIP, REALM) if self._swarms.enabled else CAPABILITIES,
+            max_frame_bytes=self._sessions.max_frame_bytes,
             addrs=tuple(endpoint.addrs())[:MAX_ADDRS],
             relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],
-            **self._router.swarms.registration(),
+            **self._swarms.registration(),
         )
         detail = to_detail(registration)
         self._sessions.send(session.peer, "hub.register", detail if invite is None else {**detail, "invite": invite})
@@ -89,7 +117,13 @@ class Registrations(Part):
             for one in registration.operations:
                 if not grant.may("offer", one.id):
                     self._sessions.deny(session, "offer", one.id)
-        kept = allowed[: self._router.of_node.operations(session, [one.id for one in allowed])]
+        kept = allowed[: self._limits.operations(session, [one.id for one in allowed])]
         if len(kept) < len(registration.operations):
             registration = replace(registration, operations=kept)
-        self._router.calls.register(session.peer, session.node_id, registration.name, registration)
+        self._calls.register(session.peer, session.node_id, registration.name, registration)
+
+
+def _complaint(session: Session, detail: Any) -> None:
+    # No more of it than is understood: whom the hub has dialled knows a secret, and may quote what it was told.
+    code, message = (detail.get("code"), detail.get("message")) if isinstance(detail, dict) else (None, None)
+    log.warning("%s says %s: %s", session.name, str(code)[:MAX_SHOWN], str(message)[:MAX_SHOWN])

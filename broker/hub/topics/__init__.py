@@ -4,7 +4,7 @@ messages       what spokes say about them
 topics         the table: one channel a topic
 fan_out        events go to those who keep up
 readers        those who are behind, fed from the ring
-reservations   places of those whose connection broke
+reservations   for those whose connection broke
 marks          what subscribers are told, so that they guess nothing
 datagrams      events without a number
 """

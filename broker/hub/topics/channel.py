@@ -4,18 +4,16 @@ topics.py change them."""
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
 from broker.protocol.codec import encode
 from broker.protocol.topics.positions import Beginning, RingSince
 from broker.protocol.topics.ring import MAX_READERS, Ring
+from broker.transport import Group
 
-if TYPE_CHECKING:
-    from broker.hub.gossip.swarm import TopicSwarm
-
-__all__ = ["Channel", "Feed", "begin_frame", "head_frames", "lost_frame"]
+__all__ = ["Channel", "Feed", "Found", "Intake", "begin_frame", "head_frames", "lost_frame"]
 
 
 class Feed(NamedTuple):
@@ -23,6 +21,51 @@ class Feed(NamedTuple):
 
     frames: list[bytes] | ext.Frames
     events: int
+
+
+Found = tuple[list[bytes], list[tuple[int, int]], int]
+"""Events of a range, what of it is gone, and where to go on."""
+
+
+class Intake:
+    """Who takes the events of a topic: its ring (fan_out.py), unless `Topics.install` has put another before it."""
+
+    name = "stream"
+    """The carrier, as metrics and listings call it."""
+
+    def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
+        """An event that came over its author's connection. TopicError refuses it."""
+        raise NotImplementedError
+
+    def announced(self, peer: int, author: str, epoch: str, first: int, gossiped: int) -> None:
+        """An author that (re)connects holds its events from ``first`` on. Gossip has had those up to ``gossiped``."""
+
+    def coming(self, key: tuple[str, str], seq: int) -> None:
+        """A sequence goes further than the ring has it."""
+
+    def ahead(self) -> dict[tuple[str, str], int]:
+        """The newest numbers of sequences of which it knows more than the ring."""
+        return {}
+
+    def beyond(self, author: str, epoch: str, first: int, last: int) -> Found:
+        """What it has of a range that has not come to the ring."""
+        return [], [], first
+
+    def acknowledged(self, events: int) -> None:
+        """So many are about to be."""
+
+    def window(self, key: tuple[str, str], seq: int) -> int | None:
+        """How far an author may go beyond what it is acknowledged; None: as far as it can."""
+        return None
+
+    def served(self) -> None:
+        """Somebody has asked for a repair."""
+
+    def merged(self) -> None:
+        """The answer was there, since somebody had asked for the same."""
+
+    def close(self) -> None:
+        """The topic ends."""
 
 
 class Channel:
@@ -36,18 +79,18 @@ class Channel:
         "counters",
         "forgotten",
         "group",
+        "intake",
         "leftover",
         "paused",
         "pending",
         "published",
         "ring",
-        "swarm",
         "topic",
         "unacked",
         "withheld",
     )
 
-    def __init__(self, topic: str, ring: Ring, group: ext.Group, counters: TopicCounters) -> None:
+    def __init__(self, topic: str, ring: Ring, group: Group, counters: TopicCounters, intake: Intake) -> None:
         self.topic, self.ring, self.group, self.counters = topic, ring, group, counters
         self.accounted = 0
         """Bytes of the ring that the hub's total has."""
@@ -66,8 +109,7 @@ class Channel:
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
         """(author, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
         what subscribers that were here may be taken to have had."""
-        self.swarm: TopicSwarm | None = None
-        """While it travels by gossip, what every event of it passes first."""
+        self.intake = intake
         self.by_gossip: set[int] = set()
         """Subscribers that hear the swarm: the group leaves them out."""
         self.withheld = False
@@ -91,7 +133,7 @@ class Channel:
         """Where a subscriber begins in each sequence. It knew all before the place ``after`` of the ring, except for
         what ``since`` names; ``moved``: of sequences silent since then it need not hear again."""
         ring, found = self.ring, dict[tuple[str, str], Beginning]()
-        ahead = self.swarm.ahead() if self.swarm is not None else {}
+        ahead = self.intake.ahead()
         had = ring.authors.had(since) if isinstance(since, dict) else {}
         for source in ring.authors.all():
             key = source.author, source.epoch

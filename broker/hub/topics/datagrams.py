@@ -9,42 +9,40 @@ here: events of a sequence (messages.py), and what happens between hubs, which p
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.errors import FrameError, TopicError
+from broker.hub.access.limits import Limits
+from broker.hub.metrics.metrics import HubMetrics, TopicCounters
 from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.protocol.codec import Message, decode, encode
-from broker.protocol.topics.names import SubscribeOptions, check_topic
+from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.wire import RESERVED_PREFIXES
-
-if TYPE_CHECKING:
-    from broker import _gossip_ext as ext
-    from broker.hub.metrics.metrics import TopicCounters
-    from broker.hub.router import Router
+from broker.transport import Group, Transport
 
 __all__ = ["Datagrams"]
 
-MAX_WAYS: Final = 1_000
+MAX_ROUTES: Final = 1_000
 """Topics whose subscribers are kept together; beyond it the one that was first goes, and is collected anew if need
 be."""
 REASONS: Final = ("stranger", "bad", "reserved", "bad_topic", "denied", "over_rate")
 
 
-class _Way(NamedTuple):
+class _Route(NamedTuple):
     """Where one topic's datagrams go. ``subscribers`` is the table's own answer, a new one after any change."""
 
     subscribers: Mapping[int, SubscribeOptions]
-    group: ext.Group
+    group: Group
     counters: TopicCounters
 
 
 class Datagrams(Part):
     """All datagrams by way of a hub."""
 
-    def __init__(self, router: Router) -> None:
-        self._router, self._sessions = router, router.sessions
-        self._ways: dict[str, _Way] = {}
+    def __init__(self, transport: Transport, subscriptions: Subscriptions, limits: Limits, metrics: HubMetrics) -> None:
+        self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
+        self._routes: dict[str, _Route] = {}
         self.refused = dict.fromkeys(REASONS, 0)
         """What came and was not passed on, by reason."""
 
@@ -61,43 +59,43 @@ class Datagrams(Part):
         if (fault := self._fault(session, message.type)) is not None:
             self.refused[fault] += 1
             return
-        way = self._way(message.type)
-        handed, left = way.group.datagram(_stamped(session.node_id, message, payload)) if len(way.group) else (0, 0)
-        way.counters.published += 1
-        way.counters.delivered += handed
-        way.counters.dropped += left
+        route = self._route(message.type)
+        handed, left = route.group.datagram(_stamped(session.node_id, message, payload)) if len(route.group) else (0, 0)
+        route.counters.published += 1
+        route.counters.delivered += handed
+        route.counters.dropped += left
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:
         """A group would hold on to it until the topic's next datagram."""
-        self._ways.clear()
+        self._routes.clear()
 
     def stop(self) -> None:
-        self._ways.clear()
+        self._routes.clear()
 
     def _fault(self, session: Session, topic: str) -> str | None:
         if topic.startswith(RESERVED_PREFIXES):
             return "reserved"
-        if topic not in self._ways:
+        if topic not in self._routes:
             try:
                 check_topic(topic)
             except TopicError:
                 return "bad_topic"
         if not session.grant.everything and not session.grant.may("publish", topic):
             return "denied"
-        return None if self._router.of_node.datagram(session.node_id) else "over_rate"
+        return None if self._limits.datagram(session.node_id) else "over_rate"
 
-    def _way(self, topic: str) -> _Way:
-        subscribers = self._router.topics.subscriptions.match(topic)
-        way = self._ways.get(topic)
-        if way is not None and way.subscribers is subscribers:
-            return way
-        group = self._router.endpoint.group()
+    def _route(self, topic: str) -> _Route:
+        subscribers = self._subscriptions.match(topic)
+        route = self._routes.get(topic)
+        if route is not None and route.subscribers is subscribers:
+            return route
+        group = self._transport.group()
         for peer in subscribers:
             group.add(peer)
-        if way is None and len(self._ways) >= MAX_WAYS:
-            del self._ways[next(iter(self._ways))]
-        way = self._ways[topic] = _Way(subscribers, group, self._router.metrics.topic(topic, "datagram"))
-        return way
+        if route is None and len(self._routes) >= MAX_ROUTES:
+            del self._routes[next(iter(self._routes))]
+        route = self._routes[topic] = _Route(subscribers, group, self._metrics.topic(topic, "datagram"))
+        return route
 
 
 def _stamped(node_id: str, message: Message, payload: bytes) -> bytes:

@@ -1,19 +1,19 @@
 """Fan-out: a batch's events go to those who keep up, once a topic, and their authors are acknowledged.
 
 The work in Python does not depend on the number of subscribers: the extension queues one shared buffer on each member
-of a topic's group. Members whose queue is full come back from that call and are handed to ``fell_behind``. Not here:
+of a topic's group. Members whose queue is full come back from that call and are handed to ``on_refused``. Not here:
 those who lag (readers.py), and who belongs to a group (topics.py).
 """
 
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from broker.hub.topics.channel import Channel
-from broker.protocol.topics.ring import Demoted, Disconnect
+from broker.clock import Clock
+from broker.hub.topics.channel import Channel, Intake
+from broker.protocol.topics.ring import Demoted, Disconnect, Outcome
 
 __all__ = ["ACK_DELAY", "FanOut"]
 
@@ -26,18 +26,30 @@ ACK_DELAY = 0.003
 """Seconds an acknowledgement may wait for more events, so that a trickle does not cost a message each."""
 
 
-class FanOut:
-    """The channels of a hub, in the order of their last event, and what of them is still to be sent."""
+class FanOut(Intake):
+    """The channels of a hub, in the order of their last event, and what of them is still to be sent: ``most_pending``
+    events of each at most.
+
+    ``on_refused`` is told of members whose queue was full, and of the ring's entry from which on they got nothing;
+    ``on_begun`` of a topic with sequences that begin above 1, before their first events go. ``on_flush`` says the
+    ``answers``."""
 
     def __init__(
         self,
+        clock: Clock,
         *,
         send: Callable[[int, str, Any], None],
         disconnect: Callable[[int, str], None],
         demoted: Callable[[int, str, int], None],
         limited: Callable[[str], None],
+        on_refused: Callable[[Channel, Sequence[int], int], None],
+        on_begun: Callable[[Channel], None],
+        on_flush: Callable[[], None],
+        most_pending: int,
         most_bytes: int,
     ) -> None:
+        self._on_refused, self._on_begun, self._on_flush = on_refused, on_begun, on_flush
+        self._clock, self.most_pending = clock, most_pending
         self._send, self.disconnect, self._demoted = send, disconnect, demoted
         self._most_bytes = most_bytes
         self.limited = limited
@@ -45,14 +57,8 @@ class FanOut:
         self.channels: dict[str, Channel] = {}
         self.dirty: list[Channel] = []
         self.ack_due: dict[str, Channel] = {}
-        self.on_refused: Callable[[Channel, Sequence[int], int], None] = lambda _channel, _peers, _index: None
-        """Told of members whose queue was full, and of the ring's entry from which on they got nothing."""
         self.answers: dict[int, list[bytes]] = {}
         """By peer, what has to be said before anything newer."""
-        self.on_flush: Callable[[], None] = lambda: None
-        """Says it."""
-        self.on_begun: Callable[[Channel], None] = lambda _channel: None
-        """Told of a topic with sequences that begin above 1, before their first events go."""
         self.moved: dict[Channel, None] = {}
         """Those that had events since the last mark (marks.py)."""
         self.bytes = 0
@@ -81,14 +87,29 @@ class FanOut:
                 self.account(channel)
             self.mind(channel)
 
+    def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
+        outcome = channel.ring.append(author, epoch, seq, frame)
+        key = (author, epoch)
+        if channel.authors.get(key) != peer:
+            channel.remember_author(key, peer)
+        if outcome is Outcome.ACCEPTED:
+            if not channel.pending:
+                self.dirty.append(channel)
+            channel.pending.append(frame)
+            channel.unacked += 1
+            if len(channel.pending) >= self.most_pending:
+                self.flush(channel)
+        else:
+            channel.counters.duplicates += 1
+
     def flush(self, channel: Channel) -> None:
         if self.answers:
-            self.on_flush()
+            self._on_flush()
         pending, ring, counters = channel.pending, channel.ring, channel.counters
         if not pending:
             return
         if ring.authors.begun:
-            self.on_begun(channel)
+            self._on_begun(channel)
         channel.pending = []
         self.moved[channel] = None
         members = len(channel.group)
@@ -97,7 +118,7 @@ class FanOut:
         counters.published += len(pending)
         counters.delivered += len(pending) * (members - len(refused))
         if refused:
-            self.on_refused(channel, refused, ring.next_index - len(pending))
+            self._on_refused(channel, refused, ring.next_index - len(pending))
 
     def acknowledge(self, channel: Channel) -> None:
         if channel.unacked >= ACK_EVENTS:
@@ -109,8 +130,7 @@ class FanOut:
         self.ack_due.pop(channel.topic, None)
         if channel.ring.held or channel.withheld:
             return  # withheld: this is what slows publishers down
-        if channel.swarm is not None:
-            channel.swarm.pacing.acknowledged(channel.unacked, time.monotonic())
+        channel.intake.acknowledged(channel.unacked)
         channel.unacked = 0
         for head in channel.ring.newly_ackable():
             self.ack(channel, *head)
@@ -120,13 +140,13 @@ class FanOut:
         if peer is None:
             return
         detail = {"topic": channel.topic, "epoch": epoch, "seq": seq}
-        if channel.swarm is not None:
-            detail["window"] = channel.swarm.pacing.window((author, epoch), seq, time.monotonic())
+        if (window := channel.intake.window((author, epoch), seq)) is not None:
+            detail["window"] = window
         self._send(peer, "topic.ack", detail)
 
     def mind(self, channel: Channel) -> None:
         """What the ring has to say about its readers after it changed."""
-        for effect in channel.ring.tick(time.monotonic()):
+        for effect in channel.ring.tick(self._clock.monotonic()):
             match effect:
                 case Demoted(reader):
                     self._demoted(reader, channel.topic, channel.ring.behind(reader))

@@ -9,11 +9,11 @@ which say their positions and are told heads (topics.py).
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Mapping, Sequence
+from random import Random
 from typing import Any, Final, NamedTuple
 
+from broker.clock import Clock
 from broker.hub.topics.channel import Channel, begin_frame
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
@@ -37,7 +37,7 @@ MAX_OWED: Final = 1_000
 """Questions of one peer that wait until it has read everything. An older one is not asked any more."""
 
 
-class Place(NamedTuple):
+class Start(NamedTuple):
     """Where a subscriber goes on in one topic: by the ring's own rules for ``since``, and, if ``after`` is given, where
     it knew everything before that place of the ring. ``fed``: it is sent what came then, else it asks for it."""
 
@@ -50,17 +50,23 @@ class Marks:
     """All marks of a hub. ``most``: bytes of a frame for its subscribers."""
 
     def __init__(
-        self, node_id: str, fan_out: FanOut, readers: Readers, subscriptions: Subscriptions, most: int
+        self,
+        node_id: str,
+        fan_out: FanOut,
+        readers: Readers,
+        subscriptions: Subscriptions,
+        most: int,
+        clock: Clock,
+        chance: Random,
     ) -> None:
-        self._node_id, self._most = node_id, most
+        self._node_id, self._most, self._clock = node_id, most, clock
         self._fan_out, self._readers, self._subscriptions = fan_out, readers, subscriptions
-        self.life, self._number, self._forgot = secrets.token_hex(8), 1, -1
+        self.life, self._number, self._forgot = chance.randbytes(8).hex(), 1, -1
         self._ended: dict[str, int] = {}
         """The last mark before the newest event of topics that were ended for room."""
         self.owed: dict[int, dict[str, None]] = {}
         """By peer, the tags of what it is told when it has read everything."""
-        fan_out.on_flush = self.say
-        self._told_at = time.monotonic()
+        self._told_at = self._clock.monotonic()
         self._turns = 0
         self._late = False
         """Somebody has an old mark."""
@@ -102,14 +108,14 @@ class Marks:
 
     # -- answers
 
-    def place(self, channel: Channel, since: Any) -> Place:
+    def start(self, channel: Channel, since: Any) -> Start:
         """Where a subscriber with this ``since`` goes on."""
         if not isinstance(since, Mapping):
-            return Place(since)
+            return Start(since)
         if MARKS not in since:
-            return Place(since.get(channel.topic, {}))
+            return Start(since.get(channel.topic, {}))
         known = self.known(since)
-        return Place(since.get(channel.topic), 0 if known is None else channel.ring.after(known), known is not None)
+        return Start(since.get(channel.topic), 0 if known is None else channel.ring.after(known), known is not None)
 
     def answer(self, peer: int, channels: Sequence[Channel], since: Any, tag: str | None, *, again: bool) -> None:
         """Tells a subscriber where it begins in each sequence. ``again``: it knows those that were there at its
@@ -118,7 +124,7 @@ class Marks:
         marked = self._readers.marked.setdefault(peer, number)
         rows: list[list[Any]] = []
         for channel in channels:
-            of_topic, after, _ = self.place(channel, since)
+            of_topic, after, _ = self.start(channel, since)
             rows += [[channel.topic, *one] for one in channel.beginnings(of_topic, after, moved=again)]
         # Who asks about some topics again hears others by gossip, and keeps the mark that it has.
         detail: dict[str, Any] = {"at": rows, "mark": [self.life, marked if again else number]}

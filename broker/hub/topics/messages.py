@@ -1,25 +1,24 @@
 """Messages about topics: events, subscriptions, pauses, repairs and heads, checked and handed to the hub's topics.
 
-Not here: calls and registrations (router.py), and what a topic is (topics.py).
+Not here: what a topic is (topics.py).
 """
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any, Protocol
 
 from broker.errors import FrameError, TopicError
+from broker.hub.access.limits import Limits
 from broker.hub.part import Part
 from broker.hub.session import Session
-from broker.hub.sessions import MAX_ABOUT
+from broker.hub.sessions import MAX_ABOUT, Sessions
+from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
 from broker.protocol.topics.sequence import MAX_SEQ, parse_since
 from broker.protocol.wire import BEGIN, RESERVED_PREFIXES, CloseCode
-
-if TYPE_CHECKING:
-    from broker.hub.router import Router
 
 __all__ = ["TopicMessages"]
 
@@ -28,16 +27,26 @@ MAX_NUMBERED = 1_000
 """Topics of one author for which the hub counts; who comes back to a forgotten one begins a new epoch."""
 MAX_TAG = 64
 """Characters of what a subscriber calls its subscription."""
-BROKEN = (None, CloseCode.INTERNAL)
-"""Ends of a connection that nobody wanted: its spoke will be back."""
 POLICIES = ("block", "drop_oldest", "disconnect")
+
+
+class Gossip(Protocol):
+    """Who hears what of these messages concerns swarms (gossip/messages.py)."""
+
+    def subscribed(self, session: Session, patterns: Sequence[str]) -> None: ...
+    def unsubscribed(self, peer: int) -> None: ...
+    def reported(self, session: Session, topic: str, author: str, epoch: str, seq: int) -> None: ...
+    def relayed(self, session: Session, message: Message, frame: bytes) -> None: ...
 
 
 class TopicMessages(Part):
     """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none."""
 
-    def __init__(self, router: Router, *, patience: float) -> None:
-        self._router, self._sessions = router, router.sessions
+    def __init__(
+        self, sessions: Sessions, topics: Topics, limits: Limits, gossip: Gossip, chance: Random, *, patience: float
+    ) -> None:
+        self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
+        self._chance = chance
         self.patience = min(patience, MAX_PATIENCE)
         self.controls = {
             "__subscribe": self.subscribe,
@@ -48,15 +57,15 @@ class TopicMessages(Part):
             "topic.head": self.head,
         }
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
-        self._router.topics.gone(session.peer, session.node_id, expected=code in BROKEN)
+    def settle(self, now: float) -> None:
+        self.topics.touch()
 
     def access_changed(self, sessions: Sequence[Session]) -> None:
         """What it had begun and may not hear any more ends."""
         for session in sessions:
-            held = self._router.topics.subscriptions.patterns(session.peer)
+            held = self.topics.subscriptions.patterns(session.peer)
             if lost := set(held).difference(self.subscribable(session, held)):
-                self._router.topics.unsubscribe(session.peer, list(lost))
+                self.topics.unsubscribe(session.peer, list(lost))
 
     def event(self, session: Session, message: Message, frame: bytes) -> None:
         topic = message.type
@@ -69,36 +78,42 @@ class TopicMessages(Part):
             self._sessions.deny(session, "publish", topic)
             return
         if session.hub:
-            self._router.links.event(session, message, frame)
+            self._gossip.relayed(session, message, frame)
             return
         session.events += 1
         try:
             meta = message.meta
             if meta is not None and meta.get("author") == session.node_id and _placed(meta):
-                self._router.topics.publish(session.peer, topic, session.node_id, meta["epoch"], meta["seq"], frame)
+                channel = self.topics.channels.get(topic) or self.topics.open(topic)
+                channel.intake.take(channel, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
             else:
                 self._publish_stamped(session, message)
         except TopicError as error:
             self._sessions.complain(session.peer, error.code, str(error), topic)
+
+    def count(self, session: Session) -> None:
+        """The events of one batch count towards their author's rate."""
+        count, session.events = session.events, 0
+        self._limits.published(session, count)
 
     def _publish_stamped(self, session: Session, message: Message) -> None:
         """An author that sends no place in a sequence gets one in the order of arrival; a false author is
         overwritten."""
         topic = message.type
         known = session.epochs.pop(topic) if topic in session.epochs else None
-        epoch, seq = known or (secrets.token_hex(8), 0)
+        epoch, seq = known or (self._chance.randbytes(8).hex(), 0)
         meta = {**(message.meta or {}), "author": session.node_id, "epoch": epoch, "seq": seq + 1}
         frame = encode(topic, message.detail, meta)
-        if len(frame) > self._router.limits.max_frame_bytes:
+        if len(frame) > self._sessions.max_frame_bytes:
             self._sessions.complain(
                 session.peer,
                 "LIMIT",
-                f"an event of {len(frame)} bytes with its meta, the limit is {self._router.limits.max_frame_bytes}",
+                f"an event of {len(frame)} bytes with its meta, the limit is {self._sessions.max_frame_bytes}",
                 topic,
                 "publish",
             )
         else:
-            self._router.topics.publish(session.peer, topic, session.node_id, epoch, seq + 1, frame)
+            self.topics.publish(session.peer, topic, session.node_id, epoch, seq + 1, frame)
             seq += 1
         if seq:
             if len(session.epochs) >= MAX_NUMBERED:
@@ -122,13 +137,13 @@ class TopicMessages(Part):
             return
         since, tag = parse_since(since), _tag(detail, "__subscribe")
         options = SubscribeOptions(policy=policy, patience=float(patience))
-        patterns = self._router.of_node.subscriptions(session, self.subscribable(session, patterns))
+        patterns = self._limits.subscriptions(session, self.subscribable(session, patterns))
         begins, again = BEGIN in session.registration.capabilities, detail.get("again") is True
-        taken = self._router.topics.subscribe(session.peer, patterns, options, since, tag, begins=begins, again=again)
+        taken = self.topics.subscribe(session.peer, patterns, options, since, tag, begins=begins, again=again)
         for pattern, error in taken:
             self._sessions.complain(session.peer, error.code, str(error), pattern)
-        self._router.swarms.members.subscribed(session, patterns)
-        self._router.topics.places.came_back(session.node_id)
+        self._gossip.subscribed(session, patterns)
+        self.topics.reservations.came_back(session.node_id)
 
     def subscribable(self, session: Session, patterns: list[str]) -> list[str]:
         """Those that it may subscribe to; it is told of the others."""
@@ -141,14 +156,14 @@ class TopicMessages(Part):
         return allowed
 
     def unsubscribe(self, session: Session, detail: Any) -> None:
-        self._router.topics.unsubscribe(session.peer, _patterns(detail, "__unsubscribe"))
-        self._router.swarms.members.unsubscribed(session.peer)
+        self.topics.unsubscribe(session.peer, _patterns(detail, "__unsubscribe"))
+        self._gossip.unsubscribed(session.peer)
 
     def pause(self, session: Session, detail: Any) -> None:
-        self._router.topics.pause(session.peer, _patterns(detail, "topic.pause"))
+        self.topics.pause(session.peer, _patterns(detail, "topic.pause"))
 
     def resume(self, session: Session, detail: Any) -> None:
-        self._router.topics.resume(session.peer, _patterns(detail, "topic.resume"), _tag(detail, "topic.resume"))
+        self.topics.resume(session.peer, _patterns(detail, "topic.resume"), _tag(detail, "topic.resume"))
 
     def repair(self, session: Session, detail: Any) -> None:
         match detail:
@@ -162,7 +177,7 @@ class TopicMessages(Part):
                 if not session.grant.may("subscribe", topic):
                     self._sessions.deny(session, "subscribe", topic)
                     return
-                self._router.topics.readers.repair(session.peer, topic, author, epoch, first, last)
+                self.topics.readers.repair(session.peer, topic, author, epoch, first, last)
             case _:
                 raise FrameError(
                     "topic.repair needs topic, author, epoch, from and to", close_code=CloseCode.BAD_MESSAGE
@@ -173,7 +188,7 @@ class TopicMessages(Part):
             case {"topic": str(topic), "author": str(author), "epoch": str(epoch), "seq": int(seq)} if (
                 author != session.node_id and 0 <= seq <= MAX_SEQ and _is_epoch(epoch)
             ):
-                self._router.swarm_messages.reported(session, topic, author, epoch, int(seq))
+                self._gossip.reported(session, topic, author, epoch, int(seq))
             case {"topic": str(topic), "epoch": str(epoch), "seq": int(seq)} if 0 <= seq <= MAX_SEQ and _is_epoch(
                 epoch
             ):
@@ -184,7 +199,7 @@ class TopicMessages(Part):
                     self._sessions.deny(session, "publish", topic)
                     return
                 try:
-                    self._router.topics.announced(
+                    self.topics.announced(
                         session.peer,
                         topic,
                         session.node_id,

@@ -6,24 +6,22 @@ Not here: what may be overwritten while they read (protocol/topics/ring.py), and
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from broker import _gossip_ext as ext
-from broker.hub.topics.channel import Channel, Feed, begin_frame, head_frames, lost_frame
+from broker.clock import Clock
+from broker.hub.topics.channel import Channel, Feed, Found, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import FanOut
 from broker.protocol.topics.cursor import Batch
 from broker.protocol.topics.names import Subscriptions
 from broker.protocol.topics.positions import Beginning
+from broker.transport import CALLS, TOPICS, Transport
 
 __all__ = ["Readers"]
 
 FEED_EVENTS, FEED_BYTES = 512, 262_144
 """What a reader is fed at a time: a quarter of a connection's lane, so that the feeds of several topics fit in it."""
-
-HELD = 64
-"""Events given at a time of those that wait behind a hole of the hub's own."""
 
 MAX_PACKED = 16
 """Feeds that are kept framed: 4 MiB, or as many frames if those are larger. They go when nobody is behind any more."""
@@ -40,9 +38,7 @@ KEPT = 0.6
 """Seconds that they are kept: those who miss the same ask for it within the jitter of a spoke (GAP_PATIENCE of
 spoke/gossip/swarms.py, 0.5 s at most). They go with the next batch after that."""
 
-_Span = tuple[list[bytes], list[tuple[int, int]], int]
-"""Events of a range, what of it is gone, and where to go on."""
-_Answer = tuple[_Span, list[bytes]]
+_Answer = tuple[Found, list[bytes]]
 
 
 class Readers:
@@ -50,17 +46,18 @@ class Readers:
 
     def __init__(
         self,
-        endpoint: ext.Endpoint,
+        transport: Transport,
         fan_out: FanOut,
         subscriptions: Subscriptions,
+        clock: Clock,
         *,
         dropped: Callable[[int, int], None],
         slow: Callable[[int], None],
         queue: Callable[[int, bytes], None],
     ) -> None:
-        self._endpoint, self._fan_out, self._subscriptions = endpoint, fan_out, subscriptions
+        self._transport, self._fan_out, self._subscriptions = transport, fan_out, subscriptions
         self._dropped, self._slow, self._queue = dropped, slow, queue
-        fan_out.on_refused = self.fell_behind
+        self._clock = clock
         self.marked: dict[int, int] = {}
         """Subscribers that are told where sequences begin, each with its last mark (marks.py). Others know heads."""
         self._hungry: dict[int, set[str]] = {}
@@ -80,7 +77,7 @@ class Readers:
 
     def fell_behind(self, channel: Channel, peers: Sequence[int], index: int) -> None:
         """Members whose queue was full become readers, from the first event that they did not get."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         options = self._subscriptions.match(channel.topic)
         for peer in peers:
             if peer in options:
@@ -115,14 +112,14 @@ class Readers:
         if peer in channel.paused or peer not in channel.leftover:
             return peer in channel.leftover
         self._fan_out.flush(channel)
-        ring, now = channel.ring, time.monotonic()
+        ring, now = channel.ring, self._clock.monotonic()
         while peer in channel.leftover:
             caught_up = False
             if (feed := channel.leftover[peer]) is None:
                 batch = ring.read(peer, FEED_EVENTS, FEED_BYTES, now)
                 feed, caught_up = self._feed_of(channel, peer, batch), batch.caught_up
                 channel.counters.dropped += batch.too_slow
-            if feed.frames and (peer in self._words or not self._endpoint.send(peer, feed.frames, ext.TOPICS)):
+            if feed.frames and (peer in self._words or not self._transport.send(peer, feed.frames, TOPICS)):
                 channel.leftover[peer] = feed
                 self._hungry.setdefault(peer, set()).add(channel.topic)
                 break
@@ -147,7 +144,7 @@ class Readers:
         if (packed := self._packed.get(key)) is None:
             while len(self._packed) >= MAX_PACKED:
                 del self._packed[next(iter(self._packed))]
-            packed = self._packed[key] = self._endpoint.pack(frames)
+            packed = self._packed[key] = self._transport.pack(frames)
         return Feed(packed, events)
 
     def _count_read(self, channel: Channel, events: int) -> None:
@@ -209,7 +206,7 @@ class Readers:
 
     def tell(self, peer: int, frames: list[bytes]) -> bool:
         """Sends in order with the events. False: its queue is full."""
-        return not frames or (peer not in self._words and self._endpoint.send(peer, frames, ext.TOPICS))
+        return not frames or (peer not in self._words and self._transport.send(peer, frames, TOPICS))
 
     def tell_in_turn(self, peer: int, frames: list[bytes]) -> None:
         """The same, or when its queue has room."""
@@ -222,7 +219,7 @@ class Readers:
 
     def tell_ahead(self, peer: int, frames: list[bytes]) -> None:
         """The same, or when its queue of events is full, ahead of them. Never later: it is about what comes next."""
-        if not self.tell(peer, frames) and not self._endpoint.send(peer, frames, ext.CALLS):
+        if not self.tell(peer, frames) and not self._transport.send(peer, frames, CALLS):
             for frame in frames:
                 self._queue(peer, frame)
 
@@ -239,8 +236,8 @@ class Readers:
     def repair(self, peer: int, topic: str, author: str, epoch: str, first: int, last: int) -> None:
         """A hole that a subscriber saw: what is in the ring is sent, the rest is named lost."""
         channel = self._fan_out.channels.get(topic)
-        if channel is not None and channel.swarm is not None:
-            channel.swarm.served()
+        if channel is not None:
+            channel.intake.served()
         self._repair(peer, topic, author, epoch, first, last)
 
     def _repair(self, peer: int, topic: str, author: str, epoch: str, first: int, last: int) -> None:
@@ -272,8 +269,7 @@ class Readers:
         it is looked up once."""
         key = (channel, author, epoch, first, last)
         if (known := self._answers.get(key)) is not None:
-            if channel.swarm is not None:
-                channel.swarm.merged()
+            channel.intake.merged()
             return known[1]
         frames, missing, _ = span = self._span(channel, author, epoch, first, last)
         gone = [lost_frame(channel.topic, author, epoch, a, b) for a, b in missing]
@@ -281,7 +277,7 @@ class Readers:
         if frames or missing:  # what is not there yet may be there in a moment
             while len(self._answers) >= MAX_ANSWERS:
                 del self._answers[next(iter(self._answers))]
-            self._answers[key] = time.monotonic() + KEPT, answer
+            self._answers[key] = self._clock.monotonic() + KEPT, answer
         return answer
 
     def _begins(self, channel: Channel, author: str, epoch: str, asked: int) -> list[bytes]:
@@ -295,7 +291,7 @@ class Readers:
         """The batch is over: answers that were kept long enough go, the oldest first, and feeds that nobody needs."""
         if not self.channels:
             self._packed.clear()
-        now = time.monotonic() if self._answers else 0.0
+        now = self._clock.monotonic() if self._answers else 0.0
         while self._answers and self._answers[oldest := next(iter(self._answers))][0] <= now:
             del self._answers[oldest]
 
@@ -306,13 +302,11 @@ class Readers:
         for channel in moved:
             self._fan_out.released(channel)
 
-    def _span(self, channel: Channel, author: str, epoch: str, first: int, last: int) -> _Span:
+    def _span(self, channel: Channel, author: str, epoch: str, first: int, last: int) -> Found:
         """What can be answered at a time."""
         frames, missing = channel.ring.range(author, epoch, first, last, FEED_EVENTS)
-        if not frames and not missing and channel.swarm is not None:
-            # The hub may miss what comes before, and go on asking for it for as long as its subscribers ask for this.
-            items, gone, following = channel.swarm.sequences.beyond(channel.topic, author, epoch, first, last, HELD)
-            return [frame for _, _, frame in items], gone, following
+        if not frames and not missing:
+            return channel.intake.beyond(author, epoch, first, last)
         size = 0
         for fit, frame in enumerate(frames):
             size += len(frame)

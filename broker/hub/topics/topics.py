@@ -3,32 +3,36 @@
 Each concrete topic has one channel: a ring of its newest events (protocol/topics/ring.py) and a group in the extension
 of those that keep up. Fan-out is fan_out.py, those who lag are readers.py, those who are expected back reservations.py.
 Here events come in, topics begin and end, and subscriptions are made, paused and ended. Not here: decoding and access
-(router.py).
+(messages.py).
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from itertools import islice
+from random import Random
 from typing import Any
 
-from broker import _gossip_ext as ext
+from broker.clock import Clock
 from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Agenda, Part
+from broker.hub.realm.realm import Realm
+from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.topics.channel import Channel, begin_frame, head_frames, lost_frame
+from broker.hub.topics.channel import Channel, Intake, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import ACK_DELAY, FanOut
-from broker.hub.topics.marks import Marks, Place
+from broker.hub.topics.marks import Marks, Start
 from broker.hub.topics.readers import Readers
-from broker.hub.topics.reservations import Places
+from broker.hub.topics.reservations import Reservations
 from broker.protocol.topics.authors import MAX_AUTHORS
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
-from broker.protocol.topics.ring import Outcome, Ring
+from broker.protocol.topics.ring import Ring
 from broker.protocol.wire import CloseCode
+from broker.transport import Transport
 
 __all__ = ["Topics"]
 
@@ -41,85 +45,88 @@ MAX_IDLE_LOOKED_AT = 64
 FEW_PATTERNS = 16
 """Patterns of one message that are looked up one by one."""
 
+BROKEN = (None, CloseCode.INTERNAL)
+"""Ends of a connection that nobody wanted: its spoke will be back."""
+
 ANY = SubscribeOptions()
 """For tables of patterns alone."""
 
 
-class Topics:
-    """All topics of a hub."""
+class Topics(Part):
+    """All topics of a hub. Whoever uses it from outside calls :meth:`touch` too.
+
+    ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun."""
 
     def __init__(
         self,
-        endpoint: ext.Endpoint,
-        sessions: Sessions,
-        metrics: HubMetrics,
         config: HubConfig,
+        transport: Transport,
+        sessions: Sessions,
+        subscriptions: Subscriptions,
+        realm: Realm,
+        metrics: HubMetrics,
+        agenda: Agenda,
+        clock: Clock,
+        chance: Random,
         *,
         send: Callable[[int, str, Any], None],
+        on_open: Callable[[Channel], None],
+        make_ring: Callable[..., Ring],
     ) -> None:
-        """``send`` may hold acknowledgements back."""
-        self._endpoint, self._metrics, self._send = endpoint, metrics, send
+        self._transport, self.subscriptions, self._realm, self._metrics = transport, subscriptions, realm, metrics
+        self._agenda, self._clock = agenda, clock
+        self._send, self._on_open, self._make_ring = send, on_open, make_ring
         self._config = topics = config.topics
-        self._fan_out_events = min(FAN_OUT_EVENTS, max(1, topics.ring_events // 2))
-        self.subscriptions = Subscriptions()
         self._pauses = Subscriptions()
         """Patterns that peers have paused, of those that they subscribe to."""
         self._fan_out = FanOut(
+            clock,
             send=send,
             disconnect=lambda peer, why: sessions.close(peer, CloseCode.SLOW_CONSUMER, f"slow consumer: {why}"),
             demoted=sessions.overtaken,
             limited=metrics.limited,
+            on_refused=lambda channel, peers, index: self.readers.fell_behind(channel, peers, index),
+            on_begun=self._begun,
+            on_flush=lambda: self.marks.say(),
+            most_pending=min(FAN_OUT_EVENTS, max(1, topics.ring_events // 2)),
             most_bytes=topics.log_bytes_total,
         )
-        self.readers = Readers(
-            endpoint,
+        self.readers: Readers = Readers(
+            transport,
             self._fan_out,
             self.subscriptions,
+            clock,
             dropped=sessions.lost,
             slow=sessions.fell_behind,
             queue=sessions.queue,
         )
         frame_bytes = config.limits.max_frame_bytes
-        self.marks = Marks(endpoint.node_id, self._fan_out, self.readers, self.subscriptions, frame_bytes // 2)
-        self.places = Places(self._fan_out, self.readers, self.subscriptions)
-        self._fan_out.on_begun = self._begun
+        self.marks: Marks = Marks(
+            transport.node_id, self._fan_out, self.readers, self.subscriptions, frame_bytes // 2, clock, chance
+        )
+        self.reservations = Reservations(self._fan_out, self.readers, subscriptions, clock)
         self.channels = self._fan_out.channels
         self._names = NameIndex()
         """Theirs."""
-        self.on_open: Callable[[Channel], None] = lambda _channel: None
-        """Told of each topic that has begun."""
-        self.in_a_realm: Callable[[], bool] = lambda: False
-        """Whether there are other hubs, or have been."""
 
     @property
     def ring_bytes(self) -> int:
         """Of all rings."""
         return self._fan_out.bytes
 
+    def touch(self) -> None:
+        """What has been done to it is settled."""
+        self._agenda.touch(self)
+
     def publish(self, peer: int, topic: str, author: str, epoch: str, seq: int, frame: bytes) -> None:
-        """One event whose meta is checked. ``flush`` follows the batch."""
+        """One event whose meta is checked."""
         channel = self.channels.get(topic) or self.open(topic)
-        if channel.swarm is not None:
-            channel.swarm.from_stream(peer, author, epoch, seq, frame)
-            return
-        outcome = channel.ring.append(author, epoch, seq, frame)
-        key = (author, epoch)
-        if channel.authors.get(key) != peer:
-            channel.remember_author(key, peer)
-        if outcome is Outcome.ACCEPTED:
-            if not channel.pending:
-                self._fan_out.dirty.append(channel)
-            channel.pending.append(frame)
-            channel.unacked += 1
-            if len(channel.pending) >= self._fan_out_events:
-                self._fan_out.flush(channel)
-        else:
-            channel.counters.duplicates += 1
+        channel.intake.take(channel, peer, author, epoch, seq, frame)
 
     def accept(self, channel: Channel, author: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
-        """Consecutive events that have passed their topic's swarm."""
+        """Consecutive events that have passed their topic's intake."""
         at = 0
-        while some := frames[at : at + self._fan_out_events - len(channel.pending)]:
+        while some := frames[at : at + self._fan_out.most_pending - len(channel.pending)]:
             new = channel.ring.extend(author, epoch, first_seq + at, some)
             at += len(some)
             channel.counters.duplicates += len(some) - new
@@ -129,7 +136,7 @@ class Topics:
                 self._fan_out.dirty.append(channel)
             channel.pending += some[-new:]
             channel.unacked += new
-            if len(channel.pending) >= self._fan_out_events:
+            if len(channel.pending) >= self._fan_out.most_pending:
                 self._fan_out.flush(channel)
 
     def announced(
@@ -139,16 +146,14 @@ class Topics:
         is to come. ``acked`` is what some hub has had: where a subscriber that knows nothing of the author begins.
         It holds what comes from ``first`` on, and its swarm has had what comes up to ``gossiped``."""
         channel, key = self.channel(topic), (author, epoch)
-        if channel.swarm is not None:
-            channel.swarm.announced(peer, author, epoch, first, gossiped)
+        channel.intake.announced(peer, author, epoch, first, gossiped)
         channel.remember_author(key, peer)
         self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": channel.ring.ackable(author, epoch)})
         channel.announced.pop(key, None)
         if seq <= channel.ring.newest(author, epoch):
             return
         self._announce(channel, key, acked, seq)
-        if channel.swarm is not None:
-            channel.swarm.tell_hubs(key, seq)
+        channel.intake.coming(key, seq)
         # Who does not know of it though the ring does has yet to read all of it.
         known, (had, *_) = channel.ring.authors.get(author, epoch), channel.announced[key]
         self._tell_all(channel, [Beginning(author, epoch, had + 1 if known is None else known.first, seq)])
@@ -158,7 +163,7 @@ class Topics:
         if len(channel.announced) >= MAX_AUTHORS:
             channel.announced.pop(next(iter(channel.announced)))
         # What another hub of the realm has acknowledged, subscribers of this one need not have had.
-        channel.announced[key] = (0 if self.in_a_realm() else acked, acked, seq)
+        channel.announced[key] = (0 if self._realm.shared else acked, acked, seq)
 
     def begins(self, channel: Channel, author: str, epoch: str, start: int) -> None:
         """A sequence of which nothing is in the ring yet begins at ``start``, and its first event comes later."""
@@ -207,11 +212,11 @@ class Topics:
         check_topic(topic)
         if len(self.channels) >= self._config.most_topics:
             self._close_idlest()
-        ring = Ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
-        channel = Channel(topic, ring, self._endpoint.group(), self._metrics.topic(topic))
+        ring = self._make_ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
+        channel = Channel(topic, ring, self._transport.group(), self._metrics.topic(topic), self._fan_out)
         self.channels[topic] = channel
         self._names.add(topic)
-        now = time.monotonic()
+        now = self._clock.monotonic()
         paused = self._pauses.match(topic)
         for peer, options in self.subscriptions.match(topic).items():
             if peer in paused and self._is_paused(peer, topic):
@@ -219,8 +224,8 @@ class Topics:
                 self.readers.pause(channel, peer)
             else:
                 channel.group.add(peer)
-        self.places.opened(channel, now)
-        self.on_open(channel)
+        self.reservations.opened(channel, now)
+        self._on_open(channel)
         return channel
 
     def _close_idlest(self) -> None:
@@ -228,11 +233,10 @@ class Topics:
         far it had come, so that what they did not get is a hole to them and not the end."""
         self._metrics.limited("topics")
         quietest = islice(self.channels.values(), MAX_IDLE_LOOKED_AT)
-        victim = next((c for c in quietest if not len(c.group) and not c.leftover and c.swarm is None), None)
+        victim = next((c for c in quietest if not len(c.group) and not c.leftover and c.intake is self._fan_out), None)
         victim = victim or next(iter(self.channels.values()))
         members = set(victim.by_gossip)
-        if victim.swarm is not None:
-            victim.swarm.close()
+        victim.intake.close()
         self._fan_out.flush(victim)
         self._fan_out.ack_due.pop(victim.topic, None)
         for head in victim.ring.last_heads():
@@ -246,7 +250,7 @@ class Topics:
         self.readers.channels.pop(victim, None)
         self.readers.moved.pop(victim, None)
 
-    def flush(self) -> None:
+    def settle(self, now: float) -> float | None:
         """Fans out what the batch brought, acknowledges it, and feeds readers of the topics that moved."""
         if self._fan_out.answers:
             self.marks.say()
@@ -271,6 +275,7 @@ class Topics:
             self.readers.release()
         if self.marks.owed:
             self.marks.pay()
+        return self._next_due(now)
 
     def subscribe(
         self,
@@ -301,13 +306,13 @@ class Topics:
         if begins:
             self.marks.answer(peer, covered, since, tag, again=again)
         for channel in covered:
-            place = self.marks.place(channel, since)
+            start = self.marks.start(channel, since)
             if not begins:
-                rows = channel.beginnings(place.since)
+                rows = channel.beginnings(start.since)
                 self.readers.tell_ahead(
                     peer, head_frames(channel.topic, rows, begins=since is None, comes=since is not None, tag=tag)
                 )
-            self._place(channel, peer, place)
+            self._start(channel, peer, start)
         return refused
 
     def _covered(self, patterns: Sequence[str]) -> list[Channel]:
@@ -321,10 +326,10 @@ class Topics:
             wanted.add(pattern)
         return [channel for name, channel in self.channels.items() if wanted.covering(name)]
 
-    def _place(self, channel: Channel, peer: int, place: Place) -> None:
+    def _start(self, channel: Channel, peer: int, start: Start) -> None:
         """Where a subscriber begins on one topic. Who reads already never goes forward by it."""
-        ring, now = channel.ring, time.monotonic()
-        since, after, fed = place
+        ring, now = channel.ring, self._clock.monotonic()
+        since, after, fed = start
         if since is None and (after is None or not fed or after >= ring.next_index):
             if peer in channel.leftover:
                 self._look_again(channel, peer)
@@ -370,9 +375,11 @@ class Topics:
         """A topic's, which begins now if there is none. TopicError when it cannot be one."""
         return self.channels.get(topic) or self.open(topic)
 
-    def settle(self, channel: Channel) -> None:
-        """What has come of it so far is fanned out, and counted, before it changes its carrier."""
+    def install(self, channel: Channel, intake: Intake | None) -> None:
+        """Who takes its events from now on; None: the ring. What came so far is fanned out, and counted, before."""
         self._fan_out.flush(channel)
+        channel.intake = intake or self._fan_out
+        channel.counters = self._metrics.topic(channel.topic, channel.intake.name)
 
     def pace(self, channel: Channel, author: str, epoch: str) -> None:
         """How far this author may go is another number now, whatever the hub has of it."""
@@ -420,12 +427,12 @@ class Topics:
         if paused and peer not in channel.paused:
             self._fan_out.flush(channel)
             if peer not in channel.leftover:
-                channel.ring.lag(peer, channel.ring.next_index, options, time.monotonic())
+                channel.ring.lag(peer, channel.ring.next_index, options, self._clock.monotonic())
             self.readers.pause(channel, peer)
         elif not paused and peer in channel.paused:
             channel.paused.discard(peer)
             # An index that is not behind its own moves nothing.
-            channel.ring.lag(peer, channel.ring.next_index, options, time.monotonic())
+            channel.ring.lag(peer, channel.ring.next_index, options, self._clock.monotonic())
             self.readers.feed(channel, peer)
 
     def _is_paused(self, peer: int, topic: str) -> bool:
@@ -434,11 +441,14 @@ class Topics:
         paused = self._pauses.covering(peer, topic)
         return paused > 0 and paused == self.subscriptions.covering(peer, topic)
 
-    def gone(self, peer: int, node_id: str, *, expected: bool) -> None:
-        """A connection ended; the extension has taken it out of its groups already. ``expected``: it broke, and will
-        probably be back."""
-        if expected:
-            self.places.keep(peer, node_id)
+    def drained(self, conn: int) -> None:
+        self.readers.drained(conn)
+
+    def gone(self, session: Session, code: int | None, reason: str) -> None:
+        """The transport has taken it out of its groups already."""
+        peer = session.peer
+        if code in BROKEN:
+            self.reservations.keep(peer, session.node_id)
         self.subscriptions.drop(peer)
         self._pauses.drop(peer)
         self.readers.gone(peer)
@@ -446,7 +456,7 @@ class Topics:
 
     def tick(self, now: float) -> None:
         """Patience that has run out, and acknowledgements that have waited."""
-        self.places.tick(now)
+        self.reservations.tick(now)
         for channel in list(self.readers.channels):
             self._fan_out.mind(channel)
             self._fan_out.released(channel)
@@ -454,10 +464,10 @@ class Topics:
             self._fan_out.send_acks(channel)
         self.marks.tick(now)
 
-    def next_deadline(self, now: float) -> float | None:
+    def _next_due(self, now: float) -> float | None:
         """When :meth:`tick` is due."""
         first = now + ACK_DELAY if self._fan_out.ack_due else None
-        for due in (self.places.next_due(), self.marks.due()):
+        for due in (self.reservations.next_due(), self.marks.due()):
             if due is not None:
                 first = due if first is None else min(first, due)
         for channel in self.readers.channels:

@@ -1,0 +1,187 @@
+"""The one place where a hub's parts are made, each from what it needs, and put into the router's table.
+
+A part holds those that were made before it; the few ways back are the functions that are given here. Clock, chance and
+network are arguments, so a simulation runs the same hub. Not here: files, sockets and tasks (hub.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+from broker import _gossip_ext as ext
+from broker.address_book import AddressBook
+from broker.clock import Clock
+from broker.config import HubConfig
+from broker.hub.access.administration import administer
+from broker.hub.access.admission import Admission, State
+from broker.hub.access.gate import Gate
+from broker.hub.access.limits import Limits
+from broker.hub.calls.listings import Listings
+from broker.hub.calls.messages import CallMessages
+from broker.hub.calls.operations import HubOperations
+from broker.hub.gossip.messages import OpenBatch, SwarmMessages
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Agenda, Part
+from broker.hub.realm.links import RealmLinks
+from broker.hub.realm.realm import Realm
+from broker.hub.router import Router
+from broker.hub.sessions import Sessions
+from broker.hub.spokes.dialling import Dialling
+from broker.hub.spokes.introductions import Introductions
+from broker.hub.spokes.registrations import Registrations
+from broker.hub.topics.datagrams import Datagrams
+from broker.hub.topics.messages import TopicMessages
+from broker.hub.topics.topics import Topics
+from broker.protocol.calls.table import CallLimits, CallTable
+from broker.protocol.ticket import Ticket
+from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.ring import Ring
+from broker.protocol.topics.sequence import Sequences
+from broker.protocol.wire import CloseCode
+from broker.transport import Transport
+
+__all__ = ["HubRouter", "Machines"]
+
+
+class Machines(NamedTuple):
+    """What makes the pure machines, and what checks a signature. A simulation gives ones that it can watch."""
+
+    calls: Callable[..., CallTable] = CallTable
+    ring: Callable[..., Ring] = Ring
+    sequences: Callable[..., Sequences[Any]] = Sequences
+    open_batch: OpenBatch = ext.open_batch
+
+
+class HubRouter(Router):
+    """The router with all parts of a hub, each under its name.
+
+    Connections are the ``transport``'s; ``endpoint`` is for what iroh alone has: addresses and gossip. ``sign`` signs
+    with the hub's key, ``ticket`` makes the hub's ticket with an invite's secret, and ``on_realm_changed`` is told when
+    there are other hubs than before."""
+
+    def __init__(
+        self,
+        config: HubConfig,
+        transport: Transport,
+        endpoint: ext.Endpoint,
+        metrics: HubMetrics,
+        realm: Realm,
+        *,
+        clock: Clock,
+        chance: Random,
+        sign: Callable[[bytes], bytes],
+        ticket: Callable[[str | None], Ticket],
+        book: AddressBook | None = None,
+        admins: Iterable[str] = (),
+        admissions: State | None = None,
+        on_realm_changed: Callable[[], None] = lambda: None,
+        machines: Machines = Machines(),  # noqa: B008 - a tuple
+    ) -> None:
+        self.transport, self.endpoint, self.realm = transport, endpoint, realm
+        sessions = Sessions(
+            transport, config.limits, metrics, spare=lambda peer, frames: call_messages.without_streams(peer, frames)
+        )
+        agenda = Agenda(clock, sessions.flush)
+        subscriptions = Subscriptions()
+        calls = self.calls = machines.calls(_call_limits(config), leg_prefix=chance.randbytes(4).hex())
+
+        # Access.
+        admission = self.admission = Admission(
+            config, transport, clock, chance,
+            data=config.data, admins=admins, state=admissions, connected=sessions.by_node,
+            on_change=lambda ended: self.tell(Part.access_changed, self.gate.regrant(ended)),
+        )  # fmt: skip
+        limits = self.limits = Limits(config.limits, transport, sessions, calls, subscriptions, metrics, agenda, clock)
+        gate = Gate(transport, sessions, admission, limits, metrics, agenda, clock, partial(self.tell, Part.opened))
+
+        # Calls.
+        call_messages: CallMessages = CallMessages(
+            sessions, calls, limits, metrics, clock, on_local_call=lambda type, detail: operations.take(type, detail)
+        )
+        operations: HubOperations = HubOperations(transport.node_id, call_messages, agenda, clock)
+        self.call_messages, self.operations = call_messages, operations
+
+        # Topics, by stream and by gossip.
+        topics = self.topics = Topics(
+            config, transport, sessions, subscriptions, realm, metrics, agenda, clock, chance,
+            send=limits.send, on_open=lambda channel: swarms.topic_opened(channel), make_ring=machines.ring,
+        )  # fmt: skip
+        swarms: Swarms = Swarms(
+            config, transport, endpoint, sessions, topics, realm, admission, limits, metrics, agenda, clock, chance,
+            make_sequences=machines.sequences,
+        )  # fmt: skip
+        self.swarms = swarms
+        self.datagrams = Datagrams(transport, subscriptions, limits, metrics)
+        swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, machines.open_batch)
+        topic_messages = TopicMessages(
+            sessions, topics, limits, swarm_messages, chance, patience=config.topics.patience
+        )
+
+        # Spokes and other hubs.
+        book = AddressBook(None) if book is None else book
+        dialling = self.dialling = Dialling(config, transport, sessions, admission, book, clock, chance)
+        self.registrations = Registrations(
+            config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms,
+            greeted=lambda session, detail: self.links.greeted(session, detail),
+            on_registered=partial(self.tell, Part.registered),
+        )  # fmt: skip
+        self.links: RealmLinks = RealmLinks(
+            endpoint, sessions, realm, admission, dialling, self.registrations, swarms,
+            relays=config.relays, on_change=on_realm_changed,
+        )  # fmt: skip
+
+        # What the hub offers itself.
+        listings = self.listings = Listings(transport, sessions, calls, topics, operations)
+        administer(operations, listings, sessions, admission, dialling, realm, end=self.kick, ticket=ticket)
+        self.introductions = Introductions(
+            transport, sessions, calls, admission, operations, metrics, agenda, clock, chance, sign
+        )
+
+        parts = (
+            admission,
+            gate,
+            limits,
+            self.registrations,
+            topics,
+            topic_messages,
+            self.datagrams,
+            swarms,
+            swarms.members,
+            swarm_messages,
+            self.links,
+            self.introductions,
+            call_messages,
+            dialling,
+        )
+        super().__init__(parts, topic_messages, gate, sessions, agenda, metrics)
+
+    def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self.dialling.failed(token, f"{kind}: {message}")
+
+    def datagram(self, conn: int, payload: bytes) -> None:
+        self.datagrams.received(self.sessions.get(conn), payload)
+
+    def close(self, peer: int, code: int, reason: str) -> None:
+        """Ends one connection."""
+        self.sessions.close(peer, code, reason)
+
+    def kick(self, node_id: str, reason: str) -> int:
+        """Ends the connections of a NodeId, also those to other spokes; returns how many it had here."""
+        peers = list(self.sessions.by_node.get(node_id, ()))
+        for peer in peers:
+            self.sessions.close(peer, CloseCode.KICKED, reason)
+        self.introductions.cut(node_id, reason)
+        return len(peers)
+
+
+def _call_limits(config: HubConfig) -> CallLimits:
+    return CallLimits(
+        in_flight_per_peer=config.limits.calls_in_flight_per_peer,
+        in_flight=config.limits.calls_in_flight,
+        default_timeout=config.calls.default_timeout,
+        max_timeout=config.calls.max_timeout,
+    )
