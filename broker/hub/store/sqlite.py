@@ -77,7 +77,7 @@ class SqliteStore:
             yield self._db or self._open()
         except (sqlite3.Error, OSError, ValueError, TypeError) as error:  # the last two: a damaged row
             self.close()
-            raise StoreError(f"{self.path}: {error}") from None
+            raise StoreError(f"{self.path.name}: {getattr(error, 'strerror', error)}") from None
 
     def _open(self) -> sqlite3.Connection:
         if self._mode == "rwc" and not self.path.exists():
