@@ -22,6 +22,7 @@ from pydantic.fields import FieldInfo
 from broker.config_values import (
     KIB,
     MIB,
+    Amount,
     CarrierChoice,
     Count,
     DialledAddress,
@@ -35,6 +36,8 @@ from broker.config_values import (
     RelayUrl,
     ScopeName,
     Seconds,
+    StoreEngine,
+    Switch,
     TopicPattern,
     TopicPatterns,
     UdpAddress,
@@ -46,6 +49,7 @@ from broker.errors import ConfigError
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
+from broker.protocol.topics.keeping import Keep
 from broker.protocol.values import as_utf8
 from broker.toml_lines import key_lines
 
@@ -56,10 +60,12 @@ __all__ = [
     "CallsConfig",
     "GossipConfig",
     "HubConfig",
+    "KeepConfig",
     "KeyDescription",
     "LimitsConfig",
     "MetricsConfig",
     "ScopeConfig",
+    "StoreConfig",
     "Table",
     "TopicsConfig",
     "WebConfig",
@@ -129,6 +135,29 @@ class AccessConfig(Table):
         return value
 
 
+class KeepConfig(Table):
+    """Beyond what a kept topic's oldest events go; 0 is no bound."""
+
+    age: Annotated[float, Field(ge=0, le=1e10, allow_inf_nan=False)] = Keep().age
+    bytes: Amount = Keep().bytes
+    events: Amount = Keep().events
+
+
+class StoreConfig(Table):
+    """Where kept topics lie."""
+
+    engine: Annotated[StoreEngine | None, Field(repr=False)] = None
+    """``sqlite``, ``memory`` or a Redis URL. Without it ``sqlite`` if there is ``data``, else ``memory``."""
+    bytes: Annotated[Amount, Field(ge=MIB)] = 10_240 * MIB
+    """All topics together; the largest give up their oldest events first."""
+    free_bytes: Amount = 512 * MIB
+    """They do so too while the disk has less than this free."""
+    waiting_bytes: Annotated[Amount, Field(ge=MIB)] = 256 * MIB
+    """Events that wait for the store; who publishes beyond it is disconnected, and sends again."""
+    unsafe: bool = False
+    """Takes a Redis that answers before its disk has the events."""
+
+
 class TopicsConfig(Table):
     """What the hub keeps of each topic for those who come late or fall behind."""
 
@@ -137,6 +166,9 @@ class TopicsConfig(Table):
     log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
     """All topics' rings together; the largest give up their oldest events first."""
     most_topics: Count = 100_000
+    keep: dict[TopicPattern, Annotated[KeepConfig | None, Switch]] = {}
+    """By pattern ``{age = 604800, bytes = 1073741824, events = 0}``, or ``false`` for the ring alone; of several that
+    match the longest counts."""
     patience: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 2.0
     """Seconds for which a slow reader that blocks may hold up a topic's publishers."""
     carrier: CarrierChoice = "auto"
@@ -275,11 +307,19 @@ class HubConfig(Table):
     admission: AdmissionConfig = AdmissionConfig()
     access: AccessConfig = AccessConfig()
     topics: TopicsConfig = TopicsConfig()
+    store: StoreConfig = StoreConfig()
     gossip: GossipConfig = GossipConfig()
     limits: LimitsConfig = LimitsConfig()
     calls: CallsConfig = CallsConfig()
     metrics: MetricsConfig = MetricsConfig()
     web: WebConfig = WebConfig()
+
+    @field_validator("store")
+    @classmethod
+    def _has_a_place(cls, value: StoreConfig, info: ValidationInfo) -> StoreConfig:
+        if value.engine == "sqlite" and info.data.get("data", "") is None:
+            raise ValueError("the engine sqlite needs a data directory: set data, or leave the engine out")
+        return value
 
     @field_validator("gossip")
     @classmethod
@@ -482,6 +522,8 @@ def _suggestion(names: list[str], model: type[Table]) -> str:
     known = [key for key, _ in _leaves(model)]
     if names[:2] == ["access", "scopes"]:
         known = [".".join([*names[:3], key]) for key in ScopeConfig.model_fields]
+    if names[:2] == ["topics", "keep"]:
+        known = [".".join([*names[:3], key]) for key in KeepConfig.model_fields]
     tables = {key.partition(".")[0] for key in known if "." in key}
     dotted = ".".join(names)
     near = difflib.get_close_matches(dotted, [*known, *tables], n=1)

@@ -7,10 +7,10 @@ import ipaddress
 import re
 from typing import Annotated, Final, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
 from broker import _gossip_ext as ext
-from broker.errors import TopicError
+from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
 from broker.protocol.topics.names import check_pattern
 from broker.protocol.url import HubUrl
@@ -19,6 +19,7 @@ from broker.protocol.wire import REALM_SCOPE
 __all__ = [
     "KIB",
     "MIB",
+    "Amount",
     "CarrierChoice",
     "Count",
     "DialledAddress",
@@ -32,6 +33,8 @@ __all__ = [
     "RelayUrl",
     "ScopeName",
     "Seconds",
+    "StoreEngine",
+    "Switch",
     "TopicPattern",
     "TopicPatterns",
     "UdpAddress",
@@ -170,6 +173,23 @@ def _origin(text: str) -> str:
 
 Origin = Annotated[str, AfterValidator(_origin)]
 Network = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_network(text)))]
+
+
+def _store_engine(text: str) -> str:
+    if text not in ("sqlite", "memory"):
+        from broker.redis.server import shown
+
+        try:
+            shown(text)
+        except UsageError as error:
+            raise ValueError(f"neither sqlite nor memory, and {error}") from None
+    return text
+
+
+Switch = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
+"""Of a table: ``true`` is its defaults, ``false`` none."""
+StoreEngine = Annotated[str, AfterValidator(_store_engine)]
+Amount = Annotated[int, Field(ge=0, le=2**53)]
 NodeId = Annotated[str, AfterValidator(_node_id)]
 NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]
 ScopeName = Annotated[str, AfterValidator(_own_scope)]

@@ -184,6 +184,8 @@ class HubState:
     """Who the hub was."""
     mark: tuple[str, int] | None = None
     """Its last mark (hub/topics/marks.py), if it ended in order: what its subscribers knew then."""
+    life: str | None = None
+    """That of its marks, if it had a store that lasts. A store that names another one has missed something."""
 
 
 @contextmanager
@@ -256,11 +258,12 @@ def read_state(directory: Path) -> HubState:
         raise _bad_state(path, "it needs an object with a port")
     if not (node_id is None or isinstance(node_id, str)):
         raise _bad_state(path, "its node_id is no text")
+    stored = value["life"] if isinstance(value.get("life"), str) else None
     match value.get("mark"):
         case [str(life), int(number)] if number > 0:
-            return HubState(port=port, node_id=node_id, mark=(life, number))
+            return HubState(port=port, node_id=node_id, mark=(life, number), life=stored)
         case None:
-            return HubState(port=port, node_id=node_id)
+            return HubState(port=port, node_id=node_id, life=stored)
     raise _bad_state(path, "its mark is no [life, number]")
 
 

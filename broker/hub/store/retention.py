@@ -1,0 +1,161 @@
+"""What goes from the store: a topic's oldest events when they are too old or too many, and those of the largest topic
+when all together have no room. Not here: how those are told who had them due (backlog.py)."""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import math
+from collections import Counter
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from broker.clock import Alarm, Clock
+from broker.config import StoreConfig
+from broker.hub.store import Run, Store
+from broker.hub.store.topic import KeptTopic
+
+if TYPE_CHECKING:
+    from broker.hub.store.kept import Kept
+
+__all__ = ["Retention", "SteadyTime"]
+
+log = logging.getLogger("broker.hub")
+
+EVERY: Final = 1.0
+"""Seconds for which a topic may be over its bounds."""
+TOPICS, RUNS = 16, 200
+"""Of one step, so that commits do not wait long."""
+LEAST_BYTES: Final = 64 << 20
+"""What stays however full the disk is: giving this up would not save it."""
+JUMP, BELIEVED_AFTER = 3_600.0, 86_400.0
+
+
+class SteadyTime:
+    """Seconds since 1970. When the clock jumps by more than an hour it counts on as before, until the clock is back or
+    a day has passed: a wrong date is not to empty the store."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._offset = clock.time() - clock.monotonic()
+        self.jumped_at: float | None = None
+
+    def __call__(self) -> float:
+        said, passed = self._clock.time(), self._clock.monotonic()
+        if abs(jump := said - passed - self._offset) > JUMP:
+            if self.jumped_at is None:
+                self.jumped_at = passed
+                log.warning("the clock has jumped by %+.0f s; for a day, kept events age as if it had not", jump)
+            if passed - self.jumped_at < BELIEVED_AFTER:
+                return passed + self._offset
+        self._offset, self.jumped_at = said - passed, None
+        return said
+
+
+class Retention:
+    """``most``: bytes of all topics. ``removed``: events, by why."""
+
+    def __init__(self, kept: Kept, config: StoreConfig, most: int, clock: Clock) -> None:
+        self._kept, self._free_bytes, self._most, self._clock = kept, config.free_bytes, most, clock
+        self.alarm = Alarm(clock, self._step)
+        self._soon: dict[str, None] = {}
+        self._later: list[tuple[float, str]] = []
+        """A heap: when each topic's oldest run is too old."""
+        self._due: dict[str, float] = {}
+        """The entries of it that count."""
+        self._looking = False
+        self._over = 0
+        """Bytes that have to go for lack of room."""
+        self.removed = Counter[str]()
+
+    def grew(self, topic: KeptTopic) -> None:
+        keep = topic.keep
+        if topic.name not in self._due or 0 < keep.bytes < topic.size or 0 < keep.events < topic.stored - topic.first:
+            self._soon[topic.name] = None
+        self.wake()
+
+    def ended(self, topic: KeptTopic) -> None:
+        self._due.pop(topic.name, None)
+        self._soon.pop(topic.name, None)
+
+    def wake(self, after: float | None = None) -> None:
+        self.alarm.set(self._clock.monotonic() + (EVERY if after is None else after))
+
+    def _step(self) -> None:
+        if self._looking:
+            self.wake()
+            return
+        topics, now = self._kept.topics, self._kept.now()
+        while self._later and self._later[0][0] <= now:
+            due, name = heapq.heappop(self._later)
+            if self._due.get(name) == due:
+                self._soon[name] = None
+        some = [topics[name] for name in islice(self._soon, TOPICS)]
+        if self._over:
+            some = heapq.nlargest(TOPICS, topics.values(), key=lambda topic: topic.size)
+        places = [(topic.name, topic.first) for topic in some]
+
+        def look(store: Store) -> tuple[list[list[Run]], int | None]:
+            return [store.oldest(*place, RUNS) for place in places], store.room()
+
+        self._looking = True
+        self._kept.ask(look, lambda found: self._looked(some, *found))
+
+    def _looked(self, some: list[KeptTopic], oldest: list[list[Run]], room: int | None) -> None:
+        kept, self._looking = self._kept, False
+        over, least = self._over, max((topic.size for topic in some), default=0) // 2
+        for topic, runs in zip(some, oldest, strict=True):
+            if kept.topics.get(topic.name) is topic:
+                self.ended(topic)
+                self._trim(topic, [run for run in runs if run.end <= topic.stored], least)
+        if over:
+            # Room is measured again when the disk has heard of all this.
+            self._over = self._over if 0 < self._over < over else 0
+            self.wake(0 if self._over else EVERY)
+            return
+        most = self._most
+        if room is not None:
+            most = min(most, max(LEAST_BYTES, kept.size + kept.freeing + room - self._free_bytes))
+        self._over = max(0, kept.size - most)
+        if self._soon or self._over:
+            self.wake(0)
+        elif self._later:
+            self.wake(min(max(self._later[0][0] - kept.now(), EVERY), JUMP))
+
+    def _trim(self, topic: KeptTopic, runs: list[Run], least: int) -> None:
+        """``least``: bytes below which it is the turn of larger topics to make room."""
+        keep, now, first, size = topic.keep, self._kept.now(), topic.first, topic.size
+        for run in runs:
+            old = run.at + (keep.age or math.inf)
+            end = run.end
+            if 0 < run.expires <= now:
+                why = "expired"
+            elif old <= now:
+                why = "age"
+            elif 0 < keep.bytes < topic.size and end < topic.stored:
+                why = "size"
+            elif self._over > size - topic.size and topic.size > least:
+                why = "room"
+            else:
+                why, end = "size", min(end, topic.stored - keep.events) if keep.events else 0
+            if (count := end - max(topic.first, run.place)) > 0:
+                self.removed[why] += count
+                topic.remove(run, end, why)
+            if end < run.end:
+                self._look_at(min(old, run.expires or math.inf), topic.name)
+                break
+        else:
+            if len(runs) == RUNS:
+                self._soon[topic.name] = None
+            else:
+                topic.size = 0  # also if the engine has lost some
+        self._over -= size - topic.size
+        if (topic.first, topic.size) != (first, size):
+            self._kept.removed(topic, size - topic.size)
+
+    def _look_at(self, due: float, name: str) -> None:
+        self._due[name] = due
+        if len(self._later) > 2 * len(self._due):
+            self._later = sorted((at, name) for name, at in self._due.items())
+        else:
+            heapq.heappush(self._later, (due, name))

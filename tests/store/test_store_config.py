@@ -1,0 +1,34 @@
+"""``[store]`` and ``topics.keep``."""
+
+import pytest
+
+from broker.config import KeepConfig, load_config
+from broker.errors import ConfigError
+
+
+def load(tmp_path, text):
+    (tmp_path / "hub.toml").write_text(text)
+    return load_config(tmp_path / "hub.toml", env={})
+
+
+def test_a_rule_is_a_table_or_a_switch(tmp_path):
+    keep = load(tmp_path, '[topics.keep]\n">" = false\n"a.*" = true\nb = {age = 0, events = 1}').topics.keep
+    assert keep == {">": None, "a.*": KeepConfig(), "b": KeepConfig(age=0, events=1)}
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ('[topics.keep]\n"a.>" = {event = 1}', r"did you mean topics.keep.a.>.events"),
+        ('[topics.keep]\na = {age = "7d"}', "topics.keep.a.age"),
+        ("[topics.keep]\na = 0", "topics.keep.a"),
+        ('[topics.keep]\n">.a" = false', "last token"),
+        ("[store]\nbytes = 10", "store.bytes"),
+        ('[store]\nengine = "sqlite"', "needs a data directory"),
+        ('[store]\nengine = "rdis://:hush@localhost"', "neither sqlite nor memory"),
+    ],
+)
+def test_a_mistake_is_named(tmp_path, text, says):
+    with pytest.raises(ConfigError, match=says) as caught:
+        load(tmp_path, text)
+    assert "hush" not in str(caught.value)
