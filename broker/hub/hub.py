@@ -156,7 +156,8 @@ class Hub:
 
     def _left(self) -> dict[str, int]:
         router = self.router
-        return {"calls": len(router.calls), "queued_bytes": sum(size for _, size in router.transport.queued())}
+        calls = len(router.calls) - len(router.operations.streams)  # a console watches for ever
+        return {"calls": calls, "queued_bytes": sum(size for _, size in router.transport.queued())}
 
     # Start.
 
@@ -194,6 +195,7 @@ class Hub:
             book=book,
             admins=self._admins(),
             on_realm_changed=self._write_ticket,
+            not_ready=self._not_ready,
         )
         if self._last.port is not None:
             router.topics.reservations.expect(RETURN_TIME)
@@ -221,6 +223,7 @@ class Hub:
         self._dial_listed()  # what is wrong there shows before anybody is told of this hub
         self._announce(endpoint)
         router.links.start()
+        router.watch.start()
 
     def _dial_listed(self) -> None:
         """The spokes of the config, and those that were told to :meth:`dial`."""

@@ -22,6 +22,8 @@ from broker.hub.access.limits import Limits
 from broker.hub.calls.listings import Listings
 from broker.hub.calls.messages import CallMessages
 from broker.hub.calls.operations import HubOperations
+from broker.hub.console.health import Health
+from broker.hub.console.watch import Watch
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.metrics.metrics import HubMetrics
@@ -79,6 +81,7 @@ class HubRouter(Router):
         admins: Iterable[str] = (),
         admissions: State | None = None,
         on_realm_changed: Callable[[], None] = lambda: None,
+        not_ready: Callable[[], str | None] = lambda: None,
         machines: Machines = Machines(),  # noqa: B008 - a tuple
     ) -> None:
         self.transport, self.endpoint, self.realm = transport, endpoint, realm
@@ -140,6 +143,8 @@ class HubRouter(Router):
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, agenda, clock, chance, sign
         )
+        health = Health(metrics.registry.collect, not_ready)
+        self.watch = Watch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
 
         parts = (
             admission,
@@ -156,6 +161,7 @@ class HubRouter(Router):
             self.introductions,
             call_messages,
             dialling,
+            self.watch,
         )
         super().__init__(parts, topic_messages, gate, sessions, agenda, metrics)
 

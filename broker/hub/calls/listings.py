@@ -69,18 +69,16 @@ class Listings:
         """Of topics."""
         self._most_bytes = sessions.max_frame_bytes - ENVELOPE
         self._most_spokes = min(MOST_SPOKES, max(1, sessions.max_frame_bytes // SPOKE_BYTES))
-        operations.add("hub.operations", "what can be called now, and at whom", self.operations)
-        operations.add("hub.spokes", "who is connected, how, and how far behind", self.spokes)
-        operations.add("hub.topics", "topics that have events or subscribers", self.topics)
+        self._offer = operations.add
+        self.lists: dict[str, Rows] = {}
+        self.add("operations", "what can be called now, and at whom", self._operations)
+        self.add("spokes", "who is connected, how, and how far behind", self._spokes)
+        self.add("topics", "topics that have events or subscribers", self._topic_rows)
 
-    def operations(self, input: Any, _caller: str) -> Any:
-        return self.answer(self._operations, input)
-
-    def spokes(self, input: Any, _caller: str) -> Any:
-        return self.answer(self._spokes, input)
-
-    def topics(self, input: Any, _caller: str) -> Any:
-        return self.answer(self._topic_rows, input)
+    def add(self, name: str, description: str, rows: Rows) -> None:
+        """One list more: the operation hub.NAME, and one that hub.watch follows."""
+        self.lists[name] = rows
+        self._offer(f"hub.{name}", description, lambda input, _caller: self.answer(rows, input))
 
     # Whole, and by pages.
 
@@ -91,7 +89,7 @@ class Listings:
         after, limit = _page_of(input)
         page, last, size, more = list[Row](), after, 0, False
         for key, row in islice(rows(after), limit + 1):
-            row, length = self._fitting(row)
+            row, length = self.fitting(row)
             more = len(page) == limit or (bool(page) and size + length > min(PAGE_BYTES, self._most_bytes))
             if more:
                 break
@@ -115,7 +113,7 @@ class Listings:
                 f'with {{"limit": {PAGE_ROWS}}}, and for each further one with {{"after": next}}, as `broker ls` does'
             )
 
-    def _fitting(self, row: Row) -> tuple[Row, int]:
+    def fitting(self, row: Row) -> tuple[Row, int]:
         """A row that no frame takes goes without what is long, and says so."""
         if (size := _size(row)) <= self._most_bytes:
             return row, size

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from broker.clock import Clock
@@ -18,13 +19,34 @@ from broker.hub.part import Agenda
 from broker.protocol.calls.table import HUB
 from broker.protocol.registration import Kind, Operation, Registration
 
-__all__ = ["Handler", "HubOperations"]
+__all__ = ["Handler", "HubOperations", "Stream"]
 
 log = logging.getLogger("broker.hub")
 
 Handler = Callable[[Any, str], Any]
 """From the input and the caller's NodeId to the output. A CallError it raises is the answer. An answer that is not
-there at once is a ``concurrent.futures.Future``, which is given its result or its error on the hub's loop."""
+there at once is a ``concurrent.futures.Future``, which is given its result or its error on the hub's loop.
+An operation of the kind ``subscription`` returns a :class:`Stream`."""
+
+
+class Stream:
+    """Items for one caller, given while it is ``open`` and has ``credit``. ``changed`` is told when the caller has
+    changed either."""
+
+    say: Callable[[Callable[[], Any]], None]
+
+    def __init__(self, changed: Callable[[], None]) -> None:
+        self.changed, self.open, self.credit = changed, True, 0
+
+    def give(self, output: Any) -> None:
+        self.credit -= 1
+        self.say(lambda: output)
+
+    def fail(self, error: CallError) -> None:
+        def failing() -> None:
+            raise error
+
+        self.say(failing)
 
 
 class HubOperations:
@@ -34,6 +56,8 @@ class HubOperations:
         self._node_id, self._calls, self._agenda, self._clock = node_id, calls, agenda, clock
         self._handlers: dict[str, Handler] = {}
         self._operations: list[Operation] = []
+        self.streams: dict[str, Stream] = {}
+        """Those that are open, by requestId."""
 
     def add(
         self,
@@ -51,10 +75,20 @@ class HubOperations:
         self._calls.table.register(HUB, self._node_id, "hub", registration)
 
     def take(self, type: str, detail: dict[str, Any]) -> None:
-        """A message of the call table's. Aborts and credits change nothing: no answer here is a stream."""
+        """A message of the call table's."""
         if type == "call.requested":
             handler = self._handlers[detail["operationId"]]
             self._answer(detail, lambda: handler(detail.get("input"), detail["identity"]["id"]))
+        elif type == "call.aborted":
+            self._end(detail)
+        elif type == "call.credit" and (stream := self.streams.get(detail["requestId"])) is not None:
+            stream.credit += detail["n"]
+            stream.changed()
+
+    def _end(self, call: dict[str, Any]) -> None:
+        if (stream := self.streams.pop(call["requestId"], None)) is not None:
+            stream.open = False
+            stream.changed()
 
     def _answer(self, call: dict[str, Any], result: Callable[[], Any]) -> None:
         table = self._calls.table
@@ -69,6 +103,12 @@ class HubOperations:
             if isinstance(output, Future):
                 output.add_done_callback(lambda done: self._answer(call, done.result))
                 return
+            if isinstance(output, Stream):
+                output.credit, output.say = call["credit"], partial(self._answer, call)
+                self.streams[call["requestId"]] = output
+                return
             tell, wire = table.responded, {"output": output}
+        if "code" in wire:
+            self._end(call)
         self._calls.perform(tell(HUB, {"requestId": call["requestId"], **wire}, self._clock.monotonic()))
         self._agenda.touch(self._calls)

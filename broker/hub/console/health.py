@@ -1,0 +1,205 @@
+"""What is wrong with a hub and since when, judged from its own metrics: no Prometheus is needed.
+
+The rules are those of grafana/prometheus/alerts.yml that a hub can judge alone; a test keeps names, severities and
+waits equal. Not here: when it is looked at, and who is told (watch.py).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+from prometheus_client.core import Metric
+
+__all__ = ["RULES", "STEP", "Health"]
+
+STEP: Final = 10.0
+"""Seconds between the readings that are kept."""
+READINGS: Final = 60
+WINDOW: Final = 180.0
+"""Seconds over which counters are judged."""
+REMEMBERED: Final = 86_400.0
+"""Seconds for which an alert is shown after its end."""
+FEW_CALLS: Final = 5
+"""Failed or slow calls below which a share says nothing: a quiet hub is not in trouble for one mistyped call."""
+
+Reading = dict[str, float]
+
+
+class Rule(NamedTuple):
+    """``judge`` gets the newest reading and what has grown in the window, and says what is wrong, or something false.
+    That counts when it has lasted for ``wait`` seconds. ``page`` is where the console shows more."""
+
+    name: str
+    severity: str
+    wait: float
+    judge: Callable[[Reading, Reading], str | float]
+    advice: str
+    page: str = ""
+
+
+RULES: Final = (
+    Rule(
+        "EventsLost", "page", 0,
+        lambda _, grown: grown["lost"] and f"{grown['lost']:,.0f} events lost in three minutes",
+        "They left the hub's memory before a subscriber read them. Make it faster, or raise topics.ring_events.",
+        "spokes",
+    ),
+    Rule(
+        "CallsFailing", "page", 30,
+        lambda _, grown: grown["failed"] > max(FEW_CALLS, 0.05 * grown["calls"])
+        and f"{grown['failed'] / grown['calls']:.0%} of the calls fail",
+        "Call the operation that fails, and read its error. One that is not listed has lost its spoke.",
+        "operations",
+    ),
+    Rule(
+        "SlowConsumer", "warn", 30,
+        lambda now, _: now["slow"] and f"subscribers do not keep up ({now['slow']:,.0f})",
+        "They may hold publishers up, and lose events when the ring has gone round. Look who is behind.",
+        "topics",
+    ),
+    Rule(
+        "DeliveriesDropped", "warn", 0,
+        lambda _, grown: grown["dropped"] and f"{grown['dropped']:,.0f} deliveries given up in three minutes",
+        "A subscriber's patience ran out, or its policy drops. It has been told which events.",
+        "topics",
+    ),
+    Rule(
+        "CallsSlow", "warn", 60,
+        lambda _, grown: grown["slow_calls"] > max(FEW_CALLS, 0.01 * grown["calls"])
+        and f"{grown['slow_calls']:,.0f} calls in three minutes took over a second",
+        "If the hub's loop does not lag, the time is spent in the spoke that answers.",
+        "operations",
+    ),
+    Rule(
+        "LoopLag", "warn", 30,
+        lambda _, grown: grown["late_turns"] > max(1, 0.01 * grown["turns"])
+        and "the event loop comes over 250 ms late",
+        "The hub has too little processor, or too many events for one process.",
+        "topics",
+    ),
+    Rule(
+        "SpokesStayOnRelay", "warn", 120,
+        lambda now, _: now["relayed"] > now["spokes"] / 2 and "most spokes have no direct path",
+        "All works, by a detour. Look whether the relay has TLS and an open UDP port.",
+        "spokes",
+    ),
+    Rule(
+        "ConnectionsRefused", "warn", 30,
+        lambda _, grown: grown["refused"] > 0.2 * WINDOW
+        and f"{grown['refused']:,.0f} connections refused in three minutes",
+        "Somebody who is banned or not admitted keeps knocking. If it should get in, invite it.",
+        "access",
+    ),
+    Rule(
+        "ProtocolErrors", "warn", 0,
+        lambda _, grown: grown["errors"] and f"peers broke the rules ({grown['errors']:,.0f} in three minutes)",
+        "A bad message, or one beyond its scopes. Who was closed for it is among those who left.",
+        "spokes",
+    ),
+    Rule(
+        "HubMemory", "warn", 30,
+        lambda now, _: now["memory"] > 2e9 and f"the hub holds {now['memory'] / 1e9:.1f} GB",
+        "Lower topics.log_bytes_total, and look for spokes with long queues.",
+        "spokes",
+    ),
+)  # fmt: skip
+
+
+class Health:
+    """The readings of the last ten minutes, and the alerts that follow from them."""
+
+    def __init__(self, collect: Callable[[], Iterable[Metric]], not_ready: Callable[[], str | None]) -> None:
+        self._collect = collect
+        ready = Rule("NotReady", "page", 0, lambda *_: not_ready() or "", "New spokes cannot get in; see /readyz.")
+        self._rules = (ready, *RULES)
+        self._kept: deque[Reading] = deque(maxlen=READINGS)
+        self._families: dict[str, Metric] = {}
+        self._wrong_since: dict[str, float] = {}
+        self._alerts: dict[str, dict[str, Any]] = {}
+
+    def look(self, now: float, time: float) -> dict[str, Any]:
+        """Takes a reading. Returns ``alerts``, worst first, and ``figures``, each oldest first. ``time``: ``now`` in
+        Unix seconds."""
+        self._families = {family.name: family for family in self._collect()}
+        reading = self._reading(now)
+        before = [one for one in self._kept if one["at"] <= now - 1]
+        if not self._kept or now >= self._kept[-1]["at"] + STEP:
+            self._kept.append(reading)
+        # From ahead of the window: what happened while the hub hung for longer is in it too.
+        base = next((one for one in reversed(before) if one["at"] <= now - WINDOW), self._kept[0])
+        grown = _grown(base, reading)
+        for rule in self._rules:
+            self._judge(rule, rule.judge(reading, grown), now, time)
+        alerts = [one for one in self._alerts.values() if (one["until"] or time) > time - REMEMBERED]
+        alerts.sort(key=lambda one: (one["until"] is not None, one["severity"] != "page", one["since"]))
+        return {"alerts": alerts, "figures": _figures([*before, reading])}
+
+    def by(self, label: str, name: str, suffix: str = "") -> dict[str, float]:
+        """The sums of a metric by the values of one label, as of the last reading."""
+        sums: dict[str, float] = {}
+        for sample in self._families[name].samples if name in self._families else ():
+            if sample.name.endswith(suffix):
+                value = sample.labels.get(label, "")
+                sums[value] = sums.get(value, 0) + sample.value
+        return sums
+
+    def failures(self) -> dict[str, float]:
+        """Calls that have failed, by operation."""
+        sums: dict[str, float] = {}
+        for _, labels, count, *_ in self._families["broker_calls"].samples:
+            failed = labels["code"] not in ("OK", "ABORTED")
+            sums[labels["operation"]] = sums.get(labels["operation"], 0) + count * failed
+        return sums
+
+    def _reading(self, now: float) -> Reading:
+        def total(name: str, suffix: str = "") -> float:
+            return self.by("", name, suffix).get("", 0)
+
+        def above(name: str, edge: str) -> float:
+            buckets = self.by("le", name)
+            return buckets["+Inf"] - buckets[edge]
+
+        return {
+            "at": now,
+            **{what: total(f"broker_events_{what}") for what in ("published", "delivered", "lost", "dropped")},
+            "spokes": total("broker_spokes_connected"),
+            "relayed": self.by("path", "broker_spokes_connected")["relay"],
+            "slow": total("broker_slow_consumers"),
+            "calls": total("broker_calls"),
+            "failed": sum(self.failures().values()),
+            "slow_calls": above("broker_call_seconds", "1.0"),
+            "turns": total("broker_loop_lag_seconds", "_count"),
+            "lag": total("broker_loop_lag_seconds", "_sum"),
+            "late_turns": above("broker_loop_lag_seconds", "0.25"),
+            "refused": total("broker_refused"),
+            "errors": total("broker_protocol_errors"),
+            "memory": total("process_resident_memory_bytes"),
+        }
+
+    def _judge(self, rule: Rule, summary: str | float, now: float, time: float) -> None:
+        alert = self._alerts.get(rule.name)
+        if not summary:
+            self._wrong_since.pop(rule.name, None)
+            if alert is not None:
+                alert["until"] = alert["until"] or round(time)
+        elif alert is not None and alert["until"] is None:
+            alert["summary"] = summary
+        elif (lasted := now - self._wrong_since.setdefault(rule.name, now)) >= rule.wait:
+            told = {key: getattr(rule, key) for key in ("name", "severity", "advice", "page")}
+            self._alerts[rule.name] = {**told, "summary": summary, "since": round(time - lasted), "until": None}
+
+
+def _grown(before: Reading, after: Reading) -> Reading:
+    return {key: value - before[key] for key, value in after.items()}
+
+
+def _figures(readings: list[Reading]) -> dict[str, list[float]]:
+    steps = [_grown(*pair) for pair in pairwise(readings)]
+    rates = {"published": "at", "delivered": "at", "calls": "at", "lag": "turns"}
+    return {
+        **{key: [one[key] for one in readings] for key in ("spokes", "memory")},
+        **{key: [round(one[key] / (one[per] or 1), 4) for one in steps] or [0] for key, per in rates.items()},
+    }
