@@ -185,7 +185,7 @@ class Kept:
         """Its ring has new events."""
         ring = topic.ring
         self._next.topics[topic] = None
-        self._count_waiting(topic, ring.unstored_bytes)
+        self._count_waiting(topic, ring.bytes_from(ring.stored))
         self.soon(GATHER if ring.next_index - ring.stored < GATHERED else 0.0)
 
     def _count_waiting(self, topic: KeptTopic, waiting: int) -> None:
@@ -278,7 +278,7 @@ class Kept:
         written = {topic: topic.written() for topic in self._living(changes.topics)}
         for topic, runs in written.items():
             self.size += sum(run.size for run in runs)
-            self._count_waiting(topic, topic.ring.unstored_bytes)
+            self._count_waiting(topic, topic.ring.bytes_from(topic.stored))
         for topic in self._living(written):
             if runs := written[topic]:
                 self.retention.grew(topic)

@@ -220,9 +220,9 @@ class Ring:
         """All from a place on, see `Entries.runs`."""
         return self._entries.runs(index, self.next_index, max_events, max_bytes)
 
-    @property
-    def unstored_bytes(self) -> int:
-        return self._entries.bytes(self.stored, self.next_index)
+    def bytes_from(self, index: int) -> int:
+        """Of the entries from a place on."""
+        return self._entries.bytes(max(index, self.first_index), self.next_index)
 
     def written(self, index: int) -> None:
         """The store has all before a place."""
