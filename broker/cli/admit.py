@@ -27,6 +27,8 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.errors import UsageError
+from broker.protocol.ticket import Ticket
+from broker.protocol.url import HubUrl
 
 __all__ = ["ban", "invite", "kick", "unban"]
 
@@ -45,6 +47,10 @@ def invite(
         float | None,
         typer.Option("--ttl", metavar="S", min=0.001, help="Seconds until it is void (a day).", show_default=False),
     ] = None,
+    web: Annotated[
+        str | None,
+        typer.Option("--web", metavar="URL", help="Prints a link to the hub at this https:// URL.", show_default=False),
+    ] = None,
     json: Json = False,
     key: KeyFile = None,
     connect_timeout: ConnectTimeout = 10.0,
@@ -58,21 +64,28 @@ def invite(
         json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
     )
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
-    return run(_invite(common, ticket, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
+    try:
+        page = None if web is None else HubUrl.read(web)
+    except ValueError as error:
+        raise UsageError(f"--web is a hub's URL, such as https://hub.example.org: {error}") from None
+    return run(_invite(common, ticket, page, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
 
 
-async def _invite(common: Common, ticket: str, input: dict[str, Any]) -> int:
+async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker invite") as spoke:
         answer = await spoke.call("hub.invite", input)
+    shown = answer["ticket"]
+    if page is not None:
+        shown = answer["link"] = page.link(Ticket.decode(shown).secret or "")
     if common.json:
         await writer.json(answer)
     elif not writer.terminal:
-        await writer.write(f"{answer['ticket']}\n".encode())
+        await writer.write(f"{shown}\n".encode())
     else:
         until = datetime.fromtimestamp(answer["expires"], UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         lasts = "" if answer["durable"] else "; gone when this hub stops, which has no --data"
-        await writer.text(f"{answer['ticket']}\n\nadmits one NodeId, once, until {until}{lasts}", wrap=False)
+        await writer.text(f"{shown}\n\nadmits one NodeId, once, until {until}{lasts}", wrap=False)
     return 0
 
 

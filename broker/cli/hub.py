@@ -138,11 +138,13 @@ async def _serve(config: HubConfig, json: bool) -> int:
 async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
     if json:
         row = {"event": "ready", "node_id": hub.node_id, "ticket": hub.ticket, "http": hub.http_address}
+        row |= {"url": hub.url} if hub.url else {}
         await writer.json(row if hub.config.name is None else {**row, "name": hub.config.name})
         return
     if not writer.terminal:
         await writer.write(f"{hub.ticket}\n".encode())
         return
+    scheme = "https" if hub.config.web.cert else "http"
     file = hub.config.ticket_file
     ticket = f"@{file}" if file else hub.ticket
     lines: list[str | Text] = [
@@ -151,7 +153,8 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         *([labelled("name", hub.config.name)] if hub.config.name else []),
         labelled("hub", hub.node_id),
         labelled("ticket", hub.ticket),
-        labelled("metrics", f"http://{hub.http_address}/metrics" if hub.http_address else "off"),
+        *([labelled("url", hub.url)] if hub.url else []),
+        labelled("metrics", f"{scheme}://{hub.http_address}/metrics" if hub.http_address else "off"),
         "",
         *([] if hub.config.open else ["Only NodeIds of its allow list may connect (--open lets everybody in).", ""]),
         "Next, in other terminals:",

@@ -41,7 +41,8 @@ __all__ = [
 ]
 
 TicketArgument = Annotated[
-    str, typer.Argument(metavar="TICKET", help="The hub's ticket, or @FILE that has it.", show_default=False)
+    str,
+    typer.Argument(metavar="TICKET", help="The hub's ticket or wss:// URL, or @FILE that has it.", show_default=False),
 ]
 Json = Annotated[bool, typer.Option("--json", help="One JSON object a line on stdout, and nothing else there.")]
 LogLevelOption = Annotated[
@@ -179,7 +180,7 @@ def kept(ticket: str, key: Path | None) -> str:
     """The argument again. When it is an invite and nobody would keep the identity that it admits, who sits there is
     asked for one (UsageError), and who left it to a program is told."""
     # An invite is there before anybody can be told to use it.
-    if key is None and not is_awaited(ticket) and Ticket.decode(read_ticket(ticket)).secret is not None:
+    if key is None and not is_awaited(ticket) and Ticket.read(read_ticket(ticket)).secret is not None:
         what = "this ticket is an invite: it admits one identity, once; without --key that is gone with this command"
         if sys.stderr.isatty():
             raise UsageError(f"{what}\n`broker key new me.key` makes one to keep; then give --key me.key, each time")

@@ -35,6 +35,7 @@ from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.spokes.dialling import Dialling
+from broker.hub.web import Web
 from broker.hub.whereabouts import looked_up, watch_places
 from broker.hub.wiring import HubRouter
 from broker.keys import (
@@ -51,6 +52,7 @@ from broker.keys import (
 )
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.relays import read_authorities
+from broker.transport.both import Both
 from broker.version import VERSION
 
 __all__ = ["Hub"]
@@ -78,6 +80,9 @@ class Hub:
         self.node_id = ""
         self.ticket = ""
         self.http_address: str | None = None
+        self.url: str | None = None
+        """Of ``/ws``, at the address that the HTTP port is bound to."""
+        self.web: Web
         self._stack = AsyncExitStack()
         self._router: HubRouter | None = None
         self._draining = False
@@ -180,11 +185,14 @@ class Hub:
             operation_labels=config.metrics.operation_labels,
             gauges=self._gauges,
         )
+        web = self.web = Web(config, self.node_id, metrics, SystemClock())
+        self._stack.push_async_callback(web.transport.aclose)
+        metrics.registry.register(web)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
         realm = await self._realm(endpoint)
         router = self._router = HubRouter(
             config,
-            endpoint,
+            Both(endpoint, web.transport) if config.http else endpoint,
             endpoint,
             metrics,
             realm,
@@ -203,6 +211,7 @@ class Hub:
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
+        self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._say_mark)
         lag = asyncio.create_task(watch_loop_lag(metrics.loop_lagged), name="broker-loop-lag")
         self._stack.push_async_callback(_cancelled, lag)
@@ -217,9 +226,16 @@ class Hub:
             told = self._relay_watch.told if self._relay_watch is not None else dict
             self.http_address = await self._stack.enter_async_context(
                 serve_http(
-                    config.http, registry=metrics.registry, not_ready=self._not_ready, status=self._status, told=told
+                    config.http,
+                    registry=metrics.registry,
+                    not_ready=self._not_ready,
+                    status=self._status,
+                    told=told,
+                    routes=web.routes(),
+                    tls=web.tls,
                 )
             )
+            self.url = web.url(self.http_address)
         self._dial_listed()  # what is wrong there shows before anybody is told of this hub
         self._announce(endpoint)
         router.links.start()
@@ -397,11 +413,14 @@ class Hub:
         topics = router.topics
         overview = router.endpoint.overview(RTT_BUCKETS)
         spokes = {conn for conn, session in router.sessions.items() if not session.hub}
+        sockets = self.web.transport.connections
+        paths = Counter(("iroh", path) for conn, path in overview.paths if conn in spokes)
+        paths.update(("websocket", "websocket") for conn in sockets if conn in spokes)
         return HubGauges(
-            spokes=Counter(("iroh", path) for conn, path in overview.paths if conn in spokes),
+            spokes=paths,
             calls_in_flight=len(router.calls),
-            queue_depth=overview.queued_frames,
-            queue_bytes=overview.queued_bytes,
+            queue_depth=overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
+            queue_bytes=overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
             slow_consumers=topics.readers.lagging,
             topics=len(topics.channels),
             patterns=len(topics.subscriptions),

@@ -56,6 +56,10 @@ class Web(Collector):
         scheme = "http" if self.tls is None else "https"
         return [*self._config.origins, *(HubUrl.read(f"{scheme}://{join_address(one, port)}").origin for one in names)]
 
+    def url(self, bound: str) -> str | None:
+        """For clients on this machine."""
+        return HubUrl.read(self.origins(bound)[len(self._config.origins)]).socket if self._config.enabled else None
+
     def collect(self) -> Iterator[Metric]:
         text = "WebSockets that have not logged in yet."
         yield GaugeMetricFamily("broker_websocket_logins_pending", text, value=len(self.transport.strangers))

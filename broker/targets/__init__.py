@@ -11,6 +11,7 @@ from broker.targets.iroh import (
 from broker.targets.memory import create_memory_event_target
 from broker.targets.pubsub import PubSub, create_pubsub, filter, map, pipe
 from broker.targets.redis import create_redis_event_target
+from broker.targets.websocket import create_websocket_client_event_target
 
 __all__ = [
     "CLOSE",
@@ -30,6 +31,7 @@ __all__ = [
     "create_pubsub",
     "create_redis_event_target",
     "create_spoke_iroh_event_target",
+    "create_websocket_client_event_target",
     "filter",
     "map",
     "pipe",

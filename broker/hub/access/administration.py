@@ -30,7 +30,7 @@ log = logging.getLogger("broker.hub")
 
 WHO_MAY: Final = (
     "{} is for administrators: the NodeIds in the hub's config (admission.admins) and the identity in admin.key of its "
-    "data directory (--key DATA/admin.key)"
+    "data directory (--key DATA/admin.key), and those whom they invite with --scopes admin"
 )
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
@@ -71,7 +71,7 @@ def administer(
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
         secret, expires = admission.invite(**wanted)
         answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(wanted["scopes"])}
-        return {**answer, "durable": admission.durable}
+        return {**answer, "secret": secret, "durable": admission.durable}
 
     def ban(node_id: str, caller: str) -> dict[str, Any]:
         if node_id in (caller, realm.hub):

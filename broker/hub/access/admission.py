@@ -28,7 +28,7 @@ from broker.hub.part import Part
 from broker.keys import check_node_ids, write_atomically
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
-from broker.protocol.access.policy import MAX_ENTRIES, Grant, Policy, Scope
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Grant, Policy, Scope
 from broker.protocol.wire import REALM_SCOPE
 from broker.transport import Transport
 
@@ -280,6 +280,8 @@ class Admission(Part):
             raise
 
     def _check_scope(self, scope: str) -> None:
+        if scope == ADMIN:
+            return
         try:
             scope_name(scope)
         except ValueError as error:
@@ -295,7 +297,7 @@ class Admission(Part):
             open=config.open,
             allow=self._allowed.union(state.admitted, self._hubs),
             deny=self._denied | bans.banned(state.bans),
-            admins=self._admins,
+            admins=self._admins.union(node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes),
             scopes=self._scopes,
             nodes=self._nodes(),
             default=config.access.default,
@@ -318,7 +320,8 @@ class Admission(Part):
         """The config's scopes of each NodeId, and its invite's besides."""
         nodes = dict(self._config.access.nodes)
         for node_id, one in self._state.admitted.items():
-            nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *one.scopes)))
+            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy stamps that
+            nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *invited)))
         return nodes
 
     def _arm(self) -> bool:

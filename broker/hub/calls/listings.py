@@ -152,7 +152,7 @@ class Listings:
         return {
             "node_id": session.node_id,
             "name": session.name,
-            "transport": "iroh",
+            "transport": "websocket" if stats and stats.path == "websocket" else "iroh",
             "path": stats.path if stats else "none",
             "rtt_ms": round(stats.rtt * 1000, 3) if stats else None,
             "queued": stats.queued_frames if stats else 0,

@@ -53,7 +53,12 @@ class Registrations(Part):
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialling, self._swarms, self._transport = limits, dialling, swarms, transport
         self._name, self._greeted, self._on_registered = config.name or "hub", greeted, on_registered
-        self.controls = {"hub.register": self.receive, "hub.error": _complaint}
+        self.controls = {"hub.register": self.receive, "hub.error": _complaint, "hub.ping": self._ping}
+
+    def _ping(self, session: Session, detail: Any) -> None:
+        """A page cannot see the pings of its WebSocket."""
+        number = detail.get("n") if isinstance(detail, dict) else None
+        self._sessions.send(session.peer, "hub.pong", {"n": number if type(number) in (int, float) else None})
 
     def opened(self, session: Session) -> None:
         if not session.incoming:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 from urllib.request import getproxies, proxy_bypass
 
-from picows import WSHandshakeError, ws_connect
+from picows import WSHandshakeError, WSTransport, ws_connect
 
 from broker import _gossip_ext as ext
 from broker.clock import Clock
@@ -41,8 +41,13 @@ class _Dialled(WebSocketConnection):
         self._host, self._token, self._expected = host, token, expected
         self._login: dict[str, str] | None = None
         self.answered = asyncio.Event()
-        """It is opened, or has ended for the ``reason``."""
-        self.reason = ""
+        """It is opened, was given up, or has ended for the ``reason``."""
+        self.reason = "it hung up without an answer"
+
+    def on_ws_connected(self, transport: WSTransport) -> None:
+        super().on_ws_connected(transport)
+        if self.answered.is_set():  # picows goes on with a handshake that nobody waits for
+            self.close(CloseCode.NORMAL, "the dialler gave up")
 
     def greeted(self, message: Message) -> None:
         said = message.detail if isinstance(message.detail, dict) else {}
@@ -104,16 +109,21 @@ class WebSocketClient(WebSockets):
         try:
             async with asyncio.timeout(timeout):
                 await self._connect(connection, url, timeout)
-                await connection.answered.wait()
+                if connection in self.sockets:
+                    await connection.answered.wait()
             kind, why = "unreachable", connection.reason
         except Exception as error:  # those of proxies have no common base with the others
             kind, why = _explain(error)
+        finally:
+            connection.answered.set()
         if not connection.number:
             if connection in self.sockets:
                 connection.abort()
             self.tell("dial_failed", token, kind, None, f"{url.socket}: {why}")
 
     async def _connect(self, connection: _Dialled, url: HubUrl, timeout: float) -> None:
+        if url.secure and self._tls is None:  # reading the system's authorities takes tens of milliseconds
+            self._tls = await asyncio.to_thread(ssl.create_default_context)
         direct = on_this_machine((), [url.socket]) or proxy_bypass(url.host)
         await ws_connect(
             lambda: connection,

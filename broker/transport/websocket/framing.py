@@ -24,6 +24,8 @@ MOST_SMALL_TALK: Final = 1_000
 """Pings, pongs and empty fragments from one ping of ours to the next: no other limit sees them."""
 REASON_BYTES: Final = 123
 NORMAL, PROTOCOL_ERROR, INVALID_TEXT, POLICY, TOO_BIG = 1000, 1002, 1007, 1008, 1009
+NEVER_SENT: Final = (0, 1006)
+"""Close codes that picows lets through."""
 TEXT: Final = WSMsgType.TEXT
 
 QUIET: Final = logging.LoggerAdapter(logging.Logger("picows", logging.CRITICAL))
@@ -148,7 +150,8 @@ class Socket(WSListener):
         if self._small_talk > MOST_SMALL_TALK:
             self.goodbye(POLICY, f"more than {MOST_SMALL_TALK} pings, pongs and empty fragments in {PING_SECONDS:g} s")
         elif kind is WSMsgType.CLOSE:
-            self.goodbye(int.from_bytes(data[:2]) or NORMAL, data[2:].decode(), remote=True)
+            code = int.from_bytes(data[:2]) if data else NORMAL
+            self.goodbye(PROTOCOL_ERROR if code in NEVER_SENT else code, data[2:].decode(), remote=True)
             self.ws.disconnect()
         elif kind is WSMsgType.PING:
             if self.paused:
