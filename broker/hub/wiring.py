@@ -26,6 +26,7 @@ from broker.hub.console.health import Health
 from broker.hub.console.watch import Watch
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import Swarms
+from broker.hub.gossip.valve import Valve
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part
 from broker.hub.realm.links import RealmLinks
@@ -120,8 +121,9 @@ class HubRouter(Router):
         self.swarms = swarms
         self.datagrams = Datagrams(transport, subscriptions, limits, metrics)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, machines.open_batch)
+        self.valve = Valve(transport, sessions, swarms, metrics, agenda, clock)
         topic_messages = TopicMessages(
-            sessions, topics, limits, swarm_messages, chance, patience=config.topics.patience
+            sessions, topics, limits, swarm_messages, self.valve, chance, patience=config.topics.patience
         )
 
         # Spokes and other hubs.
@@ -151,6 +153,7 @@ class HubRouter(Router):
             gate,
             limits,
             self.registrations,
+            self.valve,  # before those that forget who is gone
             topics,
             topic_messages,
             self.datagrams,

@@ -11,7 +11,7 @@ import orjson
 from broker import _gossip_ext as real
 from broker.protocol.wire import CloseCode
 from tests.sim.gossip import Gossip, SimSwarm, SwarmHandler
-from tests.sim.network import CALLS, TOPICS, Wire
+from tests.sim.network import CALLS, TOPICS, Pipe, Wire
 from tests.sim.world import Process
 
 __all__ = ["SimEndpoint"]
@@ -25,6 +25,10 @@ class Stats:
     """ext.ConnectionStats, as far as shells read it."""
 
     path, remote_addr = "none", ""
+
+    def __init__(self, pipe: Pipe) -> None:
+        self.bytes_sent, self.lost_packets = pipe.sent, pipe.lost
+        self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
 
 
 class SimEndpoint:
@@ -73,7 +77,7 @@ class SimEndpoint:
             wire.close(self.process, code)  # type: ignore[arg-type]
 
     def stats(self, conn: int) -> Stats | None:
-        return Stats() if conn in self.wires else None
+        return Stats(self.wires[conn].out(self.process)) if conn in self.wires else None
 
     def queued(self) -> list[tuple[int, int]]:
         return []

@@ -60,6 +60,8 @@ class Weather:
     gossip_copies: float = 0.0
     """The part that comes twice: signed by another, or after gossip has forgotten it."""
     message_bytes: int = 4_000
+    line: float = 0.0
+    """Bytes a second that all wires from hubs carry together; 0: any. Who finds it busy loses a packet."""
 
 
 class Batch(NamedTuple):
@@ -78,8 +80,10 @@ class Pipe:
         "_last",
         "flying",
         "lanes",
+        "lost",
         "refused",
         "room",
+        "sent",
         "to",
         "wire",
     )
@@ -91,6 +95,7 @@ class Pipe:
         self.flying: deque[Batch] = deque()
         self.refused = self._departing = self._landing = False
         self._last = 0.0
+        self.sent = self.lost = 0
 
     def send(self, frames: list[bytes], lane: int) -> bool:
         queue = self.lanes[lane]
@@ -123,16 +128,27 @@ class Pipe:
         for queue in self.lanes:
             while queue and len(batch) < self._burst and under_way + len(batch) < FLYING:
                 batch.append(queue.popleft())
+        crossing = self._cross(batch)
         if batch:
-            self._last = max(self._last, wire.world.now + self._delay())
+            self._last = max(self._last, wire.world.now + crossing + self._delay())
             self.flying.append(Batch(batch, self._last))
             self._await_landing()
         if self.refused and len(self.lanes[TOPICS]) * 2 <= self.room:
             self.refused = False
             wire.world.after(0.0, self._room_again)
-        if (self.lanes[0] or self.lanes[1]) and batch:
+        if (self.lanes[0] or self.lanes[1] or crossing) and batch:
             self._departing = True
-            wire.world.after(0.0005, self._depart)
+            wire.world.after(crossing or 0.0005, self._depart)
+
+    def _cross(self, batch: list[bytes]) -> float:
+        """Seconds until it is through the line."""
+        wire, size = self.wire, sum(map(len, batch))
+        self.sent += size
+        if not (size and wire.weather.line and self is wire.down):
+            return 0.0
+        self.lost += wire.net.line_free > wire.world.now
+        wire.net.line_free = max(wire.net.line_free, wire.world.now) + size / wire.weather.line
+        return wire.net.line_free - wire.world.now
 
     def _delay(self) -> float:
         weather, chance = self.wire.weather, self._chance
@@ -272,6 +288,7 @@ class Network:
 
     def __init__(self, world: World, weather: Weather) -> None:
         self.world, self.weather = world, weather
+        self.line_free = 0.0
         self.wires: dict[int, Wire] = {}
         self._ids = 0
         self._opened: dict[str, int] = {}

@@ -2,6 +2,7 @@
 
 swarms      which topics have a swarm, and when each is looked at
 swarm       one of them
+valve       what waits while the hub's line is behind, and the move to gossip when it is full
 members     who may be in it, and is invited
 messages    what spokes say about it
 peers       who can gossip at all, and where each is

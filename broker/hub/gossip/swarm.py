@@ -76,6 +76,8 @@ class TopicSwarm(Intake):
         self.sequences = make_sequences(since="start", patience={self.topic: REORDERED})
         self.named = Named(ext.event_hash)
         self.pacing = Pacing()
+        self.gathering = False
+        """Authors wait until the subscribers hear the swarm (valve.py)."""
         self.authors = authors
         """Who may publish; None: every member."""
         self._heard: dict[Key, int] = {}
@@ -83,7 +85,7 @@ class TopicSwarm(Intake):
         self._spared: dict[Key, int] = {}
         """Up to which number authors have given all that they have, of what waits behind a hole."""
         self._again: dict[Key, None] = {}
-        """Sequences of which the batch brought what the hub has: their authors do not know that."""
+        """Sequences whose authors are told again what the hub has, and their window."""
         self._forwards, self._heads = Forwards(), Heads()
         self.repairs = Repairs(self.topic, swarms.ask)
         self._beats = Beats()
@@ -107,6 +109,13 @@ class TopicSwarm(Intake):
         self._over_at = None
         self.perform(self.overlay.begin())
         self._swarms.members.invite(self, now)
+
+    def gather(self, gathering: bool) -> None:
+        """Closes the authors' windows, or opens them again."""
+        if gathering != self.gathering:
+            self.gathering = gathering
+            self._again.update(dict.fromkeys(self.channel.authors))
+            self._swarms.touched(self)
 
     def end(self, now: float) -> None:
         """The topic goes back to streams."""
@@ -244,7 +253,9 @@ class TopicSwarm(Intake):
 
     def spare(self, key: Key, first: int, last: int) -> None:
         """Its author does not have a range. Another hub may, and what came after it waits here: its author does not
-        wait for that."""
+        wait for that, unless the topic is kept: what waits is not in the store."""
+        if self.channel.ring.kept:
+            return
         _, acked, _ = self.channel.announced.get(key, (0, 0, 0))  # by another hub
         had = max(self.channel.ring.newest(*key), acked, self._spared.get(key, 0))
         if len(self._spared) >= MAX_AUTHORS:
@@ -354,6 +365,10 @@ class TopicSwarm(Intake):
         """The newest numbers of sequences that have holes: the hub knows of more than its ring has."""
         return {(author, epoch): known for author, epoch, known in self.sequences.ahead()}
 
+    def has_brought(self, author: str, epoch: str, seq: int) -> bool:
+        """Whether the swarm has had an event, so that the hub will not put it there."""
+        return seq <= self._heard.get((author, epoch), 0)
+
     def _hear(self, key: Key, seq: int) -> None:
         known = self._heard.get(key)
         if known is None and len(self._heard) >= MAX_AUTHORS:
@@ -439,7 +454,7 @@ class TopicSwarm(Intake):
         self.pacing.acknowledged(events, self._clock.monotonic())
 
     def window(self, key: Key, seq: int) -> int | None:
-        return self.pacing.window(key, seq, self._clock.monotonic())
+        return 0 if self.gathering else self.pacing.window(key, seq, self._clock.monotonic())
 
     def served(self) -> None:
         """Somebody has asked for a repair."""

@@ -221,6 +221,8 @@ class Swarms(Part):
         for topic, events in moved.items():
             channel = self.topics.channels[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
+                if swarm.gathering:
+                    continue  # it is quiet because it waits
                 carrier = swarm.carrier
             elif enough and self.choice(topic) == "auto":
                 carrier = Carrier("auto", self._budget)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
 from broker.protocol.codec import encode
+from broker.protocol.gossip.line import Line
 from broker.protocol.topics.positions import Beginning, RingSince
 from broker.protocol.topics.ring import MAX_READERS, Ring
 from broker.transport import Group
@@ -77,10 +78,12 @@ class Channel:
         "authors",
         "by_gossip",
         "counters",
+        "credit",
         "forgotten",
         "group",
         "intake",
         "leftover",
+        "line",
         "paused",
         "pending",
         "published",
@@ -110,6 +113,9 @@ class Channel:
         """(author, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
         what subscribers that were here may be taken to have had."""
         self.intake = intake
+        self.credit = 0
+        """Bytes that the intake is given before somebody looks at the hub's ``line`` (gossip/valve.py)."""
+        self.line: Line | None = None
         self.by_gossip: set[int] = set()
         """Subscribers that hear the swarm: the group leaves them out."""
         self.withheld = False

@@ -14,6 +14,7 @@ from broker.hub.access.limits import Limits
 from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ABOUT, Sessions
+from broker.hub.topics.channel import Intake
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
@@ -43,10 +44,18 @@ class TopicMessages(Part):
     """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none."""
 
     def __init__(
-        self, sessions: Sessions, topics: Topics, limits: Limits, gossip: Gossip, chance: Random, *, patience: float
+        self,
+        sessions: Sessions,
+        topics: Topics,
+        limits: Limits,
+        gossip: Gossip,
+        valve: Intake,
+        chance: Random,
+        *,
+        patience: float,
     ) -> None:
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
-        self._chance = chance
+        self._valve, self._chance = valve, chance
         self.patience = min(patience, MAX_PATIENCE)
         self.controls = {
             "__subscribe": self.subscribe,
@@ -85,7 +94,9 @@ class TopicMessages(Part):
             meta = message.meta
             if meta is not None and meta.get("author") == session.node_id and _placed(meta):
                 channel = self.topics.channels.get(topic) or self.topics.open(topic)
-                channel.intake.take(channel, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
+                channel.credit -= len(frame)
+                intake = channel.intake if channel.credit >= 0 else self._valve
+                intake.take(channel, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
             else:
                 self._publish_stamped(session, message)
         except TopicError as error:
@@ -186,7 +197,9 @@ class TopicMessages(Part):
     def head(self, session: Session, detail: Any) -> None:
         match detail:
             case {"topic": str(topic), "author": str(author), "epoch": str(epoch), "seq": int(seq)} if (
-                author != session.node_id and 0 <= seq <= MAX_SEQ and _is_epoch(epoch)
+                (author != session.node_id or (session.registration.gossips and "first" not in detail))
+                and 0 <= seq <= MAX_SEQ
+                and _is_epoch(epoch)
             ):
                 self._gossip.reported(session, topic, author, epoch, int(seq))
             case {"topic": str(topic), "epoch": str(epoch), "seq": int(seq)} if 0 <= seq <= MAX_SEQ and _is_epoch(

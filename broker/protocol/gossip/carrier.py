@@ -9,7 +9,7 @@ topic at the border does not go back and forth. Not here: the move itself (overl
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 __all__ = ["LEAST_COST", "LEAST_SUBSCRIBERS", "Budget", "Carrier", "Choice", "Load", "weigh"]
@@ -89,6 +89,11 @@ class Carrier:
         """The swarm is there already: a hub that was restarted finds its spokes in it."""
         if self.choice != "stream":
             self._become(True)
+
+    def narrow(self, width: float) -> None:
+        """Its streams have filled a line of so many bytes a second: it is by gossip until they would fit."""
+        self._budget = replace(self._budget, uplink_bytes=min(width, self._budget.uplink_bytes))
+        self.found()
 
     def give_up(self) -> None:
         """No swarm can carry it: from now on it goes by stream, whatever it costs and whoever asks."""

@@ -250,6 +250,11 @@ class Overlay:
         """Whether anybody hears a swarm of this topic: else what is put into it is in the way of heartbeats."""
         return any(one.joined or one.out for one in self._members.values())
 
+    @property
+    def gathered(self) -> bool:
+        """Whether all who were invited hear it, and the stream feeds none of them."""
+        return not self.ending and all(one.out if one.reads else one.joined for one in self._members.values())
+
     def settles(self, now: float) -> bool:
         """Whether somebody who was told a moment ago waits for heartbeats."""
         waiting = (one.settles_until for one in self._members.values() if one.joined != self.generation)
