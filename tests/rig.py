@@ -86,11 +86,11 @@ def not_reading(spoke: Spoke) -> Iterator[None]:
     """What comes to a spoke meanwhile is read afterwards."""
     link = spoke._link
     assert link.endpoint is not None
-    link._detach()
+    link._bound.detach()
     try:
         yield
     finally:
-        link._detach = attach(link.endpoint, link, link.swarms)
+        attach(link.endpoint, link, spoke._swarms)
 
 
 class Numbers:

@@ -4,8 +4,7 @@ from broker.spoke.calls.calls import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
 from broker.spoke.direct.directs import Neighbour
 from broker.spoke.options import SpokeOptions
-from broker.spoke.session import connect
-from broker.spoke.spoke import Spoke
+from broker.spoke.spoke import Spoke, connect
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Subscription
 

@@ -1,32 +1,34 @@
-"""One life of a spoke, from its start to its end: the parts, joined. A spoke that is started again has another one.
+"""One life of a spoke, from its start to its end: the one place where its parts are built, and the link's way to them.
 
-Each part has its own file: link (the connection), calls (asking), answers, directs (connections with other spokes),
-publisher and subscriptions (topics). Not here: what a program declares and keeps over all lives (spoke.py).
+A spoke that is started again has another life. Not here: what a program declares and keeps over all of them (spoke.py).
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+import logging
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Any, Final
 
-from broker.protocol.registration import parse
+from broker.clock import Clock
+from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN
-from broker.spoke.calls.answers import Answers
+from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, PROTOCOL_VERSION
+from broker.spoke.calls.answers import Answers, Ended
 from broker.spoke.calls.calls import Calls
-from broker.spoke.calls.operations import Offer
+from broker.spoke.calls.operations import Offer, fitted
 from broker.spoke.direct.directs import Directs
 from broker.spoke.gossip.members import Members
 from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
-from broker.spoke.link.draining import hurry, leave
+from broker.spoke.link.draining import drain, leave
+from broker.spoke.link.incoming import Take
 from broker.spoke.link.link import Link
+from broker.spoke.link.network import Network
 from broker.spoke.link.stall import StallWatch
 from broker.spoke.options import SpokeOptions
-from broker.spoke.topics.complaints import Complaints
+from broker.spoke.part import Complaint, Part, Welcome, controls_of
 from broker.spoke.topics.datagrams import Datagrams
 from broker.spoke.topics.listeners import Listeners
 from broker.spoke.topics.publisher import Publisher
@@ -34,125 +36,148 @@ from broker.spoke.topics.subscriptions import Subscriptions
 
 __all__ = ["Life"]
 
+log = logging.getLogger("broker.spoke")
+
+CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN)
+INVITE_BYTES: Final = 512
+"""Of a hub.register, for the secret of an invite."""
+
 
 class Life:
-    """``options`` may change until it begins; ``registration`` is the detail of ``hub.register``."""
+    """``offers``, ``listeners`` and ``ended`` are the program's, which may add to them."""
 
     def __init__(
         self,
+        *,
         secret: bytes,
-        options: Callable[[], SpokeOptions],
-        registration: Callable[[], dict[str, Any]],
-        offers: dict[str, Offer],
+        options: SpokeOptions,
+        name: Callable[[], str | None],
+        offers: Mapping[str, Offer],
         listeners: Listeners,
+        ended: list[Ended],
+        network: Network,
+        clock: Clock,
+        chance: Random,
     ) -> None:
-        self._options, self._listeners = options, listeners
-        self.link = link = Link(secret=secret, options=options(), registration=registration)
-        self.calls = Calls(link.send, link.control)
-        self.answers = Answers(offers, link.send, link.control)
-        self.subscriptions = Subscriptions(link.about_topics)
-        self.datagrams = Datagrams(link, self.subscriptions)
-        self.swarms = Swarms(link, self.subscriptions, options)
-        self.publisher = Publisher(
-            send=link.send_topics,
-            send_control=link.control,
-            clock_ms=lambda: time.time_ns() // 1_000_000,
-            max_frame_bytes=options().max_frame_bytes,
-            ways=self.swarms,
+        self._name, self._offers, self._listeners = name, offers, listeners
+        self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, chance=chance)
+        link = self.link
+        self.calls = Calls(link)
+        self.directs = Directs(link, self.calls, offers, name, ended)
+        self.answers = Answers(offers, link.send, link.control, clock, ended, resume=self.directs.resuming.resume)
+        # Topics and gossip need each other: the one that is built first looks the other up when it does.
+        self.subscriptions: Subscriptions = Subscriptions(
+            link.about_topics,
+            clock,
+            swarm=lambda topic: self.swarms.joined(topic),
+            ask_members=lambda hole: self.members.ask(hole),
         )
-        self.swarms.publisher = self.publisher
-        self.repairs = Repairs(self.swarms, self.publisher, send=link.send_topics, control=link.control)
-        self.directs = Directs(link, self.calls, offers, options)
-        Members(link, self.subscriptions, self.swarms, self.repairs)
-        self.denied: set[str] = set()
-        """Operations that the hub does not let it offer."""
-        self.rolls = True
-        """Whether the hub knows roll-calls."""
+        self.swarms: Swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
+        self.publisher: Publisher = Publisher(link, self.swarms)
+        self.datagrams = Datagrams(link, self.subscriptions)
+        self.repairs = Repairs(link, self.swarms, self.publisher)
+        self.members: Members = Members(link, self.swarms, self.repairs)
+        self.parts: tuple[Part, ...] = (
+            StallWatch(link, self.calls),
+            listeners,
+            self.subscriptions,
+            self.calls,
+            self.answers,
+            self.publisher,
+            self.swarms,
+            self.repairs,
+            self.directs,
+            self.members,
+        )
+        """In the order in which they are told; that the hub is gone, in the reverse one."""
+        self.controls = {**link.controls, "hub.error": self._complained, **controls_of(self.parts)}
+        self.on_events, self.on_batch = self.subscriptions.on_events, self.subscriptions.on_batch
+        self.on_datagram = self.datagrams.arrived
+        self._draining = False
         self.closing, self.closed = 0, asyncio.Event()
         """How many are ending it; it has ended."""
-        self._watch: asyncio.Task[None] | None = None
-        self._wire()
-
-    def _wire(self) -> None:
-        link, calls, answers = self.link, self.calls, self.answers
-        calls.failure = link.failure
-        for type in ("call.responded", "call.completed", "call.error"):
-            link.receivers[type] = partial(calls.receive, type)
-        link.receivers["call.requested"] = answers.requested
-        for type in ("call.aborted", "call.credit"):
-            link.receivers[type] = partial(answers.receive, type)
-        link.receivers["hub.register"] = link.registered
-        link.receivers["hub.realm"] = link.hubs.realm
-        link.receivers["hub.error"] = Complaints(self.swarms, self.publisher, self.subscriptions, self.denied).on
-        link.receivers["topic.ack"] = self.publisher.on_ack
-        link.receivers.update(self.subscriptions.receivers)
-        link.receivers["topic.swarm"] = self.swarms.told
-        link.receivers["hub.peers"] = self.swarms.peers
-        link.receivers["topic.repair"] = self.repairs.asked
-        link.receivers["topic.batch"] = self.repairs.batch
-        link.swarms = self.swarms
-        answers.resume = self.directs.resuming.resume
-        self.subscriptions.swarm = self.swarms.joined
-        link.on_events = self.subscriptions.on_events
-        link.on_batch = self.subscriptions.on_batch
-        link.on_datagram = self.datagrams.arrived
-        link.on_drained, link.on_up, link.on_down = self._on_drained, self._on_up, self._on_down
 
     def begin(self, ticket: Ticket | None) -> None:
-        """A second time it changes nothing."""
         self.link.bind(ticket)
-        if self._watch is None:
-            self.publisher.identify(self.link.node_id)
-            self._watch = asyncio.create_task(StallWatch(self.link, self._options().idle_timeout).run())
-            self._listeners.begin()
+        for part in self.parts:
+            part.started()
+
+    def tell_offers(self) -> None:
+        self.link.control("hub.register", self.registration())
+        self.directs.offers_changed()
+
+    async def drain(self, timeout: float) -> int:
+        self._draining = True
+        self.link.control("hub.register", self.registration())
+        return await drain(self.link, self.calls, self.answers, self.directs, timeout)
 
     async def close(self, timeout: float) -> None:
         """The hub gets what was published, for which there are ``timeout`` seconds."""
         self.closing += 1
-        self.link.receivers.pop("call.requested", None)  # what is asked from now on is not begun
+        self.controls.pop("call.requested", None)  # what is asked from now on is not begun
         heard = False
         try:
-            if self._watch is not None:
-                self._watch.cancel()
-            await self._listeners.end()
-            self.subscriptions.fail_all()
-            await self.answers.finish(0)
+            for part in self.parts:
+                await part.leave()
             heard = await leave(self.link, self.calls, self.publisher, self.datagrams, timeout)
         finally:
-            self.publisher.close()
-            self.swarms.close()
-            self.directs.close()
+            for part in self.parts:
+                part.close()
             if not heard:
-                hurry(self.link)
+                self.link.hurry()
             try:
                 await self.link.close()
             finally:
                 self.closing -= 1
                 self.closed.set()
 
-    # What the link tells.
+    # What the link asks and tells (link.Parts).
 
-    def _on_up(self, hub_registration: Any) -> None:
-        hub = parse(hub_registration, from_hub=True)
-        capabilities, limit = hub.capabilities, self.link.limited(hub.max_frame_bytes)
-        self.rolls, self.repairs.most = "call.all" in capabilities, limit
-        self.denied.clear()
-        self.calls.connected()
-        self.answers.connected(credited="call.credit" in capabilities, max_frame_bytes=limit)
-        self.subscriptions.frame_bytes = limit
-        self.subscriptions.on_up(self.link.hub_node_id, begins=BEGIN in capabilities)
-        self.publisher.connected(acknowledges="topic.ack" in capabilities, max_frame_bytes=limit)
-        self.swarms.hub_up()
-        self.directs.hub_up(hub, self.link.hub_node_id)
-        self._listeners.connected()
+    def registration(self, *, offering: bool = True) -> dict[str, Any]:
+        link, options = self.link, self.link.options
+        offers = list(self._offers.values()) if offering and not self._draining else []
+        chosen = {GOSSIP: options.gossip, DIRECT: options.introduced}
+        gossip = None
+        if options.gossip and (endpoint := link.endpoint) is not None:
+            addrs, relays = tuple(endpoint.addrs())[:MAX_ADDRS], tuple(endpoint.relay_urls())[:MAX_RELAYS]
+            gossip = GossipPlace(addrs=addrs, relays=relays, max=link.message_bytes)
+        detail = to_detail(
+            Registration(
+                operations=tuple(offer.operation for offer in offers[:MAX_OPERATIONS]),
+                name=self._name(),
+                topics=self._listeners.patterns,
+                protocol=PROTOCOL_VERSION,
+                capabilities=(*CAPABILITIES, *(word for word, has in chosen.items() if has)),
+                gossip=gossip,
+            )
+        )
+        for part in self.parts:
+            part.describe(detail)
+        return fitted(detail, link.max_frame_bytes - INVITE_BYTES)
 
-    def _on_drained(self) -> None:
-        self.answers.drained()
-        self.publisher.drained()
+    def lets_in(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
+        return next((take for part in self.parts if (take := part.lets_in(node_id, said)) is not None), None)
 
-    def _on_down(self) -> None:
-        self.subscriptions.on_down()
-        self.swarms.hub_down()
-        self.publisher.disconnected()
-        self.calls.lost()
-        self.answers.lost()
+    def hurries(self) -> bool:
+        return self.swarms.any
+
+    def hub_up(self, hub: Welcome) -> None:
+        for part in self.parts:
+            part.hub_up(hub)
+
+    def hub_down(self) -> None:
+        for part in reversed(self.parts):  # the publisher asks the swarms what is open without a hub
+            part.hub_down()
+
+    def hub_drained(self) -> None:
+        for part in self.parts:
+            part.hub_drained()
+
+    def _complained(self, detail: Any) -> None:
+        if not isinstance(detail, dict):
+            return
+        code, message, about = detail.get("code"), detail.get("message"), detail.get("about")
+        log.warning("the hub says %s: %s", code, message)
+        if isinstance(about, str) and isinstance(code, str):
+            for part in self.parts:
+                part.complained(Complaint(code, str(message), about, detail.get("action")))

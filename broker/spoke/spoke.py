@@ -1,41 +1,43 @@
 """A spoke: offers operations, asks for others', publishes and subscribes, over one connection that it keeps alive.
 
-This file is what a program holds. The parts that do it are joined in life.py; what it says of itself is in
-registering.py, typed functions in operations.py.
+This file is what a program holds. The parts that do it are built in life.py.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random, SystemRandom
 from typing import Any, TypeVar, overload
 
 from broker import _gossip_ext as ext
+from broker.clock import Clock, SystemClock
 from broker.errors import Closed
 from broker.protocol.codec import encode
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.names import check_pattern
-from broker.spoke.calls.answers import parent
+from broker.spoke.calls.answers import Ended, parent
 from broker.spoke.calls.calls import Answer, RollCall
 from broker.spoke.calls.offering import Offering
-from broker.spoke.calls.operations import check_size, fitted
+from broker.spoke.calls.operations import check_size
 from broker.spoke.direct.directs import Neighbour
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.life import Life
-from broker.spoke.link.draining import LEAVE_TIMEOUT, drain
+from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.link.network import Network, iroh
 from broker.spoke.options import SpokeOptions
-from broker.spoke.registering import registration
-from broker.spoke.topics.carriers import check_carrier
 from broker.spoke.topics.listeners import Listener, Listeners
-from broker.spoke.topics.publisher import Published
+from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
 from broker.ticket_file import TicketFile
+from broker.transport import Stats
 
-__all__ = ["Spoke"]
+__all__ = ["Spoke", "connect"]
 
 DEFAULT_TIMEOUT = 30.0
-INVITE_BYTES = 512
-"""Of a hub.register, for the secret of an invite."""
 
 T = TypeVar("T")
 
@@ -44,25 +46,39 @@ class Spoke(Offering):
     """One identity with its operations and listeners. Use :meth:`run` to serve, or :func:`connect` for a session."""
 
     def __init__(
-        self, name: str | None = None, *, secret: bytes | None = None, options: SpokeOptions | None = None
+        self,
+        name: str | None = None,
+        *,
+        secret: bytes | None = None,
+        options: SpokeOptions | None = None,
+        network: Network = iroh,
+        clock: Clock | None = None,
+        chance: Random | None = None,
     ) -> None:
         super().__init__()
+        self._network, self._clock, self._chance = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
         self._secret = secret or ext.generate_secret()
         self._listeners = Listeners(self.subscribe)
-        self._on_call_ended: Callable[[str, str, float], None] | None = None
+        self._ended: list[Ended] = []
         self._assemble()
 
     def _assemble(self) -> None:
-        self._draining = False
-        self._life = life = Life(self._secret, lambda: self.options, self._registration, self._offers, self._listeners)
+        self._life = life = Life(
+            secret=self._secret,
+            options=self.options,
+            name=lambda: self.name,
+            offers=self._offers,
+            listeners=self._listeners,
+            ended=self._ended,
+            network=self._network,
+            clock=self._clock,
+            chance=self._chance,
+        )
         self._link, self._calls, self._answers, self._directs = life.link, life.calls, life.answers, life.directs
         self._publisher, self._subscriptions, self._datagrams = life.publisher, life.subscriptions, life.datagrams
         self._swarms, self._repairs = life.swarms, life.repairs
-        self._directs.name = lambda: self.name
-        if self._on_call_ended is not None:
-            self.on_call_ended(self._on_call_ended)
 
     # Declaring.
 
@@ -79,16 +95,12 @@ class Spoke(Offering):
 
     def _check_described(self, size: int) -> None:
         if self._link.up:
-            rest = registration(self._link, self.options, self.name, (), self._listeners.patterns)
+            rest = self._life.registration(offering=False)
             check_size(len(encode("hub.register", rest)) + size, self._link.max_frame_bytes)
 
     def _offers_changed(self) -> None:
         if self._link.up:
-            self._link.before_others(self._tell_offers)
-
-    def _tell_offers(self) -> None:
-        self._link.control("hub.register", self._registration())
-        self._directs.offers_changed()
+            self._link.before_others(self._life.tell_offers)
 
     def configure(
         self, *, name: str | None = None, secret: bytes | None = None, options: SpokeOptions | None = None
@@ -97,7 +109,7 @@ class Spoke(Offering):
         self.name = name or self.name
         self.options = options or self.options
         self._secret = secret or self._secret
-        self._link.configure(secret, self.options)
+        self._link.configure(self._secret, self.options)
 
     # Life.
 
@@ -113,7 +125,7 @@ class Spoke(Offering):
     @property
     def denied(self) -> frozenset[str]:
         """Those of its operations that the hub does not let it offer, and those that are too many."""
-        return frozenset([*self._life.denied, *self.operations[MAX_OPERATIONS:]])
+        return frozenset([*self._answers.denied, *self.operations[MAX_OPERATIONS:]])
 
     @property
     def connected(self) -> bool:
@@ -134,7 +146,7 @@ class Spoke(Offering):
         self._live()
         hub = self._link.hubs.own
         if hub is None:
-            self._life.begin(parsed)
+            self._begin(parsed)
             self._link.keep(parsed, file)
         elif hub != parsed.node_id and not file:
             raise RuntimeError(f"this spoke runs already, with hub {hub[:10]}: close it, or make another one")
@@ -143,10 +155,15 @@ class Spoke(Offering):
         """Waits to be dialled instead (options.accept). Returns the ticket for ``broker hub --dial``: who has it may be
         this spoke's hub."""
         self._live()
-        self._life.begin(None)
-        at = self._link.endpoint
-        assert at is not None
-        return Ticket(at.node_id, tuple(at.addrs()), self.options.relays, self._link.hubs_reason.secret)
+        self._begin(None)
+        addrs = () if self.endpoint is None else tuple(self.endpoint.addrs())
+        return Ticket(self.node_id, addrs, self.options.relays, self._link.hubs_reason.secret)
+
+    def _begin(self, ticket: Ticket | None) -> None:
+        if self._link.transport is None:
+            if self.options is not self._link.options:
+                self.configure()
+            self._life.begin(ticket)
 
     def _live(self) -> None:
         """It may have ended before."""
@@ -182,9 +199,7 @@ class Spoke(Offering):
 
     async def drain(self, timeout: float) -> int:
         """Offers nothing any more and finishes what it answers. Returns how many were cancelled at the deadline."""
-        self._draining = True
-        self._link.control("hub.register", self._registration())
-        return await drain(self._link, self._calls, self._answers, self._directs, timeout)
+        return await self._life.drain(timeout)
 
     async def close(self, timeout: float = LEAVE_TIMEOUT) -> None:
         """Ends it. The hub gets what was published, for which there are ``timeout`` seconds; the log names what is left
@@ -228,7 +243,7 @@ class Spoke(Offering):
         """One answer from each spoke that offers ``operation``, and the names of those that did not answer in time. A
         hub that knows no roll-call is asked plainly: one answer, in the hub's name."""
         self._alive()
-        if not self._life.rolls:
+        if not self._calls.rolls:
             output = await self._calls.call(operation, input, timeout=timeout, parent=parent(), result=result)
             return RollCall([Answer(self.hub_node_id, None, output)])
         return await self._calls.roll_call(operation, input, timeout=timeout, parent=parent(), result=result)
@@ -249,9 +264,16 @@ class Spoke(Offering):
         return self._directs.neighbours()
 
     async def publish(
-        self, topic: str, detail: Any = None, *, carrier: str = "auto", timeout: float | None = None
+        self,
+        topic: str,
+        detail: Any = None,
+        *,
+        carrier: str = "auto",
+        timeout: float | None = None,
+        id: str | None = None,
     ) -> Published:
         """The event's place in this author's sequence. Waits, at most ``timeout`` s, while the buffer is full.
+        ``id`` is for its ``meta``, unless it is a datagram.
 
         ``carrier``: ``auto`` goes the way that the hub has chosen for the topic. ``stream`` goes to the hub alone.
         ``gossip`` asks for a swarm and begins when it is heard (TopicError when the hub will have none). ``datagram``
@@ -262,7 +284,7 @@ class Spoke(Offering):
             return self._datagrams.publish(topic, detail)
         if carrier == "gossip" and not self._swarms.was_heard(topic):
             await self._swarms.joined(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
-        return await self._publisher.publish(topic, detail, timeout=timeout, stream_only=carrier == "stream")
+        return await self._publisher.publish(topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id)
 
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
         """Returns when the hub has acknowledged everything published. CallTimeout names what is still open."""
@@ -345,22 +367,42 @@ class Spoke(Offering):
 
     def on_call_ended(self, listener: Callable[[str, str, float], None]) -> None:
         """``listener(operation, code, seconds)`` is called for each call that was answered here."""
-        self._on_call_ended = self._answers.on_ended = self._directs.on_ended = listener
+        self._ended[:] = [listener]
 
     @property
     def endpoint(self) -> ext.Endpoint | None:
         """The extension's, for readings; None before it is bound and after close."""
         return self._link.endpoint
 
-    def stats(self) -> ext.ConnectionStats | None:
+    def stats(self) -> Stats | None:
         """A reading of the connection; None while there is none."""
         return self._link.stats()
 
-    # Inside.
 
-    def _registration(self) -> dict[str, Any]:
-        offers = [] if self._draining else [offer.operation for offer in self._offers.values()]
-        told = registration(
-            self._link, self.options, self.name, tuple(offers[:MAX_OPERATIONS]), self._listeners.patterns
-        )
-        return fitted(told, self._link.max_frame_bytes - INVITE_BYTES)
+@asynccontextmanager
+async def connect(
+    ticket: str | Ticket,
+    *,
+    name: str | None = None,
+    secret: bytes | None = None,
+    timeout: float | None = 10.0,
+    options: SpokeOptions | None = None,
+    leave_timeout: float = LEAVE_TIMEOUT,
+    direct: bool | None = None,
+    network: Network = iroh,
+) -> AsyncIterator[Spoke]:
+    """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
+    the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).
+    ``direct`` is short for that of the options: False keeps all calls at the hub."""
+    if direct is not None:
+        options = replace(options or SpokeOptions(), direct=direct)
+    spoke = Spoke(name, secret=secret, options=options, network=network)
+    try:
+        begun = time.monotonic()
+        if file := TicketFile.named(ticket):
+            await file.wait(timeout)
+        spoke.start(ticket)
+        await spoke.wait_connected(timeout and max(timeout - (time.monotonic() - begun), 0.1))
+        yield spoke
+    finally:
+        await spoke.close(leave_timeout)

@@ -128,12 +128,12 @@ class _Reader:
 
     def stop_reading(self) -> None:
         """Its connection stays alive, and nobody takes anything off it."""
-        self._spoke._link._detach()
+        self._spoke._link._bound.detach()
 
     def go_on(self) -> None:
         link = self._spoke._link
         assert link.endpoint is not None
-        link._detach = attach(link.endpoint, link)
+        attach(link.endpoint, link)
 
     async def verdict(self, published: int) -> dict[str, Any]:
         """When everything has come or is named lost, or it has been waited for long enough."""

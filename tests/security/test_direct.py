@@ -57,7 +57,7 @@ async def test_only_who_was_introduced_gets_as_far_as_saying_something() -> None
                 assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
             else:
                 assert stranger.failure[1] == CloseCode.NOT_ADMITTED
-        assert sells._directs.connections.door._strangers == {}
+        assert sells._directs.connections.incoming._strangers == {}
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 What is mirrored, since the shell of it needs tasks: of `SimLink`, `send`, `control`, `send_topics` and `up` are those
 of spoke/link/link.py; of `SimSpoke`, `opened`, `arrived`, `ended` and `keep` with `not_reached` are opened, frames,
-closed and _keep there; `_registered`, `_down` and `_complaint` are _on_up, _on_down and _on_complaint of spoke/life.py,
-and the receivers its _wire. Calls are in calling.py. Left out: being dialled, invites, a backlog of 8 MiB.
+closed and _keep there; `_registered`, `_down` and `_complaint` tell the parts as spoke/life.py does.
+Calls are in calling.py. Left out: being dialled, invites, a backlog of 8 MiB.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from broker import _gossip_ext as real
-from broker.errors import BrokerError, FrameError, TopicError
+from broker.errors import FrameError
 from broker.events import Event as Handed
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import Named
@@ -26,6 +26,7 @@ from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.options import SpokeOptions
+from broker.spoke.part import Complaint, Welcome, controls_of
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.subscription import Subscription
 from broker.spoke.topics.subscriptions import Subscriptions
@@ -33,9 +34,9 @@ from tests.sim.asks import Asks
 from tests.sim.calling import OPERATIONS, Answers, Calls
 from tests.sim.checker import Checker, Event, Key, Reading
 from tests.sim.endpoint import SimEndpoint
-from tests.sim.gossip import Gossip
+from tests.sim.gossip import Gossip, open_batch
 from tests.sim.network import CALLS, TOPICS, Wire
-from tests.sim.recorders import RecordedPublication, RecordedSequences
+from tests.sim.recorders import RecordedPublication, RecordedSequences, recorders
 from tests.sim.scenario import SpokeSpec, SubSpec
 from tests.sim.world import Failure, Process
 
@@ -52,11 +53,13 @@ RETRY = 0.02
 class SimLink:
     """spoke/link/link.py, as far as the other shells know it."""
 
-    def __init__(self, process: Process, endpoint: SimEndpoint) -> None:
+    def __init__(self, process: Process, endpoint: SimEndpoint, options: SpokeOptions) -> None:
+        self.clock, self.chance, self.options = process.clock, process.chance, options
+        self.node_id, self.max_frame_bytes = endpoint.node_id, options.max_frame_bytes
         self._process, self.endpoint = process, endpoint
         self.wire: Wire | None = None
         self.up = False
-        self.named = Named(real.event_hash)
+        self.references = Named(real.event_hash)
 
     def control(self, type: str, detail: Any) -> None:
         if self.wire is not None:
@@ -93,7 +96,7 @@ class SimSpoke(Process):
         self.node_id, self.spec, self.checker = node_id, spec, checker
         self._dial, self._answerable = dial, answerable
         self.endpoint = SimEndpoint(self, node_id, gossip)
-        self.link = SimLink(self, self.endpoint)
+        self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
         self.banned = False
         self.breaks = 0
         """Connections to a hub that it had and lost."""
@@ -111,20 +114,14 @@ class SimSpoke(Process):
 
     def _begin(self, asks: Asks) -> None:
         link, control = cast(Any, self.link), self.link.control
-        self.subscriptions = Subscriptions(control)
-        self.swarms = Swarms(link, self.subscriptions, lambda: SpokeOptions(gossip=self.spec.gossips))
-        self.publisher = Publisher(
-            send=self.link.send_topics,
-            send_control=control,
-            clock_ms=lambda: int(self.now * 1000),
-            max_frame_bytes=1_048_576,
-            ways=self.swarms,
-        )
+        self._recorders = recorders(self.world, self.checker)
+        self.subscriptions = Subscriptions(control, link.clock)
+        self.swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
+        self.publisher = Publisher(link, self.swarms, publication=self._recorders["Publication"])
         limits = PublicationLimits(unacked_events=self.spec.unacked, retained_events=self.spec.retained)
         self.publisher._limits = limits
-        self.publisher.identify(self.node_id)
-        self.swarms.publisher = self.publisher
-        self.repairs = Repairs(self.swarms, self.publisher, send=self.link.send_topics, control=control)
+        self.repairs = Repairs(link, self.swarms, self.publisher, open_batch=open_batch)
+        self._parts = (self.subscriptions, self.publisher, self.swarms, self.repairs)
         self.calls = Calls(self, self.node_id, asks, self.link.send, control)
         self.answers = Answers(self, asks, self.calls, self.link.send, control)
         self.endpoint.of_swarms = self.swarms
@@ -133,12 +130,7 @@ class SimSpoke(Process):
             "hub.register": self._registered,
             "hub.error": self._complaint,
             "hub.realm": self.hubs.realm,
-            "topic.ack": self._ack,
-            **self.subscriptions.receivers,
-            "topic.swarm": self.swarms.told,
-            "hub.peers": self.swarms.peers,
-            "topic.repair": self.repairs.asked,
-            "topic.batch": self.repairs.batch,
+            **controls_of(self._parts),
             **{type: self._to(self.calls.receive, type) for type in ANSWERS},
             **{type: self._to(self.answers.receive, type) for type in QUESTIONS},
         }
@@ -160,6 +152,7 @@ class SimSpoke(Process):
             bound=spec.bound,
             owner=cast(Any, self.subscriptions),
             gap_patience=self.subscriptions.gap_patience,
+            sequences=self._recorders["Sequences"],
         )
         sequences = cast(RecordedSequences, sub._sequences)
         sequences._limits = SequenceLimits(trackers=spec.sequences)
@@ -293,7 +286,7 @@ class SimSpoke(Process):
                         self.subscriptions.on_events(before)
                     receiver(message.detail)
                 elif not message.type.startswith(RESERVED_PREFIXES):
-                    if not self.link.named.right(message, frame):
+                    if not self.link.references.right(message, frame):
                         raise Failure(f"{self.name} takes {message.type} {message.meta} for another than was named")
                     events.append(message)
             if events:
@@ -304,7 +297,7 @@ class SimSpoke(Process):
 
     def has_room(self, wire: Wire) -> None:
         if wire is self.link.wire:
-            self.run(self.publisher.drained)
+            self.run(self.publisher.hub_drained)
 
     def ended(self, wire: Wire, code: int | None) -> None:
         if wire is not self.link.wire:
@@ -323,33 +316,23 @@ class SimSpoke(Process):
     def _registered(self, detail: Any) -> None:
         if not self.link.up:
             self.link.up = True
-            hub = parse(detail, from_hub=True)
-            self.subscriptions.on_up(self._hub_id(), begins=BEGIN in hub.capabilities)
-            self.publisher.connected(acknowledges="topic.ack" in hub.capabilities, max_frame_bytes=1_048_576)
-            self.swarms.hub_up()
+            hub = Welcome(self._hub_id(), parse(detail, from_hub=True), self.link.max_frame_bytes)
+            for part in self._parts:
+                part.hub_up(hub)
 
     def _hub_id(self) -> str:
         assert self.link.wire is not None
         return str(self.link.wire.hub.node_id)
 
     def _down(self) -> None:
-        self.subscriptions.on_down()
-        self.swarms.hub_down()
-        self.publisher.disconnected()
+        for part in reversed(self._parts):
+            part.hub_down()
         self.calls.lost()
         self.answers.lost()
 
-    def _ack(self, detail: Any) -> None:
-        self.publisher.acknowledged(detail["topic"], detail["epoch"], detail["seq"], detail.get("window"))
-
     def _complaint(self, detail: Any) -> None:
-        code, about, action = detail["code"], detail.get("about"), detail.get("action")
-        if code == "NO_SWARM" and isinstance(about, str):
-            self.swarms.refused(about, detail["message"])
-        elif action == "publish":
-            self.publisher.refused(about, detail["message"])
-        elif action == "subscribe":
-            self.subscriptions.refused(about, cast(BrokerError, TopicError(detail["message"], code=code)))
+        for part in self._parts if isinstance(detail.get("about"), str) else ():
+            part.complained(Complaint(detail["code"], detail["message"], detail["about"], detail.get("action")))
 
     # -- the judge
 

@@ -76,11 +76,11 @@ def sent(spoke: Spoke) -> int:
 
 def stop_hearing(spoke: Spoke) -> None:
     """What comes for it stays where it is, as for a program that hangs."""
-    spoke._link._detach()
+    spoke._link._bound.detach()
 
 
 def hear_again(spoke: Spoke) -> None:
     from broker.border import attach
 
     assert spoke._link.endpoint is not None
-    spoke._link._detach = attach(spoke._link.endpoint, spoke._link, spoke._swarms)
+    attach(spoke._link.endpoint, spoke._link, spoke._swarms)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from broker.clock import SystemClock
 from broker.errors import CallError, EventTooLarge, ExecutionFailed, OperationNotFound
 from broker.protocol.codec import encode
 from broker.protocol.registration import Operation
@@ -28,8 +29,13 @@ class Rig:
         self.sent: list[tuple[str, Any]] = []
         self.ended: list[tuple[str, str]] = []
         self.room = True
-        self.answers = Answers({offer.operation.id: offer for offer in offers}, self._send, self._control)
-        self.answers.on_ended = lambda operation, code, _seconds: self.ended.append((operation, code))
+        self.answers = Answers(
+            {offer.operation.id: offer for offer in offers},
+            self._send,
+            self._control,
+            SystemClock(),
+            [lambda operation, code, _seconds: self.ended.append((operation, code))],
+        )
         self.answers.connected(credited=True, max_frame_bytes=1 << 20)
         self._arrived = asyncio.Event()
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from random import Random
 from typing import Any
 
 import orjson
 import pytest
 
+from broker.clock import SystemClock
 from broker.protocol.wire import CloseCode
 from broker.spoke.link import connections as connections_module
 from broker.spoke.link.connections import Connections
-from broker.spoke.link.incoming import Door, Hubs, Reason
+from broker.spoke.link.incoming import Hubs, Incoming, Reason
 from tests.rig import until
 
 HUB, MEMBER = "a" * 64, "b" * 64
@@ -58,9 +60,9 @@ def hello(**detail: Any) -> bytes:
     return orjson.dumps({"type": "hub.register", "detail": detail})
 
 
-def at_a_door(*reasons: Reason) -> tuple[Endpoint, Connections]:
+def at_a_door(reason: Reason = lambda _node_id, _said: None) -> tuple[Endpoint, Connections]:
     endpoint = Endpoint()
-    return endpoint, Connections(lambda: endpoint, Door(list(reasons)))  # type: ignore[arg-type, return-value]
+    return endpoint, Connections(lambda: endpoint, Incoming(reason), SystemClock(), Random(1))
 
 
 async def test_the_first_reason_that_has_an_answer_decides_and_its_host_hears_all_that_follows() -> None:
@@ -69,9 +71,8 @@ async def test_the_first_reason_that_has_an_answer_decides_and_its_host_hears_al
     def member(node_id: str, said: Mapping[str, Any] | None) -> Any:
         return others.taker(members) if said is not None and "asks" in said and node_id == MEMBER else None
 
-    endpoint, others = at_a_door(member)
+    endpoint, others = at_a_door(lambda *who: hubs(*who) or member(*who))
     hubs = Hubs(b"1" * 32, (HUB.upper(),), others.taker(hub))
-    others.door.reasons.insert(0, hubs)
     others.came(1, HUB)
     assert hub.told == [("opened", 1, HUB, 0)], "a NodeId that was given needs no word"
     others.came(2, MEMBER)
@@ -95,8 +96,7 @@ async def test_the_first_reason_that_has_an_answer_decides_and_its_host_hears_al
 @pytest.mark.parametrize("said", [b"nonsense", b'{"type":"topic.repair"}', hello(invite="guess"), hello(invite=7)])
 async def test_whoever_has_no_reason_is_told_nothing_and_closed(said: bytes) -> None:
     hub = Guest()
-    endpoint, others = at_a_door()
-    others.door.reasons.append(Hubs(b"1" * 32, (), others.taker(hub)))
+    endpoint, others = at_a_door(Hubs(b"1" * 32, (), lambda *who: others.taker(hub)(*who)))
     others.came(1, MEMBER)
     others.frames(1, [said, b'{"type":"a"}'])
     assert (endpoint.ended, hub.told) == ([(1, CloseCode.NOT_ADMITTED)], [])

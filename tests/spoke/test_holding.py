@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from broker.clock import SystemClock
 from broker.protocol.gossip.holding import MOST, SLACK
-from broker.spoke.topics import publisher as module
+from broker.protocol.registration import Registration
+from broker.spoke.part import Welcome
 from broker.spoke.topics.publisher import Published, Publisher
 from tests.rig import until
 
@@ -42,16 +45,18 @@ class Author:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.swarm, self.control = 100.0, Swarm(), list[Any]()
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
-        self.publisher = Publisher(
-            send=lambda frames: True,
-            send_control=lambda kind, detail: self.control.append(kind),
-            clock_ms=lambda: 0,
+        clock = SystemClock()
+        monkeypatch.setattr(clock, "monotonic", lambda: self.now)
+        link = SimpleNamespace(
+            send_topics=lambda frames: True,
+            control=lambda kind, detail: self.control.append(kind),
+            clock=clock,
+            chance=Random(1),
             max_frame_bytes=1 << 20,
-            ways=self.swarm,
+            node_id="author",
         )
-        self.publisher.identify("author")
-        self.publisher.connected(acknowledges=True, max_frame_bytes=1 << 20)
+        self.publisher = Publisher(link, self.swarm)
+        self.publisher.hub_up(Welcome("hub", Registration(operations=(), capabilities=("topic.ack",)), 1 << 20))
 
     async def publish(self, detail: Any = None) -> Published:
         """The loop has had its turn after it."""
@@ -120,7 +125,7 @@ async def test_what_fills_a_message_does_not_wait(author: Author) -> None:
 
 async def test_without_a_hub_nothing_waits(author: Author) -> None:
     await author.is_late()
-    author.publisher.disconnected()
+    author.publisher.hub_down()
     await author.publish()
     assert author.swarm.given[-1] == range(3, 4)
 

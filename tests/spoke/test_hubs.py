@@ -90,13 +90,13 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
 async def test_the_hub_tells_anew_when_its_addresses_change() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "s") as (spoke,):
         heard: list[object] = []
-        receive = spoke._link.receivers["hub.register"]
+        receive = spoke._life.controls["hub.register"]
 
         def hear(detail: object) -> None:
             heard.append(detail)
             receive(detail)
 
-        spoke._link.receivers["hub.register"] = hear
+        spoke._life.controls["hub.register"] = hear
         hub.router.registrations.moved()
         hub.router.settle()
         await until(lambda: heard)

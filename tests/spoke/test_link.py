@@ -9,12 +9,13 @@ from typing import Any
 import orjson
 import pytest
 
-from broker import SpokeOptions
+from broker import Spoke, SpokeOptions
 from broker import _gossip_ext as ext
 from broker.errors import ConnectionLost, EventTooLarge, Refused, Unreachable
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.spoke.link.link import BACKLOG_BYTES, Link
+from broker.spoke.link.network import Bound
 from tests.rig import PATIENCE, a_hub, details, spokes, take, until
 
 
@@ -29,6 +30,11 @@ class FakeEndpoint:
         self.ended: list[tuple[int, int]] = []
         self.room = True
         self.renewed = 0
+
+    def addrs(self) -> list[str]:
+        return []
+
+    relay_urls = addrs
 
     def renew_relays(self) -> None:
         self.renewed += 1
@@ -50,9 +56,9 @@ class FakeEndpoint:
 
 
 def link_on(fake: FakeEndpoint, **options: Any) -> Link:
-    link = Link(secret=ext.generate_secret(), options=SpokeOptions(**options), registration=lambda: {"operations": []})
-    link.endpoint = fake  # type: ignore[assignment]
-    link.receivers["hub.register"] = link.registered
+    bound = Bound(fake, lambda: None, fake.close, fake)
+    link = Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound, chance=random)._link
+    link.bind()
     return link
 
 
@@ -110,7 +116,7 @@ async def test_who_is_in_a_swarm_waits_for_no_more_than_three_seconds(monkeypatc
     asked = no_waiting(monkeypatch)
     fake = FakeEndpoint()
     link = link_on(fake, backoff_first=0.2, backoff_most=30.0)
-    link.hurries = lambda: len(fake.dialled) < 8
+    link._parts.hurries = lambda: len(fake.dialled) < 8
     link.keep(TICKET)
     for number in range(1, 9):
         await dials(fake, number)
@@ -208,7 +214,7 @@ async def test_what_no_frame_takes_is_refused_before_it_is_sent() -> None:
 async def test_unknown_reserved_messages_are_ignored_and_others_are_events() -> None:
     link = link_to_a_hub(FakeEndpoint())
     events: list[Any] = []
-    link.on_events = events.extend
+    link._parts.on_events = events.extend
     link.frames(1, [b'{"type":"topic.later","detail":1}', b'{"type":"hub.news"}', b'{"type":"a"}', b'{"type":"__x"}'])
     assert [message.type for message in events] == ["a"]
     await link.close()
@@ -218,7 +224,7 @@ async def test_a_bad_frame_of_the_hub_ends_the_connection_with_its_code() -> Non
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     events: list[Any] = []
-    link.on_events = events.extend
+    link._parts.on_events = events.extend
     link.frames(1, [b'{"type":"a"}', b"nonsense"])
     assert fake.ended == [(1, CloseCode.BAD_JSON)]
     assert len(events) == 1, "what came whole before the fault is handed on"
@@ -235,7 +241,7 @@ async def test_who_is_refused_is_told_by_whom_and_why() -> None:
 
 
 async def test_an_address_that_cannot_be_dialled_is_told() -> None:
-    link = Link(secret=ext.generate_secret(), options=SpokeOptions(), registration=dict)
+    link = Spoke()._link
     link.bind()
     link.keep(Ticket(node_id=TICKET.node_id, addrs=("nonsense",), relays=()))
     with pytest.raises(Unreachable, match="cannot be dialled"):

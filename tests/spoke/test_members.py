@@ -113,7 +113,7 @@ async def test_what_no_member_has_stays_pending_and_is_never_named_lost_by_one(
 
 async def test_only_who_proves_to_be_a_member_is_let_in_and_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with swarm_of(2) as (_, (a, b)), reading(a), reading(b):
-        door, (id,) = a._link.others.door, a._swarms.ids(TOPIC)
+        door, (id,) = a._link.others.incoming, a._swarms.ids(TOPIC)
 
         def member(proof: Any, topic: Any = TOPIC) -> Any:
             return door.lets_in(b.node_id, {"member": {"topic": topic, "proof": proof}})
@@ -170,6 +170,6 @@ async def test_who_is_no_peer_any_more_may_not_ask_either() -> None:
         await rb.has(range(50))
         assert b._subscriptions.ask_members(Repair(TOPIC, a.node_id, rb.events.verdicts[0].epoch, 1, 50))
         await until(lambda: bool(a._link.others._hosts))
-        a._swarms.peers({"remove": [b.node_id]})
+        a._life.controls["hub.peers"]({"remove": [b.node_id]})
         await until(lambda: not a._link.others._hosts and not b._link.others._hosts)
         assert hub.node_id

@@ -84,7 +84,7 @@ async def test_a_batch_goes_in_parts_to_a_hub_that_takes_small_frames() -> None:
         await publish(a, [f"{number} {'x' * 300}" for number in range(60)])
         await until(lambda: len(rb.got) == len(rc.got) == 60)
         said = Said(b)
-        b._repairs.most = 4_096
+        b._link.max_frame_bytes = 4_096
         b._repairs.asked(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
         assert max(map(len, said.frames)) <= 4_096
         details = [message["detail"] for message in said.messages()]

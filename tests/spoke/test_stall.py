@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import orjson
@@ -29,16 +28,11 @@ class Paths(FakeEndpoint):
 class Stuck:
     def __init__(self) -> None:
         self.endpoint = Paths()
-        self.link: Link = link_to_a_hub(self.endpoint)
-        self.answers: list[tuple[str, Any]] = []
-        for type in ("call.responded", "call.error"):
-            self.link.receivers[type] = partial(self._answered, type)
+        self.link: Link = link_to_a_hub(self.endpoint, idle_timeout=PATIENCE)
         self.link.frames(1, [HELLO])
-        self.watch, self.now = StallWatch(self.link, PATIENCE), 0.0
+        (self.watch,) = (part for part in self.link._parts.parts if isinstance(part, StallWatch))
+        self.now = 0.0
         self.endpoint.sent.clear()
-
-    def _answered(self, type: str, detail: Any) -> None:
-        self.answers.append((type, detail))
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -58,21 +52,19 @@ async def test_it_asks_the_hub_and_leaves_when_there_is_no_answer() -> None:
     stuck.run(PATIENCE / 2 + 2 * TURN)
     (question,) = stuck.asked()
     assert (question["operationId"], stuck.link.up) == ("hub.topics", True)
+    stuck.says("call.responded", requestId="of another call", output=1)
     stuck.run(PATIENCE / 2 + TURN)
     assert (stuck.endpoint.ended, stuck.link.up, stuck.link.conn) == ([(1, 0)], False, None)
     assert "nothing came through it" in str(stuck.link.trouble())
 
 
-async def test_any_answer_will_do_and_those_to_the_programs_calls_go_where_they_belong() -> None:
+async def test_any_answer_will_do() -> None:
     for type, rest in (("call.responded", {"output": []}), ("call.error", {"code": "OPERATION_NOT_FOUND"})):
         stuck = Stuck()
         stuck.run(PATIENCE / 2 + 2 * TURN)
         (question,) = stuck.asked()
-        stuck.says("call.responded", requestId="mine", output=1)
         stuck.says(type, requestId=question["requestId"], **rest)
-        stuck.says(type, requestId="mine too", **rest)
         stuck.run(PATIENCE - 2 * TURN)
-        assert [detail["requestId"] for _, detail in stuck.answers] == ["mine", "mine too"]
         assert (stuck.endpoint.ended, len(stuck.asked())) == ([], 1)
 
 

@@ -7,10 +7,14 @@ from typing import Any
 import pytest
 
 from broker import Spoke
+from broker.clock import SystemClock
 from broker.errors import FrameError
 from broker.events import Event
+from broker.protocol.registration import Registration
 from broker.protocol.topics.positions import MARKS
 from broker.protocol.topics.sequence import TRACKERS
+from broker.protocol.wire import BEGIN
+from broker.spoke.part import Welcome
 from broker.spoke.topics.subscription import Subscription
 from broker.spoke.topics.subscriptions import Subscriptions
 
@@ -31,12 +35,12 @@ class Hub:
 
     def __init__(self, *, begins: bool = True) -> None:
         self.said: list[tuple[str, Any]] = []
-        self.owner = Subscriptions(lambda type, detail: self.said.append((type, detail)))
+        self.owner = Subscriptions(lambda type, detail: self.said.append((type, detail)), SystemClock())
         self.begins = begins
         self.up()
 
     def up(self, hub: str = HUB) -> None:
-        self.owner.on_up(hub, begins=self.begins)
+        self.owner.hub_up(Welcome(hub, Registration(operations=(), capabilities=(BEGIN,) * self.begins), 1 << 20))
 
     def begun(self, *patterns: str, since: Any = None, bound: int = 4_096, answered: bool = True) -> Subscription:
         """A subscription, of which the hub has said that nothing was there."""
@@ -155,7 +159,7 @@ async def test_who_comes_back_names_its_mark_and_is_told_what_has_spoken_since()
     one = hub.begun()
     hub.owner.on_events(events(1, 50))
     hub.tell(mark=[LIFE, 7])
-    hub.owner.on_down()
+    hub.owner.hub_down()
     assert one.verdict == "pending"
     hub.up()
     assert hub.asked() == [None, {MARKS: {HUB: (LIFE, 7)}}]
@@ -172,7 +176,7 @@ async def test_what_the_hub_cannot_say_is_unknown_for_good_and_of_whom_it_names_
     one = hub.begun()
     hub.owner.on_events(events(1, 2))
     hub.owner.on_events([Event(T, 1, {"author": "b", "epoch": E, "seq": 1})])
-    hub.owner.on_down()
+    hub.owner.hub_down()
     hub.up()
     hub.answer(row(1, 2), gap="life")
     assert (one.verdict, "killed" in one.why) == ("unknown", True)
@@ -266,7 +270,7 @@ async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_whe
     hub.owner.on_events(events(5, 6))
     assert (await read(one), one.verdict) == ([5, 6], "unknown")
     assert "does not say" in one.why
-    hub.owner.on_down()
+    hub.owner.hub_down()
     hub.up()
     assert hub.asked() == [None, {T: {A: (E, 6)}}]
     hub.owner.on_head({"topic": T, "author": A, "epoch": E, "seq": 8})

@@ -54,7 +54,7 @@ async def test_a_timer_that_a_hub_set_in_the_last_moment_finds_a_closed_spoke() 
         for entry in topics.values():
             entry.machine.next_due = lambda: 0.0  # type: ignore[method-assign]
         one._swarms._tick()
-        assert one._swarms._timer is None
+        assert one._swarms._alarm._timer is None
 
 
 async def test_its_own_events_reach_a_publisher_that_subscribes() -> None:

@@ -10,21 +10,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from asyncio import _enter_task, _leave_task
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, cast
 
+from broker.clock import Alarm, Clock
 from broker.errors import CallError, EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
 from broker.protocol.codec import encode
 from broker.protocol.deadlines import Deadlines
 from broker.protocol.registration import Operation
 from broker.spoke.calls.operations import Call, Direct, Offer, plain
+from broker.spoke.part import Complaint, Part, Welcome
 
-__all__ = ["Answers", "current_call", "nobody_knows", "parent", "unknown"]
+__all__ = ["Answers", "Ended", "current_call", "nobody_knows", "parent", "unknown"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -34,6 +36,9 @@ CANCEL_TIMEOUT = 2.0
 MAX_ERROR = 65_536
 """Bytes of a call.error, if the hub takes so many. Of a larger one the details are left out, and the message is cut to
 a 16th of as many characters: one may take 6 bytes."""
+
+Ended = Callable[[str, str, float], None]
+"""Is told operation, code and seconds of each call that was answered."""
 
 
 class _Running:
@@ -61,7 +66,7 @@ def parent() -> str | None:
     return running.call.request_id if running is not None and running.live and type(running.call) is Call else None
 
 
-class Answers:
+class Answers(Part):
     """The calls that this spoke is answering."""
 
     def __init__(
@@ -69,26 +74,49 @@ class Answers:
         offers: Mapping[str, Offer],
         send: Callable[[str, Any], bool],
         control: Callable[[str, Any], None],
+        clock: Clock,
+        ended: Sequence[Ended],
         *,
         call: type[Call] = Call,
+        resume: Callable[[answering.Start], Offer | None] | None = None,
     ) -> None:
         """``send`` may refuse, then outputs wait for :meth:`drained`. ``control`` takes errors and ends. ``call`` is
-        what handlers are given."""
+        what handlers are given. ``resume`` gives what answers a call that was asked over a direct connection before."""
         self._offers, self._send, self._control, self._new_call = offers, send, control, call
-        self.resume: Callable[[answering.Start], Offer | None] = nobody_knows
-        """What answers a call that was asked over a direct connection before."""
+        self._clock, self._ended, self._resume = clock, ended, resume or nobody_knows
+        self.controls = {
+            "call.requested": self.requested,
+            **{type: partial(self.receive, type) for type in ("call.aborted", "call.credit")},
+        }
+        self.denied: set[str] = set()
+        """Operations that the hub does not let it offer."""
         self._room = asyncio.Event()
         self._answering = answering.Answering()
         self._max_error = MAX_ERROR
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._deadlines: Deadlines[_Running] = Deadlines()
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
+        self._alarm = Alarm(clock, self._tick)
         self._loop: asyncio.AbstractEventLoop
         self._over: asyncio.Task[None]
         """What is current while a handler is called without a task of its own."""
         self._credit: dict[str, asyncio.Event] = {}
-        self.on_ended: Callable[[str, str, float], None] = lambda _operation, _code, _seconds: None
+
+    def hub_up(self, hub: Welcome) -> None:
+        self.denied.clear()
+        self.connected(credited="call.credit" in hub.said.capabilities, max_frame_bytes=hub.max_frame_bytes)
+
+    def hub_down(self) -> None:
+        self.lost()
+
+    def hub_drained(self) -> None:
+        self.drained()
+
+    def complained(self, complaint: Complaint) -> None:
+        if complaint.action == "offer":
+            self.denied.add(complaint.about)
+
+    async def leave(self) -> None:
+        await self.finish(0)
 
     def requested(self, detail: Any) -> None:
         """call.requested."""
@@ -100,7 +128,7 @@ class Answers:
 
     def receive(self, type: str, detail: Any) -> None:
         """call.aborted or call.credit."""
-        self._apply(self._answering.on(type, detail, time.monotonic()))
+        self._apply(self._answering.on(type, detail, self._clock.monotonic()))
 
     def connected(self, *, credited: bool, max_frame_bytes: int) -> None:
         """Whether this hub gives credit to streams, and the largest frame that it takes."""
@@ -184,7 +212,7 @@ class Answers:
         self._control("call.error", error)
 
     def _start(self, start: answering.Start) -> None:
-        offer = self._offers.get(start.operation) if start.again is None else self.resume(start)
+        offer = self._offers.get(start.operation) if start.again is None else self._resume(start)
         if offer is None:
             self._apply(
                 self._answering.fail(
@@ -214,7 +242,7 @@ class Answers:
     def _called(self, direct: Direct, call: Call, start: answering.Start) -> None:
         current_call.set(call)
         _current.set(None)  # it is over before anybody can make a call for it
-        began, code = time.monotonic(), "OK"
+        began, code = self._clock.monotonic(), "OK"
         try:
             output = direct(start.input, call)
         except (KeyboardInterrupt, SystemExit):
@@ -232,7 +260,8 @@ class Answers:
                         return  # and is told of when it is done
                 except (ValueError, EventTooLarge) as error:
                     code = self._unsendable(call, error)
-        self.on_ended(call.operation, code, time.monotonic() - began)
+        for ended in self._ended:
+            ended(call.operation, code, self._clock.monotonic() - began)
 
     # Handlers that may wait.
 
@@ -241,15 +270,15 @@ class Answers:
         running = _Running(call)
         self._tasks[call.request_id] = running.task = self._loop.create_task(self._run(work, call, timeout, running))
         if timeout is not None:
-            now = time.monotonic()
+            now = self._clock.monotonic()
             self._deadlines.add(now + timeout, running, len(self._tasks))
-            self._arm(now)
+            self._alarm.set(self._deadlines.next())
 
     async def _run(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None, running: _Running) -> None:
         """What the task of a call does, from its start to its end."""
         current_call.set(call)
         _current.set(running)  # a task has a context of its own
-        began, code = time.monotonic(), "ABORTED"
+        began, code = self._clock.monotonic(), "ABORTED"
         try:
             code = await work
         except asyncio.CancelledError as error:
@@ -271,7 +300,8 @@ class Answers:
             if self._tasks.get(call.request_id) is running.task:
                 del self._tasks[call.request_id]
             self._credit.pop(call.request_id, None)
-            self.on_ended(call.operation, code, time.monotonic() - began)
+            for ended in self._ended:
+                ended(call.operation, code, self._clock.monotonic() - began)
 
     async def _respond(self, answer: Awaitable[Any], call: Call) -> str:
         output = await answer
@@ -328,23 +358,12 @@ class Answers:
 
     # Deadlines.
 
-    def _arm(self, now: float) -> None:
-        """One timer for the earliest; one that is set for an earlier time will look again."""
-        due = self._deadlines.next()
-        if due is None or (self._timer is not None and self._timer_at <= due):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = due
-        self._timer = self._loop.call_later(max(due - now, 0), self._tick)
-
     def _tick(self) -> None:
-        self._timer = None
-        now = time.monotonic()
+        now = self._clock.monotonic()
         for running in self._deadlines.due(now):
             running.late = True
             self._cancel(running.task)
-        self._arm(now)
+        self._alarm.set(self._deadlines.next())
 
 
 def nobody_knows(start: answering.Start) -> Offer:

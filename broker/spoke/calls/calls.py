@@ -9,19 +9,18 @@ a call goes (ways of direct/connection.py).
 from __future__ import annotations
 
 import asyncio
-import secrets
-import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
+from broker.clock import Alarm
 from broker.errors import (
     CallError,
     Closed,
-    ConnectError,
     EventTooLarge,
     ExecutionFailed,
     HubAway,
@@ -31,8 +30,10 @@ from broker.errors import (
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import fit
+from broker.spoke.link.link import Link
+from broker.spoke.part import Part, Welcome
 
-__all__ = ["QUESTION", "Answer", "Calls", "Missing", "RollCall", "Way"]
+__all__ = ["Answer", "Calls", "Missing", "RollCall", "Way"]
 
 MOVED_BYTES: Final = 4_194_304
 """Of items on their way at a time, of all streams that go on by way of the hub: half of what a hub queues for one
@@ -47,7 +48,7 @@ class Way(Protocol):
     """A connection with the spoke that is asked, beside the hub's (direct/connection.py)."""
 
     asked: dict[str, tuple[dict[str, Any], float]]
-    """Calls that went this way and have not ended: the call.requested, and when (loop time)."""
+    """Calls that went this way and have not ended: the call.requested, and when."""
     streams_again: bool
     """Whether a stream can be asked for again by way of the hub."""
     largest: int
@@ -100,12 +101,14 @@ class _Stream:
             self.waiter.set_result(None)
 
 
-class Calls:
+class Calls(Part):
     """All calls in flight of one spoke."""
 
-    def __init__(self, send: Callable[[str, Any], bool], control: Callable[[str, Any], None]) -> None:
-        """``send`` may refuse; ``control`` takes aborts and credit."""
-        self._send, self._control = send, control
+    def __init__(self, link: Link) -> None:
+        self._link, self._send, self._control, self._clock = link, link.send, link.control, link.clock
+        self.controls = {
+            type: partial(self.receive, type) for type in ("call.responded", "call.completed", "call.error")
+        }
         self._loop: asyncio.AbstractEventLoop
         """Set by each first word of a hub: nothing is under way before. To ask for it is a system call up to 3.11."""
         self._caller = caller.Caller()
@@ -113,12 +116,12 @@ class Calls:
         self._streams: dict[str, _Stream] = {}
         self._ways: dict[str, Way] = {}
         """Of calls that did not go to the hub."""
-        self._prefix = secrets.token_hex(4)
+        self._prefix = link.chance.randbytes(4).hex()
         self._count = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
-        self.failure: Callable[[], ConnectError | Closed | None] = lambda: None
-        """Why there is no hub; None: there is."""
+        self._alarm = Alarm(link.clock, self._tick)
+        """For local deadlines. They are late by design: the hub's TIMEOUT normally comes first."""
+        self.rolls = True
+        """Whether the hub knows roll-calls."""
         self.direct = self.again = 0
         """Calls that went another way than the hub's, and those of them that had to be asked again."""
 
@@ -127,7 +130,8 @@ class Calls:
         """Calls, streams and roll-calls so far."""
         return self._count
 
-    def connected(self) -> None:
+    def hub_up(self, hub: Welcome) -> None:
+        self.rolls = "call.all" in hub.said.capabilities
         self._loop = asyncio.get_running_loop()
 
     async def call(
@@ -241,18 +245,27 @@ class Calls:
             del self._results[request_id]
             self._ways.pop(request_id, None)
 
+    def probe(self) -> asyncio.Future[Any] | None:
+        """The same question to the hub, which does not wait for room: None if there is none."""
+        request_id = self._next_id()
+        if not self._send("call.requested", {"requestId": request_id, "stream": False, **QUESTION}):
+            return None
+        answer = self._results[request_id] = self._loop.create_future()
+        answer.add_done_callback(lambda _: self._results.pop(request_id))
+        return answer
+
     # What the link tells it.
 
     def receive(self, type: str, detail: Any) -> None:
         """call.responded, call.completed or call.error."""
-        if effects := self._caller.on(type, detail, time.monotonic()):
+        if effects := self._caller.on(type, detail, self._clock.monotonic()):
             self._apply(effects)
         else:
             self._resolve(detail["requestId"], None)  # if anybody waits for it, that is `settled`
 
-    def lost(self) -> None:
+    def hub_down(self) -> None:
         """The connection to the hub is gone, and with it every answer that was to come by it."""
-        failure = self.failure()
+        failure = self._link.failure()
         why, again = (str(failure).splitlines()[0], failure.retryable) if failure else ("the connection was lost", True)
         for lost in self._caller.lost(why, spared=self._ways):
             self._fail(lost.request_id, HubAway(lost.message, retryable=again))
@@ -269,7 +282,7 @@ class Calls:
         """It has ended. What was asked there is asked again by way of the hub, with ``again`` and the requestId, for
         the time that is left; the spoke that was asked knows what it has done of it, and which items have come here.
         ``again`` is None when the hub does not know the word: it would ask anybody."""
-        now = self._loop.time()
+        now = self._clock.monotonic()
         asked, way.asked = way.asked, {}
         most = MOVED_BYTES // (max(way.largest, 1) * max(len(asked.keys() & self._streams.keys()), 1))
         for request_id, (detail, since) in asked.items():
@@ -319,7 +332,7 @@ class Calls:
         window: int = 256,
         way: Way | None = None,
     ) -> None:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         detail = self._caller.start(
             request_id, operation, input, now, timeout, parent=parent, all=everyone, stream=stream, window=window
         )
@@ -327,7 +340,7 @@ class Calls:
         try:
             if way is not None and way.ask(detail):
                 self._ways[request_id] = way
-                way.asked[request_id] = (detail, self._loop.time())
+                way.asked[request_id] = (detail, now)
                 self.direct += 1
                 sent = True
             else:
@@ -336,13 +349,13 @@ class Calls:
             if not sent:
                 self._caller.give_up(request_id, "not sent")
         if not sent:
-            if isinstance(failure := self.failure(), Closed):
+            if isinstance(failure := self._link.failure(), Closed):
                 raise failure
             if failure is not None:
                 why = f"there is no connection to the hub: {failure}"
                 raise HubAway(f"{operation} was not asked, {why}", retryable=failure.retryable)
             raise ExecutionFailed(f"{operation} was not asked: the queue to the hub is full", retryable=True)
-        self._arm(now)
+        self._alarm.set(self._caller.next_deadline())
 
     def _give_up(self, request_id: str) -> None:
         self._apply(self._caller.give_up(request_id, "the caller stopped waiting"))
@@ -384,22 +397,10 @@ class Calls:
             stream.error = error
             stream.wake()
 
-    def _arm(self, now: float) -> None:
-        """One timer for the earliest local deadline. They are late by design: the hub's TIMEOUT normally comes
-        first."""
-        due = self._caller.next_deadline()
-        if due is None or (self._timer is not None and self._timer_at <= due):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = due
-        self._timer = self._loop.call_later(max(due - now, 0), self._tick)
-
     def _tick(self) -> None:
-        self._timer = None
-        now = time.monotonic()
+        now = self._clock.monotonic()
         self._apply(self._caller.tick(now))
-        self._arm(now)
+        self._alarm.set(self._caller.next_deadline())
 
 
 def _answer(operation: str, item: caller.Item, result: Any) -> Answer:

@@ -11,7 +11,6 @@ Not here: how the connection came about and ends, and that memory as seen from t
 from __future__ import annotations
 
 import logging
-import secrets
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -55,13 +54,12 @@ class DirectLink:
         self.streams_again = False
         self.name: str | None = None
         self.largest = 0
-        self._word = secrets.token_hex(8)
+        self._word = home.chance.randbytes(8).hex()
         self._heard = 0
         # Answering.
         self.theirs: Claims | None = None
         self.life: Life | None = None
-        self.answers = Answers(home.offers, self._answer, self._last, call=DirectCall)
-        self.answers.on_ended = lambda operation, code, seconds: home.on_ended(operation, code, seconds)
+        self.answers = Answers(home.offers, self._answer, self._last, home.clock, home.ended, call=DirectCall)
         self._told: tuple[Operation, ...] | None = None
         # Sending.
         self._most = home.max_frame_bytes

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from broker.errors import Closed, Refused, Unreachable
 from broker.protocol.access.grants import BadGrant
-from broker.protocol.registration import Registration
 from broker.protocol.wire import CloseCode
+from broker.spoke.calls.answers import Ended
 from broker.spoke.calls.calls import Calls
 from broker.spoke.calls.operations import Offer
 from broker.spoke.direct.connection import DirectLink
@@ -25,7 +25,7 @@ from broker.spoke.direct.introductions import newer_stays
 from broker.spoke.direct.resuming import Resuming
 from broker.spoke.link.incoming import Take
 from broker.spoke.link.link import Link
-from broker.spoke.options import SpokeOptions
+from broker.spoke.part import Part, Welcome
 
 __all__ = ["Directs", "Neighbour"]
 
@@ -44,25 +44,24 @@ class Neighbour(NamedTuple):
     operations: tuple[str, ...]
 
 
-class Directs:
+class Directs(Part):
     """All of a spoke's. It is the host of their connections (broker.spoke.link.connections.Host)."""
 
     def __init__(
-        self, link: Link, calls: Calls, offers: Mapping[str, Offer], options: Callable[[], SpokeOptions]
+        self, link: Link, calls: Calls, offers: Mapping[str, Offer], name: Callable[[], str | None], ended: list[Ended]
     ) -> None:
-        self._link, self.calls, self.offers, self._options = link, calls, offers, options
+        self._link, self.calls, self.offers, self.name, self.ended = link, calls, offers, name, ended
+        self.clock, self.chance = link.clock, link.chance
         self.connections = link.others
-        self.resuming = Resuming(offers)
-        self.peers = Peers(link, calls, options, dial=self._dial, changed=self._note_ways)
+        self.resuming = Resuming(offers, link.clock)
+        self.peers = Peers(link, calls, dial=self._dial, changed=self._note_ways)
         self.counts = self.peers.counts
         """Beside what peers count: calls ``answered`` and ``denied`` here."""
-        self.name: Callable[[], str | None] = lambda: None
-        self.on_ended: Callable[[str, str, float], None] = lambda _operation, _code, _seconds: None
         self._take: Take = link.others.taker(self)
         self._links: dict[int, DirectLink] = {}
         self._ways: dict[str, list[DirectLink]] = {}
         """By operation."""
-        link.others.door.reasons.append(self._reason)
+        self.controls = {"hub.introduce": self.peers.on_introduce}
 
     # What the program wants.
 
@@ -110,7 +109,7 @@ class Directs:
 
     @property
     def max_frame_bytes(self) -> int:
-        return self._options().max_frame_bytes
+        return self._link.options.max_frame_bytes
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
         """Our own, for calls there."""
@@ -134,11 +133,11 @@ class Directs:
 
     # Connections.
 
-    def _reason(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
-        """Of the door: it was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
+    def lets_in(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
+        """It was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
         if node_id in self.peers.by_id:
             return self._take
-        if said is None or said.get("grant") is None or not self._options().introduced or self.draining:
+        if said is None or said.get("grant") is None or not self._link.options.introduced or self.draining:
             return None
         try:
             claims = self.peers.read(said["grant"], caller=node_id)
@@ -160,7 +159,7 @@ class Directs:
             peer.signal()
 
     def opened(self, conn: int, node_id: str, token: int) -> None:
-        peer, now, dialled = self.peers.by_id.get(node_id), asyncio.get_running_loop().time(), token != 0
+        peer, now, dialled = self.peers.by_id.get(node_id), self.clock.monotonic(), token != 0
         if peer is not None and token == peer.token:
             peer.token = 0
         older = None if peer is None else peer.link
@@ -177,7 +176,7 @@ class Directs:
         if older is not None:
             older.close(CloseCode.NORMAL, ANOTHER)
         link.tell()
-        asyncio.get_running_loop().call_later(SAYS_HELLO, self._still_silent, link)
+        self.clock.call_later(SAYS_HELLO, self._still_silent, link)
 
     def _still_silent(self, link: DirectLink) -> None:
         if not link.registered and not link.ended:
@@ -229,8 +228,8 @@ class Directs:
 
     # Life.
 
-    def hub_up(self, hub: Registration, node_id: str) -> None:
-        self.peers.hub_up(hub, node_id)
+    def hub_up(self, hub: Welcome) -> None:
+        self.peers.hub_up(hub.said, hub.node_id)
 
     def offers_changed(self) -> None:
         """This spoke offers something else than before, or nothing any more."""

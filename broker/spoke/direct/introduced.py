@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.clock import Timer
 from broker.errors import (
     AccessDenied,
     CallError,
@@ -35,7 +34,6 @@ from broker.spoke.calls.calls import Calls
 from broker.spoke.direct.connection import DirectLink
 from broker.spoke.direct.introductions import Introduction, introduction
 from broker.spoke.link.link import Link
-from broker.spoke.options import SpokeOptions
 
 __all__ = ["DIAL_TIMEOUT", "Peer", "Peers"]
 
@@ -82,7 +80,7 @@ class Peer:
         """When the hub is asked again."""
         self.failure: BaseException | None = None
         self.change = asyncio.Event()
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: Timer | None = None
         self.asking: asyncio.Task[None] | None = None
 
     def __str__(self) -> str:
@@ -117,12 +115,11 @@ class Peers:
         self,
         link: Link,
         calls: Calls,
-        options: Callable[[], SpokeOptions],
         *,
         dial: Callable[[Peer], None],
         changed: Callable[[], None],
     ) -> None:
-        self._link, self._calls, self._options = link, calls, options
+        self._link, self._calls = link, calls
         self._dial, self._changed = dial, changed
         self.counts: Counter[str] = Counter()
         """Grants ``refused_...`` by their reason, and connections that the hub has ended (``cut``)."""
@@ -134,7 +131,6 @@ class Peers:
         """Whom the hub took back, and when the last of its grants ends."""
         self._hubs: tuple[str, ...] = ()
         self._told, self._told_at = 0.0, 0.0
-        link.receivers["hub.introduce"] = self._on_introduce
 
     @property
     def me(self) -> str:
@@ -160,7 +156,7 @@ class Peers:
             if peer.wanted:
                 self.ask_soon(peer, RETURNED)
 
-    def _on_introduce(self, detail: Any) -> None:
+    def on_introduce(self, detail: Any) -> None:
         """Somebody may call us directly, or must not any more."""
         said = introduction(detail)
         if said.grant is None:
@@ -179,11 +175,11 @@ class Peers:
         self._admit()
         self._link.control("hub.introduced", {"ref": said.ref, **self._place()})
         self.look(peer)
-        asyncio.get_running_loop().call_later(HEAD_START, self._dial, peer)
+        self._link.clock.call_later(HEAD_START, self._dial, peer)
 
     def _acceptable(self, said: Introduction) -> int:
         """Until when its grant counts. BadGrant says why this introduction is not taken."""
-        if not self._options().introduced:
+        if not self._link.options.introduced:
             raise BadGrant("takes_none", "it takes no introductions (SpokeOptions.direct)")
         if self.stopping:
             raise BadGrant("stopping", "it is about to stop")
@@ -193,8 +189,10 @@ class Peers:
 
     async def introduce(self, spoke: str, timeout: float) -> Peer:
         """Asks the hub. CallError is its refusal, or the other spoke's."""
-        if self._link.endpoint is None:
+        if self._link.transport is None:
             raise Closed("the spoke was closed, or has not started")
+        if self._link.endpoint is None:
+            raise Unreachable("direct connections need iroh; calls go by way of the hub")
         if not self._link.up or not self.introduces:
             raise ExecutionFailed("there is no hub now that makes introductions", retryable=not self._link.up)
         if len(self.by_id) >= MAX_PEERS and not self.find(spoke):
@@ -240,13 +238,13 @@ class Peers:
         return claims
 
     def _clock(self, now: float) -> None:
-        self._told, self._told_at = now, time.monotonic()
+        self._told, self._told_at = now, self._link.clock.monotonic()
 
     def now(self) -> float:
         """The hub's clock in milliseconds, as it was last told: grants are by that."""
         if not self._told:
-            return time.time_ns() / 1e6
-        return self._told + (time.monotonic() - self._told_at) * 1000
+            return self._link.clock.time() * 1000
+        return self._told + (self._link.clock.monotonic() - self._told_at) * 1000
 
     # Who is one of them.
 
@@ -267,7 +265,7 @@ class Peers:
     def _admit(self) -> None:
         """Lets those in that were introduced, and whoever may be let in anyway."""
         if (endpoint := self._link.endpoint) is not None:
-            endpoint.admit(open=self._options().accept, allow=list(self.by_id), deny=[])
+            endpoint.admit(open=self._link.options.accept, allow=list(self.by_id), deny=[])
 
     def drop(self, peer: Peer, code: int, reason: str) -> None:
         """It is none any more, and has no connection."""
@@ -278,7 +276,7 @@ class Peers:
         if peer.link is not None:
             peer.link.close(code, reason)
         # Not at once: that would end the connection before the other side has heard why.
-        asyncio.get_running_loop().call_later(SAID, self._admit)
+        self._link.clock.call_later(SAID, self._admit)
         peer.signal()
 
     def cut(self, node_id: str, reason: str) -> None:
@@ -302,7 +300,7 @@ class Peers:
 
     def ask_soon(self, peer: Peer, most: float) -> None:
         """Within so many seconds."""
-        peer.ask_at = self.now() + random.uniform(0, most) * 1000
+        peer.ask_at = self.now() + self._link.chance.uniform(0, most) * 1000
         self.look(peer)
 
     def look(self, peer: Peer) -> None:
@@ -332,7 +330,7 @@ class Peers:
         due = min((due for due in dues if due > now), default=math.inf)
         if due < math.inf:
             seconds = max(due - now, 1.0) / 1000
-            peer.timer = asyncio.get_running_loop().call_later(seconds, self.look, peer)
+            peer.timer = self._link.clock.call_later(seconds, self.look, peer)
 
     def _ask(self, peer: Peer) -> None:
         """For a new grant, and for a connection if there is none."""

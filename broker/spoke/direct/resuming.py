@@ -8,10 +8,10 @@ it will have; of a stream the items from there on, and its end. Not here: what i
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
+from broker.clock import Clock
 from broker.errors import call_error
 from broker.protocol.calls.answering import Start
 from broker.protocol.calls.outcomes import KEEP, Asked, Found, Life, Outcomes
@@ -32,8 +32,8 @@ be as large as a frame."""
 class Resuming:
     """The memory of one spoke."""
 
-    def __init__(self, offers: Mapping[str, Offer]) -> None:
-        self._offers = offers
+    def __init__(self, offers: Mapping[str, Offer], clock: Clock) -> None:
+        self._offers, self._clock = offers, clock
         self.outcomes = Outcomes()
         self.counts = {"resumed": 0, "forgotten": 0}
         """Calls that were asked again here, and those that were not after their connection's end, and were stopped."""
@@ -52,8 +52,8 @@ class Resuming:
             link.answers.lost()
             self._forget(life)
             return
-        self.outcomes.over(life, time.monotonic())
-        asyncio.get_running_loop().call_later(KEEP, self._tick)
+        self.outcomes.over(life, self._clock.monotonic())
+        self._clock.call_later(KEEP, self._tick)
 
     def came(self, asked: Asked) -> None:
         """A call has an answer, or an item more."""
@@ -133,7 +133,7 @@ class Resuming:
 
     def _tick(self) -> None:
         """What runs for a connection that is long gone, and was not asked for again, stops."""
-        for life in self.outcomes.tick(time.monotonic()):
+        for life in self.outcomes.tick(self._clock.monotonic()):
             link = self._links.pop(life)
             self.counts["forgotten"] += link.answers.stop(lambda request_id, life=life: request_id not in life.calls)  # type: ignore[misc]
 

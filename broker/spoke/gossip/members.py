@@ -10,26 +10,25 @@ Not here: when a hole is asked for (subscriptions.py), and what an answer holds 
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 import logging
-import random
 from collections import deque
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.clock import Timer
 from broker.errors import Closed, FrameError
 from broker.protocol.codec import decode, encode
 from broker.protocol.topics.sequence import Repair
 from broker.protocol.wire import CloseCode
-from broker.spoke.gossip.messages import PeerList, Range, range_of
+from broker.spoke.gossip.messages import Range, peer_list, range_of
 from broker.spoke.gossip.repairs import Asker, Repairs
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.incoming import Take
 from broker.spoke.link.link import Link
-from broker.spoke.topics.subscriptions import Subscriptions
+from broker.spoke.part import Part
 
 __all__ = ["Members", "proof_of"]
 
@@ -68,7 +67,7 @@ class _Member:
         self.node_id = node_id
         self.conn: int | None = None
         self.questions: deque[Range] = deque(maxlen=MAX_QUESTIONS)
-        self.quiet: asyncio.TimerHandle | None = None
+        self.quiet: Timer | None = None
 
 
 class _Tried:
@@ -81,25 +80,23 @@ class _Tried:
         self.good: str | None = None
 
 
-class Members:
+class Members(Part):
     """Host of the connections (connections.py) in both directions. Its counters are those of ``repairs``:
     ``members_asked`` questions to members, ``members_full`` and ``members_failed`` ones that found no room or no
     connection, ``members_lacked`` answers that it is not there, and of those who ask here ``members_let_in``,
     ``members_refused`` and ``members_unproved``."""
 
-    def __init__(self, link: Link, subscriptions: Subscriptions, swarms: Swarms, repairs: Repairs) -> None:
+    def __init__(self, link: Link, swarms: Swarms, repairs: Repairs) -> None:
         self._link, self._connections, self._swarms, self._repairs = link, link.others, swarms, repairs
         self._counts = repairs.counts
         self._members: dict[str, _Member] = {}
         self._dials: dict[int, _Member] = {}
         self._asked: dict[int, _Member] = {}
-        self._asking: dict[int, tuple[str, asyncio.TimerHandle]] = {}
+        self._asking: dict[int, tuple[str, Timer]] = {}
         """Connections of those who ask here, each with its end unless it goes on."""
         self._tried: dict[Sequence, _Tried] = {}
         self._take = self._connections.taker(self)
-        self._connections.door.reasons.append(self.reason)
-        subscriptions.ask_members = self.ask
-        swarms.on_peers = self.peers
+        self.controls = {"hub.peers": self.peers}
 
     # Asking.
 
@@ -115,7 +112,7 @@ class Members:
                 self._counts["members_full"] += 1
                 return False
             member = self._members[whom] = _Member(whom)
-            asyncio.get_running_loop().call_later(random.uniform(0, JITTER), self._dial, member)
+            self._link.clock.call_later(self._link.chance.uniform(0, JITTER), self._dial, member)
         self._counts["members_asked"] += 1
         if member.conn is None:
             member.questions.append(wanted)
@@ -144,7 +141,7 @@ class Members:
             fresh = candidates
         if not fresh:
             return None
-        whom = wanted.author if wanted.author in fresh else random.choice(sorted(fresh))
+        whom = wanted.author if wanted.author in fresh else self._link.chance.choice(sorted(fresh))
         tried.members.add(whom)
         return whom
 
@@ -189,7 +186,7 @@ class Members:
     def _mind(self, member: _Member) -> None:
         if member.quiet is not None:
             member.quiet.cancel()
-        member.quiet = asyncio.get_running_loop().call_later(QUIET, self._end, member)
+        member.quiet = self._link.clock.call_later(QUIET, self._end, member)
 
     def _end(self, member: _Member) -> None:
         self._drop(member)
@@ -204,8 +201,8 @@ class Members:
 
     # Being asked.
 
-    def reason(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
-        """Of the door: a member of one of the swarms here."""
+    def lets_in(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
+        """A member of one of the swarms here."""
         claim = said.get("member") if said is not None else None
         if not isinstance(claim, dict) or not self._proved(node_id, claim):
             return None
@@ -238,13 +235,16 @@ class Members:
     def _stay(self, conn: int, node_id: str) -> None:
         if (before := self._asking.get(conn)) is not None:
             before[1].cancel()
-        end = asyncio.get_running_loop().call_later(
+        end = self._link.clock.call_later(
             2 * QUIET, self._connections.close, conn, CloseCode.NORMAL, "nothing was asked"
         )
         self._asking[conn] = node_id, end
 
-    def peers(self, said: PeerList) -> None:
+    def peers(self, detail: Any) -> None:
         """Who must not gossip with us any more must not ask either."""
+        if not self._asking and not self._asked:
+            return
+        said = peer_list(detail)
         add, remove = set(said.add), set(said.remove)
         live = [(conn, node_id) for conn, (node_id, _) in self._asking.items()]
         live += [(conn, member.node_id) for conn, member in self._asked.items()]

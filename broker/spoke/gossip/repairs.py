@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import binascii
 import logging
-import time
 from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Callable
@@ -21,6 +20,8 @@ from broker.protocol.codec import MAX_FRAME_BYTES, encode
 from broker.protocol.topics.publication import Publication
 from broker.spoke.gossip.messages import Range, batch_data, range_of
 from broker.spoke.gossip.swarms import Swarms
+from broker.spoke.link.link import Link
+from broker.spoke.part import Part
 from broker.spoke.topics.publisher import Publisher
 
 __all__ = ["Asker", "Repairs"]
@@ -43,28 +44,21 @@ class Asker(NamedTuple):
     """Bytes of a frame that it takes."""
 
 
-class Repairs:
-    """``send`` hands frames to the hub and says False when the path is full; ``control`` loses nothing while the
-    connection lasts."""
+class Repairs(Part):
+    """``open_batch`` checks a batch's signature and takes it apart."""
 
     def __init__(
-        self,
-        swarms: Swarms,
-        publisher: Publisher,
-        *,
-        send: Callable[[list[bytes]], bool],
-        control: Callable[[str, Any], None],
+        self, link: Link, swarms: Swarms, publisher: Publisher, *, open_batch: Callable[..., Any] = ext.open_batch
     ) -> None:
-        self._swarms, self._publisher = swarms, publisher
-        self._send, self._control = send, control
-        self.most = MAX_FRAME_BYTES
-        """Bytes of a frame that the hub takes."""
+        self._link, self._swarms, self._publisher, self._open_batch = link, swarms, publisher, open_batch
+        self._send, self._control = link.send_topics, link.control
+        self.controls = {"topic.repair": self.asked, "topic.batch": self.batch}
         self._left, self._at = float(BYTES_A_SECOND), 0.0
         self.counts: Counter[str] = Counter()
 
     def asked(self, detail: Any) -> None:
         """``topic.repair`` of the hub."""
-        wanted, hub = range_of(detail), Asker(self._send, self._control, self.most)
+        wanted, hub = range_of(detail), Asker(self._send, self._control, self._link.max_frame_bytes)
         publication = self._publisher.held(wanted.topic, wanted.epoch)
         if publication is None or publication.author != wanted.author:
             self.asked_by(hub, wanted)
@@ -78,7 +72,7 @@ class Repairs:
 
     def _counted(self) -> bool:
         self.counts["repairs_asked"] += 1
-        may = self._may_answer(time.monotonic())
+        may = self._may_answer(self._link.clock.monotonic())
         self.counts["repairs_refused"] += not may
         return may
 
@@ -118,7 +112,7 @@ class Repairs:
 
     def _holds(self, wanted: Range, data: bytes) -> list[tuple[int, int]]:
         """The ranges of whole events in a batch, cut to what is wanted."""
-        _, _, first, frames = ext.open_batch(wanted.topic, data, self._swarms.hubs(wanted.topic))
+        _, _, first, frames = self._open_batch(wanted.topic, data, self._swarms.hubs(wanted.topic))
         found: list[tuple[int, int]] = []
         for seq, frame in enumerate(frames, first):
             if isinstance(frame, tuple) or not wanted.a <= seq <= wanted.b:
@@ -153,7 +147,7 @@ class Repairs:
         """The same. Topic, author and epoch of a batch that holds."""
         topic, data = batch_data(detail)
         try:
-            opened = ext.open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
+            opened = self._open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
         except (ValueError, binascii.Error) as error:
             self.counts["bad_batches"] += 1
             log.warning("%s: a batch that was sent for a repair does not hold: %s", topic, error)

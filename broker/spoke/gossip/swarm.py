@@ -33,9 +33,9 @@ class Source:
 class SwarmTopic:
     """One topic, with its swarms by id."""
 
-    def __init__(self, name: str, counts: Counter[str]) -> None:
+    def __init__(self, name: str, counts: Counter[str], chance: random.Random) -> None:
         self.name, self._counts = name, counts
-        self.machine = Membership(random.random)
+        self.machine = Membership(chance.random)
         self.swarms: dict[str, ext.Swarm] = {}
         self.hubs: tuple[str, ...] = ()
         self.authors: frozenset[str] | None = None

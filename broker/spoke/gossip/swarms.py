@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from broker.clock import Alarm
 from broker.errors import Closed, ConnectError, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
@@ -25,10 +24,10 @@ from broker.protocol.gossip.pacing import REPORT
 from broker.protocol.gossip.references import Frame, runs
 from broker.protocol.topics.names import check_topic, matches
 from broker.protocol.wire import CloseCode
-from broker.spoke.gossip.messages import Peer, PeerList, invitation, peer_list
+from broker.spoke.gossip.messages import Peer, invitation, peer_list
 from broker.spoke.gossip.swarm import Source, SwarmTopic
 from broker.spoke.link.link import Link
-from broker.spoke.options import SpokeOptions
+from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.subscriptions import Subscriptions
 
@@ -62,28 +61,30 @@ class _Handle:
     told_at: float = float("-inf")
 
 
-class Swarms:
-    """All swarms of a spoke: broker.border.SwarmHandler, and the publisher's Ways."""
+class Swarms(Part):
+    """All swarms of a spoke: broker.border.SwarmHandler, and the publisher's Carrier."""
 
-    def __init__(self, link: Link, subscriptions: Subscriptions, options: Callable[[], SpokeOptions]) -> None:
-        self._link, self._subscriptions, self._options = link, subscriptions, options
-        self.publisher: Publisher
-        self.on_peers: Callable[[PeerList], None] = lambda _said: None
+    def __init__(self, link: Link, subscriptions: Subscriptions, publisher: Callable[[], Publisher]) -> None:
+        self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
+        self.controls = {"topic.swarm": self.told, "hub.peers": self.peers}
         self._topics: dict[str, SwarmTopic] = {}
         self._handles: dict[int, _Handle] = {}
-        link.hurries = lambda: bool(self._handles)
-        self._timer: asyncio.TimerHandle | None = None
-        self._due = 0.0
+        self._alarm = Alarm(link.clock, self._tick)
         self._counts: Counter[str] = Counter()
         self._stream_only: set[str] = set()
         """Patterns of topics that the program wants by stream alone."""
+
+    @property
+    def any(self) -> bool:
+        """Whether this spoke is in one."""
+        return bool(self._handles)
 
     # What the program wants.
 
     async def joined(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
         """Asks for a swarm of this topic, and returns when it is heard. TopicError when the hub will have none."""
         check_topic(topic)
-        if not self._options().gossip:
+        if not self._link.options.gossip:
             raise TopicError(f"{topic}: this spoke does not gossip (SpokeOptions.gossip)", code="NO_SWARM")
         entry = self._open(topic)
         if entry.machine.joined:
@@ -133,10 +134,10 @@ class Swarms:
             for swarm in entry.swarms.values():
                 swarm.allow(hubs=said.hubs, authors=_sorted(said.authors))
             self._handle(entry, m.Told(said.id, said.generation, self._learn(said.bootstrap), said.hubs))
-            self.publisher.look(topic)
+            self._publisher().look(topic)
 
     def _may_follow(self, topic: str) -> bool:
-        if not self._options().gossip or any(matches(pattern, topic) for pattern in self._stream_only):
+        if not self._link.options.gossip or any(matches(pattern, topic) for pattern in self._stream_only):
             return False
         room = topic in self._topics or len(self._topics) < MAX_SWARMS
         self._counts["declined"] += not room
@@ -157,25 +158,24 @@ class Swarms:
     def peers(self, detail: Any) -> None:
         """``hub.peers``: who may gossip with this spoke."""
         said = peer_list(detail)
-        if self._link.endpoint is not None and self._options().gossip:
+        if self._link.endpoint is not None and self._link.options.gossip:
             try:
                 self._link.endpoint.admit_peers(said.add, said.remove, full=said.full, framed=True)
             except ValueError as error:
                 raise FrameError(f"hub.peers: {error}", close_code=CloseCode.BAD_MESSAGE) from None
-            self.on_peers(said)
 
-    def refused(self, topic: str, message: str) -> None:
-        """``hub.error NO_SWARM``."""
-        if (entry := self._topics.get(topic)) is not None:
+    def complained(self, complaint: Complaint) -> None:
+        code, message, topic, _ = complaint
+        if code == "NO_SWARM" and (entry := self._topics.get(topic)) is not None:
             error = TopicError(f"{topic}: the hub will have no swarm for it: {message}", code="NO_SWARM")
             for waiter in entry.waiters:
                 if not waiter.done():
                     waiter.set_exception(error)
             self._handle(entry, m.NoSwarm())
 
-    def hub_up(self) -> None:
+    def hub_up(self, hub: Welcome) -> None:
         """After the subscriptions were made: the hub hears where we are, and what it may lack."""
-        if not self._topics and self._options().gossip and self._link.endpoint is not None:
+        if not self._topics and self._link.options.gossip and self._link.endpoint is not None:
             # Whom it let in before may be banned by now, and the hub tells of peers with the first swarm.
             self._link.endpoint.admit_peers([], full=True, framed=True)
         for entry in list(self._topics.values()):
@@ -190,8 +190,7 @@ class Swarms:
 
     def close(self) -> None:
         """Leaves everything. What is queued still goes, for a moment."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._alarm.cancel()
         for entry in self._topics.values():
             for waiter in entry.waiters:
                 if not waiter.done():
@@ -206,7 +205,7 @@ class Swarms:
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (handle := self._handles.get(swarm)) is not None:
             self._handle(handle.topic, m.Neighbour(handle.id, node_id, up))
-            self.publisher.look(handle.topic.name)
+            self._publisher().look(handle.topic.name)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Batch) -> None:
         if (handle := self._handles.get(swarm)) is not None:
@@ -225,7 +224,7 @@ class Swarms:
         self._heard(handle)
 
     def _heard(self, handle: _Handle) -> None:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         if now >= handle.told_at + HEARD_EVERY:
             handle.told_at = now
             self._handle(handle.topic, m.Heard(handle.id))
@@ -237,7 +236,7 @@ class Swarms:
 
     def swarm_drained(self, swarm: int) -> None:
         if (handle := self._handles.get(swarm)) is not None:
-            self.publisher.look(handle.topic.name)
+            self._publisher().look(handle.topic.name)
 
     def take(self, topic: str, author: str, epoch: str, first_seq: int, batch: Batch) -> None:
         """A checked batch, from a swarm or from somebody who was asked for it. What is only named is a hole."""
@@ -257,7 +256,7 @@ class Swarms:
             elif isinstance(batch, tuple):
                 found = [(first_seq, decode_parts(batch, topic, author, epoch, first_seq, Event))]
             else:
-                self._link.named.batch(topic, author, epoch, first_seq, batch)
+                self._link.references.batch(topic, author, epoch, first_seq, batch)
                 found = [(seq, decode_batch(run, Event)) for seq, run in runs(first_seq, batch)]
         except FrameError as error:
             self._counts["unreadable"] += 1
@@ -269,7 +268,7 @@ class Swarms:
             else:
                 self._subscriptions.on_swarm_head(topic, author, epoch, seq)
 
-    # What goes into them (broker.spoke.topics.publisher.Ways).
+    # What goes into them (broker.spoke.topics.publisher.Carrier).
 
     def open(self, topic: str) -> bool:
         entry = self._topics.get(topic)
@@ -280,9 +279,9 @@ class Swarms:
         for index, id in enumerate(entry.machine.ids):
             if not entry.swarms[id].publish(epoch, first_seq, frames) and not index:
                 return False  # of the generation to come, what finds no room is a hole there
-        now = time.monotonic()
+        now = self._clock.monotonic()
         entry.announcing.published(now)
-        self._mind(entry, now)
+        self._mind(entry)
         entry.heard(self._me(), epoch, first_seq + len(frames) - 1)
         if self._subscriptions.wants(topic):  # nobody else brings us our own
             events = [decode(frame, Event) for frame in frames]
@@ -320,7 +319,7 @@ class Swarms:
         event is not JSON), ``uninvited`` ones (of no topic or author of ours), ``mismatched`` events (not
         the ones that were named); and the sums of the swarms' own counters, also of those that were left."""
         found: Counter[str] = Counter(self._counts)
-        found["swarms"], found["mismatched"] = len(self._handles), self._link.named.refused
+        found["swarms"], found["mismatched"] = len(self._handles), self._link.references.refused
         for entry in self._topics.values():
             for swarm in entry.swarms.values():
                 found.update(swarm.counters())
@@ -333,13 +332,13 @@ class Swarms:
 
     def _open(self, topic: str) -> SwarmTopic:
         if (entry := self._topics.get(topic)) is None:
-            entry = self._topics[topic] = SwarmTopic(topic, self._counts)
+            entry = self._topics[topic] = SwarmTopic(topic, self._counts, self._link.chance)
             if self._link.up:
-                entry.machine.handle(m.HubUp(), time.monotonic())
+                entry.machine.handle(m.HubUp(), self._clock.monotonic())
         return entry
 
     def _handle(self, entry: SwarmTopic, event: m.Event) -> None:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         for effect in entry.machine.handle(event, now):
             match effect:
                 case m.Join(id, bootstrap):
@@ -355,7 +354,7 @@ class Swarms:
                     self._subscriptions.again(entry.name)
         if entry.machine.idle and not entry.waiters:
             self._forget(entry)
-        self._mind(entry, now)
+        self._mind(entry)
 
     def _join(self, entry: SwarmTopic, id: str, bootstrap: tuple[str, ...]) -> None:
         assert self._link.endpoint is not None
@@ -365,11 +364,11 @@ class Swarms:
             bootstrap,
             hubs=entry.hubs,
             authors=_sorted(entry.authors),
-            events="count" if self._options().counts_gossip else "parts",
+            events="count" if self._link.options.counts_gossip else "parts",
         )
         entry.swarms[id] = swarm
         self._handles[swarm.id] = _Handle(entry, id)
-        self._subscriptions.gap_patience.setdefault(entry.name, random.uniform(*GAP_PATIENCE))
+        self._subscriptions.gap_patience.setdefault(entry.name, self._link.chance.uniform(*GAP_PATIENCE))
 
     def _leave(self, entry: SwarmTopic, id: str) -> None:
         if (swarm := entry.swarms.pop(id, None)) is not None:
@@ -379,7 +378,7 @@ class Swarms:
 
     def _told_hub(self, entry: SwarmTopic, said: m.TellHub) -> None:
         self._say(entry.name, said)
-        self.publisher.look(entry.name)
+        self._publisher().look(entry.name)
         if said.joined:
             entry.was_heard = True
             for waiter in entry.waiters:
@@ -409,34 +408,28 @@ class Swarms:
         if self._topics.get(entry.name) is entry:
             del self._topics[entry.name]
             self._subscriptions.gap_patience.pop(entry.name, None)
-            self.publisher.look(entry.name)
+            self._publisher().look(entry.name)
 
     # Time.
 
-    def _mind(self, entry: SwarmTopic, now: float) -> None:
+    def _mind(self, entry: SwarmTopic) -> None:
         """One timer for what is due first. It may come too early, and then looks at all again."""
-        if (due := entry.next_due()) is None or self._topics.get(entry.name) is not entry:
-            return
-        if self._timer is not None:
-            if self._due <= due:
-                return
-            self._timer.cancel()
-        self._due = due
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, due - now), self._tick)
+        if self._topics.get(entry.name) is entry:
+            self._alarm.set(entry.next_due())
 
     def _tick(self) -> None:
-        self._timer, now = None, time.monotonic()
+        now = self._clock.monotonic()
         # Closed: the hub was heard until then, and what it said last has set this timer once more.
         for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
             if entry.announcing.tick(now):
                 self._announce(entry)
             if (due := entry.machine.next_due()) is not None and due <= now:
                 self._handle(entry, m.Tick())
-            self._mind(entry, now)
+            self._mind(entry)
 
     def _announce(self, entry: SwarmTopic) -> None:
-        self.publisher.check(entry.name)
-        if self.open(entry.name) and (newest := self.publisher.newest(entry.name)) is not None:
+        self._publisher().check(entry.name)
+        if self.open(entry.name) and (newest := self._publisher().newest(entry.name)) is not None:
             for id in entry.machine.ids:
                 entry.swarms[id].head(*newest)
 

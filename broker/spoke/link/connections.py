@@ -1,4 +1,4 @@
-"""The connections of a spoke beside the one to its hub: those that it dials, and those that are let in at its door.
+"""The connections of a spoke beside the one to its hub: those that it dials, and those that are let in.
 Each has a host, who alone is told what comes.
 
 Not here: why anybody is let in (incoming.py), the hub's own connection (link.py), and what hosts do with theirs.
@@ -6,14 +6,14 @@ Not here: why anybody is let in (incoming.py), the hub's own connection (link.py
 
 from __future__ import annotations
 
-import asyncio
-import random
 from collections.abc import Callable, Sequence
+from random import Random
 from typing import Final, Protocol
 
-from broker import _gossip_ext as ext
+from broker.clock import Clock
 from broker.protocol.wire import CloseCode
-from broker.spoke.link.incoming import Door
+from broker.spoke.link.incoming import Incoming
+from broker.transport import CALLS, Transport
 
 __all__ = ["Connections", "Host"]
 
@@ -46,10 +46,12 @@ class Host(Protocol):
 
 
 class Connections:
-    """``endpoint`` gives the endpoint of the moment."""
+    """``transport`` gives the transport of the moment."""
 
-    def __init__(self, endpoint: Callable[[], ext.Endpoint | None], door: Door) -> None:
-        self._endpoint, self.door = endpoint, door
+    def __init__(
+        self, transport: Callable[[], Transport | None], incoming: Incoming, clock: Clock, chance: Random
+    ) -> None:
+        self._transport, self.incoming, self._clock, self._chance = transport, incoming, clock, chance
         self._hosts: dict[int, Host] = {}
         self._dials: dict[int, Host] = {}
 
@@ -59,16 +61,16 @@ class Connections:
         self, host: Host, node_id: str, addrs: Sequence[str], relays: Sequence[str] = (), *, timeout: float
     ) -> int:
         """Returns the token of what follows, ``opened`` or ``dial_failed``. Without addresses those count that were
-        learnt. ValueError for malformed ones; Closed after the endpoint was closed."""
-        endpoint = self._endpoint()
-        assert endpoint is not None
-        token = random.getrandbits(62) | 1
-        endpoint.dial(token, node_id, list(addrs), list(relays), timeout=timeout)
+        learnt. ValueError for malformed ones; Closed after the transport was closed."""
+        transport = self._transport()
+        assert transport is not None
+        token = self._chance.getrandbits(62) | 1
+        transport.dial(token, node_id, list(addrs), list(relays), timeout=timeout)
         self._dials[token] = host
         return token
 
     def taker(self, host: Host) -> Callable[[int, str], None]:
-        """What a reason of the door answers for this host."""
+        """What a reason to let somebody in answers for this host."""
 
         def take(conn: int, node_id: str) -> None:
             self._hosts[conn] = host
@@ -76,23 +78,23 @@ class Connections:
 
         return take
 
-    def send(self, conn: int, frames: list[bytes], lane: int = ext.CALLS) -> bool:
+    def send(self, conn: int, frames: list[bytes], lane: int = CALLS) -> bool:
         """False: its lane is full, or it is gone."""
-        endpoint = self._endpoint()
-        return endpoint is not None and endpoint.send(conn, frames, lane)
+        transport = self._transport()
+        return transport is not None and transport.send(conn, frames, lane)
 
     def close(self, conn: int, code: int, reason: str) -> None:
-        if (endpoint := self._endpoint()) is not None:
-            endpoint.close_connection(conn, code, reason)
+        if (transport := self._transport()) is not None:
+            transport.close_connection(conn, code, reason)
 
     # What the link passes on.
 
     def came(self, conn: int, node_id: str) -> None:
         """An incoming connection."""
-        if (take := self.door.lets_in(node_id)) is not None:
+        if (take := self.incoming.lets_in(node_id, None)) is not None:
             take(conn, node_id)
-        elif self.door.knocks(conn, node_id):
-            asyncio.get_running_loop().call_later(FIRST_WORD, self._show_out, conn)
+        elif self.incoming.knocks(conn, node_id):
+            self._clock.call_later(FIRST_WORD, self._show_out, conn)
         else:
             self.close(conn, CloseCode.LIMIT, "too many strangers at the door; try again")
 
@@ -106,8 +108,8 @@ class Connections:
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
         """A stranger's first frame may find it a host, or make it the hub."""
-        if conn in self.door:
-            node_id, take = self.door.opens(conn, frames[0])
+        if conn in self.incoming:
+            node_id, take = self.incoming.opens(conn, frames[0])
             if take is None:
                 self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NO_REASON}")
             else:
@@ -120,7 +122,7 @@ class Connections:
             host.drained(conn)
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        self.door.leaves(conn)
+        self.incoming.leaves(conn)
         if (host := self._hosts.pop(conn, None)) is not None:
             host.closed(conn, code, reason, remote)
 
@@ -129,5 +131,5 @@ class Connections:
             host.dial_failed(token, kind, code, message)
 
     def _show_out(self, conn: int) -> None:
-        if self.door.leaves(conn) is not None:
+        if self.incoming.leaves(conn) is not None:
             self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NO_REASON}")

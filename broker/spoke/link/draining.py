@@ -3,7 +3,7 @@
 Whoever asks goes on asking until he has heard that nothing is offered any more, and an answer counts when it is there,
 not when it is sent. So the hub and each neighbour are asked something, before the running handlers are waited for and
 after: messages keep their order, so an answer says that all that was under way has arrived. Datagrams, and events for a
-hub that acknowledges none, are waited for in the same way. Not here: saying that nothing is offered (spoke.py), the
+hub that acknowledges none, are waited for in the same way. Not here: saying that nothing is offered (life.py), the
 handlers (answers.py), and what the log is told of events that are left (publisher.py).
 """
 
@@ -16,16 +16,14 @@ from typing import Final
 from broker.spoke.calls.answers import Answers
 from broker.spoke.calls.calls import Calls
 from broker.spoke.direct.directs import Directs
-from broker.spoke.link.link import Link
+from broker.spoke.link.link import GOODBYE, Link
 from broker.spoke.topics.datagrams import Datagrams
 from broker.spoke.topics.publisher import Publisher
 
-__all__ = ["LEAVE_TIMEOUT", "drain", "hurry", "leave"]
+__all__ = ["LEAVE_TIMEOUT", "drain", "leave"]
 
 LEAVE_TIMEOUT: Final = 3.0
 """Seconds for the hub to have what was published. It holds acknowledgements back for a slow subscriber's 2 s."""
-GOODBYE: Final = 0.1
-"""Seconds for it to whoever else is there: neighbours, and the members of swarms."""
 POLL: Final = 0.005
 """Seconds between two looks at a queue of which no event tells."""
 
@@ -57,18 +55,11 @@ async def leave(link: Link, calls: Calls, publisher: Publisher, datagrams: Datag
     """Returns when the hub has everything that was published, or False after ``timeout`` seconds."""
     try:
         async with asyncio.timeout(max(timeout - GOODBYE, 0)):
-            await publisher.leave()
+            await publisher.finish()
             if link.up and (datagrams.sent or not publisher.acknowledges):
-                while link.endpoint is not None and link.conn in dict(link.endpoint.queued()):  # noqa: ASYNC110
+                while link.transport is not None and link.conn in dict(link.transport.queued()):  # noqa: ASYNC110
                     await asyncio.sleep(POLL)
                 await calls.settled()
     except TimeoutError:
         return False
     return True
-
-
-def hurry(link: Link) -> None:
-    """Nobody hears a goodbye: `Link.close` does not wait for it."""
-    if (endpoint := link.endpoint) is not None:
-        link.leave("the spoke stops")
-        endpoint.close(GOODBYE)

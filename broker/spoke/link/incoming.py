@@ -1,7 +1,7 @@
-"""Who is let in at a spoke, and what for: a table of reasons. Anybody else is a stranger, and told nothing.
+"""Who is let in at a spoke, and what for. Anybody else is a stranger, and told nothing.
 
 A reason is asked twice: when a connection has come, with its NodeId alone, and with what its first message says, which
-is a ``hub.register``. The first reason in the table that has an answer decides. Which NodeIds get as far as this is the
+is a ``hub.register``. A hub's reason is asked first, then that of each part. Which NodeIds get as far as this is the
 extension's matter (``accept`` and ``open`` of its endpoint). Not here: connections that are let in (connections.py).
 """
 
@@ -16,7 +16,7 @@ from typing import Any
 from broker.errors import FrameError
 from broker.protocol.codec import decode
 
-__all__ = ["MAX_STRANGERS", "Door", "Hubs", "Reason", "Take"]
+__all__ = ["MAX_STRANGERS", "Hubs", "Incoming", "Reason", "Take"]
 
 MAX_STRANGERS = 8
 """Connections at a time that have yet to say why they come: one is here for a round trip."""
@@ -25,21 +25,17 @@ SECRET_BYTES = 20
 _NODE_ID = re.compile(r"[0-9a-f]{64}")
 
 Take = Callable[[int, str], None]
-"""Takes a connection (its id and the NodeId) from the door. Its frames follow, the ``hub.register`` first."""
+"""Takes a connection (its id and the NodeId). Its frames follow, the ``hub.register`` first."""
 Reason = Callable[[str, Mapping[str, Any] | None], Take | None]
 """A NodeId, and the detail of its first message (None: it has said nothing yet). None: this is no reason."""
 
 
-class Door:
-    """The table, and those who wait before it."""
+class Incoming:
+    """Connections that have yet to say why they come. ``lets_in`` says who takes one; None: nobody, so far."""
 
-    def __init__(self, reasons: list[Reason]) -> None:
-        self.reasons = reasons
+    def __init__(self, lets_in: Reason) -> None:
+        self.lets_in = lets_in
         self._strangers: dict[int, str] = {}
-
-    def lets_in(self, node_id: str, said: Mapping[str, Any] | None = None) -> Take | None:
-        """Who takes this connection; None: nobody, so far."""
-        return next((take for reason in self.reasons if (take := reason(node_id, said)) is not None), None)
 
     def knocks(self, conn: int, node_id: str) -> bool:
         """A stranger is there. False: there is no room for one more."""

@@ -1,6 +1,6 @@
 """Keeps one connection to the hub: dials, waits for the hub's word, and dials again when it is gone.
 
-The link is the endpoint's handler (border.py). It decodes frames and passes each message to whoever registered for its
+The link is the transport's handler (border.py). It decodes frames and passes each message to the part that takes its
 type; it knows nothing of calls or topics. Attempts are spaced with full jitter. A spoke that is dialled (``accept``)
 waits for the hub instead. Connections with anybody else are passed on to their hosts (connections.py).
 """
@@ -11,13 +11,15 @@ import asyncio
 import contextlib
 import logging
 import math
-import random
 from collections import deque
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from random import Random
+from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
-from broker.border import SwarmHandler, attach, explain
+from broker.border import SwarmHandler, explain
+from broker.clock import Clock
 from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
 from broker.events import Event
 from broker.protocol.chunks import parts
@@ -26,16 +28,17 @@ from broker.protocol.gossip.references import Named
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import RESERVED_PREFIXES, CloseCode
-from broker.relays import read_authorities, way
 from broker.spoke.calls.operations import registrable
 from broker.spoke.link.connections import Connections
 from broker.spoke.link.hubs import KnownHubs
-from broker.spoke.link.incoming import Door, Hubs
-from broker.spoke.link.refusals import refused, refuses
+from broker.spoke.link.incoming import Hubs, Incoming, Take
+from broker.spoke.link.network import Bound, Network
 from broker.spoke.options import SpokeOptions
+from broker.spoke.part import Control, Welcome
 from broker.ticket_file import TicketFile
+from broker.transport import CALLS, TOPICS, Stats, Transport
 
-__all__ = ["Link"]
+__all__ = ["GOODBYE", "Link", "Parts"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -45,9 +48,8 @@ BACKLOG_BYTES = 8 * 1024 * 1024
 """Control messages that wait for room in the queue to the hub. A hub that lets so many wait is not reading."""
 GATHER = 0.005
 """Seconds in which changes of what this spoke offers become one message. Each has all of it: up to a frame."""
-INBOX_BYTES = 131_072
-"""Read ahead of the program. Some hundred events: more leave the processor's cache before they are read (measured: 2.9
-us of a subscriber's CPU an event beside 2.2). QUIC's windows hold the rest."""
+GOODBYE = 0.1
+"""Seconds for it where the hub does not hear it: to neighbours, and the members of swarms."""
 REGISTER_TIMEOUT = 10.0
 """A hub that took the connection says hub.register within this time, or the connection counts as failed."""
 STABLE = 5.0
@@ -59,28 +61,43 @@ HURRIED = 3.0
 """Seconds between attempts, at most, of who is in a swarm: overlays that were split merge by way of the hub, and have
 10 s for it after a partition, of which an attempt that is under way then may take as many before it fails."""
 
-Receiver = Callable[[Any], None]
+ADMISSION = (CloseCode.NOT_ADMITTED, CloseCode.BANNED, CloseCode.KICKED)
+FAULTS = range(CloseCode.EMPTY_FRAME, CloseCode.BAD_MESSAGE + 1)
+
+
+class Parts(Protocol):
+    """All parts of a spoke as one (life.py); part.py says what each word means."""
+
+    @property
+    def controls(self) -> Mapping[str, Control]: ...
+    @property
+    def swarms(self) -> SwarmHandler: ...
+    def registration(self) -> dict[str, Any]: ...
+    def lets_in(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None: ...
+    def hurries(self) -> bool: ...
+    def hub_up(self, hub: Welcome) -> None: ...
+    def hub_down(self) -> None: ...
+    def hub_drained(self) -> None: ...
+    def on_events(self, messages: list[Event]) -> None: ...
+    def on_datagram(self, payload: bytes) -> None: ...
+    def on_batch(self) -> None: ...
 
 
 class Link:
-    """One connection at a time. ``up`` and ``down`` are called as it comes and goes; ``receivers`` by message type."""
+    """One connection at a time. It asks nothing of ``parts`` before :meth:`bind`: they are built from it."""
 
-    def __init__(self, *, secret: bytes, options: SpokeOptions, registration: Callable[[], dict[str, Any]]) -> None:
-        self._secret, self._options, self._registration = secret, options, registration
-        self.max_frame_bytes = options.max_frame_bytes
-        self.hubs_reason = Hubs(secret, options.hubs, self._take_incoming)
-        self.others = Connections(lambda: self.endpoint, Door([self.hubs_reason]))
-        self.receivers: dict[str, Receiver] = {}
-        self.on_events: Callable[[list[Event]], None] = lambda _messages: None
-        self.on_datagram: Callable[[bytes], None] = lambda _payload: None
-        self.on_up: Callable[[Any], None] = lambda _hub_registration: None
-        self.on_down: Callable[[], None] = lambda: None
-        self.on_drained: Callable[[], None] = lambda: None
-        self.on_batch: Callable[[], None] = lambda: None
-        self.swarms: SwarmHandler | None = None
-        self.named = Named(ext.event_hash)
-        self.hurries: Callable[[], bool] = lambda: False
+    def __init__(
+        self, parts: Parts, *, secret: bytes, options: SpokeOptions, network: Network, clock: Clock, chance: Random
+    ) -> None:
+        self._parts, self._network, self.clock, self.chance = parts, network, clock, chance
+        self.configure(secret, options)
+        self.controls: Mapping[str, Control] = {"hub.register": self.registered, "hub.realm": self._realm}
+        self.others = Connections(lambda: self.transport, Incoming(self._lets_in), clock, chance)
+        self.references = Named(ext.event_hash)
+        self._bound: Bound | None = None
+        self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
+        """The transport, if that is iroh's."""
         self.hub_node_id = ""
         self._token = self.connects = self.disconnects = self.message_bytes = 0
         self._conn: int | None = None
@@ -91,45 +108,26 @@ class Link:
         self._registered = self._closing = False
         self._change = asyncio.Event()
         self._failure: ConnectError | None = None
-        self.hubs = KnownHubs(options.address_book)
         self._keeper: asyncio.Task[None] | None = None
-        self._detach: Callable[[], None] = lambda: None
 
     # Life.
 
-    def configure(self, secret: bytes | None, options: SpokeOptions) -> None:
+    def configure(self, secret: bytes, options: SpokeOptions) -> None:
         """Takes the place of what it was made with. Before :meth:`bind`."""
-        self._secret, self._options = secret or self._secret, options
+        self._secret, self.options = secret, options
         self.max_frame_bytes = options.max_frame_bytes
+        """The largest frame to send: what this spoke may and its hub, if it says so, takes."""
         self.hubs = KnownHubs(options.address_book)
-        self.hubs_reason = Hubs(self._secret, options.hubs, self._take_incoming)
-        self.others.door.reasons[0] = self.hubs_reason
-
-    def limited(self, hub_takes: int | None) -> int:
-        """Returns the largest frame to send from here on: what this spoke may and its hub, if it says so, takes."""
-        self.max_frame_bytes = min(self._options.max_frame_bytes, hub_takes or self._options.max_frame_bytes)
-        return self.max_frame_bytes
+        self.hubs_reason = Hubs(secret, options.hubs, self._take_incoming)
 
     def bind(self, ticket: Ticket | None = None) -> None:
-        """Opens the endpoint, for the way to the ticket's hubs. Raises BindError, ConfigError, DeclarationError."""
-        if self.endpoint is None:
-            registrable(self._registration(), self._options.max_frame_bytes)
-            address, relays = way(ticket, self._options.relays)
-            self.message_bytes = self._options.message_bytes(ticket) if self._options.gossip else 0
-            self.endpoint = ext.Endpoint.bind(
-                self._secret,
-                bind=self._options.bind or address,
-                relay_urls=relays,
-                relay_ca=read_authorities(self._options.relay_ca),
-                accept=self._options.accept or self._options.gossip or self._options.introduced,
-                open=self._options.accept,
-                lookup=self._options.lookup or "",
-                max_frame_bytes=self._options.max_frame_bytes,
-                inbox_bytes=INBOX_BYTES,
-                idle_timeout=self._options.idle_timeout,
-                gossip_message_bytes=self.message_bytes,
-            )
-            self._detach = attach(self.endpoint, self, self.swarms)
+        """Opens the transport, for the way to the ticket's hubs. Raises BindError, ConfigError, DeclarationError."""
+        registrable(self._parts.registration(), self.options.max_frame_bytes)
+        bound = self._bound = self._network(self._secret, self.options, ticket, self, self._parts.swarms)
+        self.transport, self.endpoint = bound.transport, bound.endpoint
+        if bound.endpoint is None:
+            self.options = replace(self.options, gossip=False, direct=False)
+        self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
 
     def keep(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """From now on there is a connection to the ticket's hub, as far as the network lets."""
@@ -192,19 +190,25 @@ class Link:
             self._keeper.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._keeper
-        if self.endpoint is not None:
+        if self.transport is not None:
             if self._conn is not None:
-                self.endpoint.close_connection(self._conn, CloseCode.NORMAL, "closed by the spoke")
+                self.transport.close_connection(self._conn, CloseCode.NORMAL, "closed by the spoke")
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(CLOSE_TIMEOUT):
                         while self._conn is not None:
                             await self._change.wait()
-            if (endpoint := self.endpoint) is None:
+            if (bound := self._bound) is None:
                 return  # another close (run's own, say) ended meanwhile
-            self.endpoint = None
-            self._detach()
-            endpoint.close(2.0 if self.connects else 0.1)  # nobody to tell: QUIC waits for a hub that never answered
+            self._bound = self.transport = self.endpoint = None
+            bound.detach()
+            bound.close(2.0 if self.connects else GOODBYE)  # nobody to tell: QUIC waits for a hub that never answered
             self._forget()
+
+    def hurry(self) -> None:
+        """The hub hears no goodbye: :meth:`close` does not wait for it."""
+        if self._bound is not None:
+            self.leave("the spoke stops")
+            self._bound.close(GOODBYE)
 
     # Sending.
 
@@ -212,7 +216,7 @@ class Link:
         """``say`` is called once before anything else is sent, and in a moment if nothing is: what changes a thousand
         times in a row is said a few times."""
         if self._owed is None:
-            asyncio.get_running_loop().call_later(GATHER, self._pay)
+            self.clock.call_later(GATHER, self._pay)
         self._owed = say
 
     def _pay(self) -> None:
@@ -253,7 +257,7 @@ class Link:
                 self._in_order(frame)
 
     def _in_order(self, frame: bytes) -> None:
-        if self._conn is None or self.endpoint is None:
+        if self._conn is None or self.transport is None:
             return
         if not self._backlog and self.send_calls([frame]):
             return
@@ -261,7 +265,7 @@ class Link:
         self._backlog_bytes += len(frame)
         if self._backlog_bytes > BACKLOG_BYTES:
             log.warning("the hub does not read what this spoke sends; connecting again")
-            self.endpoint.close_connection(self._conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
+            self.transport.close_connection(self._conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
 
     def _send_backlog(self) -> None:
         while self._backlog and self.send_calls([self._backlog[0]]):
@@ -269,14 +273,10 @@ class Link:
         self._pay()
 
     def send_calls(self, frames: list[bytes]) -> bool:
-        return (
-            self._conn is not None and self.endpoint is not None and self.endpoint.send(self._conn, frames, ext.CALLS)
-        )
+        return self._conn is not None and self.transport is not None and self.transport.send(self._conn, frames, CALLS)
 
     def send_topics(self, frames: list[bytes]) -> bool:
-        return (
-            self._conn is not None and self.endpoint is not None and self.endpoint.send(self._conn, frames, ext.TOPICS)
-        )
+        return self._conn is not None and self.transport is not None and self.transport.send(self._conn, frames, TOPICS)
 
     def send_datagram(self, payload: bytes) -> bool:
         """False: there is no hub, or no room. EventTooLarge names what the path takes."""
@@ -285,19 +285,19 @@ class Link:
 
     def fail(self, error: FrameError) -> None:
         """Ends the connection: the peer broke the rules."""
-        if self._conn is not None and self.endpoint is not None:
+        if self._conn is not None and self.transport is not None:
             log.warning("the hub broke the protocol: %s", error)
-            self.endpoint.close_connection(self._conn, error.close_code, str(error))
+            self.transport.close_connection(self._conn, error.close_code, str(error))
 
     def leave(self, reason: str) -> None:
         """Ends the connection, without waiting for its end."""
-        if self._conn is not None and self.endpoint is not None:
-            self.endpoint.close_connection(self._conn, CloseCode.NORMAL, reason)
+        if self._conn is not None and self.transport is not None:
+            self.transport.close_connection(self._conn, CloseCode.NORMAL, reason)
             self._failure = ConnectionLost(f"the connection to the hub was left: {reason}")
             self._forget()
 
-    def stats(self) -> ext.ConnectionStats | None:
-        return self.endpoint.stats(self._conn) if self.endpoint is not None and self._conn is not None else None
+    def stats(self) -> Stats | None:
+        return self.transport.stats(self._conn) if self.transport is not None and self._conn is not None else None
 
     # What the border tells (broker.border.Handler).
 
@@ -309,60 +309,63 @@ class Link:
         elif not self.others.dialled(conn, node_id, token):
             self._one_hub(conn)
 
+    def _lets_in(self, node_id: str, said: Mapping[str, Any] | None) -> Take | None:
+        return self.hubs_reason(node_id, said) or self._parts.lets_in(node_id, said)
+
     def _take_incoming(self, conn: int, node_id: str) -> None:
-        """The door has let in a hub."""
+        """A hub was let in."""
         if self._conn is None:
             self._take(conn, node_id, True)
         else:
             self._one_hub(conn)
 
     def _one_hub(self, conn: int) -> None:
-        assert self.endpoint is not None
-        self.endpoint.close_connection(conn, CloseCode.NORMAL, "this spoke has a hub already")
+        assert self.transport is not None
+        self.transport.close_connection(conn, CloseCode.NORMAL, "this spoke has a hub already")
 
     def _take(self, conn: int, node_id: str, incoming: bool) -> None:
         """This is the hub now."""
         self._conn, self.hub_node_id = conn, node_id
-        registration = self._registration()
+        registration = self._parts.registration()
         if (invite := self.hubs.invite_for(node_id)) is not None:
             registration["invite"] = invite  # each time: the answer to the first may have been lost
         self.control("hub.register", registration)
         if incoming:  # who dialled and says nothing must not keep the hub out
-            asyncio.get_running_loop().call_later(REGISTER_TIMEOUT, self._still_silent, conn)
+            self.clock.call_later(REGISTER_TIMEOUT, self._still_silent, conn)
         self._signal()
 
     def _still_silent(self, conn: int) -> None:
-        if conn == self._conn and not self._registered and self.endpoint is not None:
-            self.endpoint.close_connection(conn, CloseCode.NORMAL, "no hub.register in time")
+        if conn == self._conn and not self._registered and self.transport is not None:
+            self.transport.close_connection(conn, CloseCode.NORMAL, "no hub.register in time")
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
         if conn != self._conn:
             self.others.frames(conn, frames)
             if conn != self._conn:  # else its first frame has just made it the hub
                 return
-        receivers, named = self.receivers, self.named
+        controls, references = self._parts.controls, self.references
         events: list[Event] = []
         topic = None
         try:
             try:
                 for frame in frames:
                     message = decode(frame, Event)
-                    if named.known and not named.right(message, frame):
+                    if references.known and not references.right(message, frame):
                         continue  # a hole still, and asked for again
                     kind = message.type
                     if kind == topic:
                         events.append(message)
-                    elif (receiver := receivers.get(kind)) is not None:
+                    elif (control := controls.get(kind)) is not None:
                         if events:
                             before, events = events, []
-                            self.on_events(before)
-                        receiver(message.detail)
+                            self._parts.on_events(before)
+                        control(message.detail)
                     elif not kind.startswith(RESERVED_PREFIXES):  # else of a later version than this
                         topic = kind
                         events.append(message)
             finally:  # what came whole before a fault is handed on
                 if events:
-                    self.on_events(events)
+                    self._parts.on_events(events)
         except FrameError as error:
             self.fail(error)
 
@@ -379,7 +382,7 @@ class Link:
     def drained(self, conn: int) -> None:
         if conn == self._conn:
             self._send_backlog()
-            self.on_drained()
+            self._parts.hub_drained()
         else:
             self.others.drained(conn)
 
@@ -401,28 +404,34 @@ class Link:
 
     def datagram(self, conn: int, payload: bytes) -> None:
         if conn == self._conn:
-            self.on_datagram(payload)
+            self._parts.on_datagram(payload)
 
     def batch_done(self, size: int) -> None:
-        self.on_batch()
+        self._parts.on_batch()
 
     def registered(self, hub_registration: Any) -> None:
         """The hub has said hub.register: the connection is good. A later one tells where it is now."""
         stats = self.stats()
         seen = stats.remote_addr if stats is not None and stats.path == "direct" else None
-        self.hubs.registered(self.hub_node_id, parse(hub_registration, from_hub=True), seen)
+        said = parse(hub_registration, from_hub=True)
+        self.hubs.registered(self.hub_node_id, said, seen)
         if not self._registered:
             self._registered, self._failure = True, None
             self.connects += 1
-            self.on_up(hub_registration)
+            own = self.options.max_frame_bytes
+            self.max_frame_bytes = min(own, said.max_frame_bytes or own)
+            self._parts.hub_up(Welcome(self.hub_node_id, said, self.max_frame_bytes))
             self._signal()
+
+    def _realm(self, detail: Any) -> None:
+        self.hubs.realm(detail)
 
     # Inside.
 
     @property
     def node_id(self) -> str:
         """Empty before it is bound and after its end."""
-        return self.endpoint.node_id if self.endpoint is not None else ""
+        return self.transport.node_id if self.transport is not None else ""
 
     def _forget(self) -> None:
         was_up, self._registered, self._conn = self._registered, False, None
@@ -431,7 +440,7 @@ class Link:
         self._backlog_bytes, self._owed = 0, None
         if was_up:
             self.disconnects += 1
-            self.on_down()
+            self._parts.hub_down()
         self._signal()
 
     def _signal(self) -> None:
@@ -441,20 +450,20 @@ class Link:
     async def _keep(self) -> None:
         """To one hub after the other: who lost one, or did not get it, goes to the next at once, and waits when it has
         been at all of them."""
-        attempt, turn, loop = 0, 0, asyncio.get_running_loop()
+        attempt = turn = 0
         told = set[type]()
         """What the log has heard of this outage."""
         while True:
             self.hubs.look()
             if await self._attempt(self.hubs.nth(turn)):
-                since = loop.time()
+                since = self.clock.monotonic()
                 if self.connects > 1:  # as loud as the word that it was gone
                     log.warning("connected to hub %s", self.hub_node_id[:10])
                 while self._conn is not None:
                     await self._change.wait()
                 log.warning("%s; connecting again", self._failure)
                 told = {ConnectionLost, Unreachable}
-                if loop.time() - since >= STABLE:
+                if self.clock.monotonic() - since >= STABLE:
                     attempt = 0
             elif type(self._failure) not in told:
                 log.warning("not connected yet, trying on: %s", self._failure)
@@ -462,24 +471,24 @@ class Link:
             turn += 1
             if len(self.hubs) > 1 and turn % len(self.hubs):
                 continue
-            most = min(self._options.backoff_first * 2**attempt, self._options.backoff_most)
-            most = min(most, HURRIED) if self.hurries() else most
+            most = min(self.options.backoff_first * 2**attempt, self.options.backoff_most)
+            most = min(most, HURRIED) if self._parts.hurries() else most
             attempt = min(attempt + 1, 16)  # 2**16 is far over any bound; keeps the number small
-            await asyncio.sleep(random.uniform(0, most))
+            await asyncio.sleep(self.chance.uniform(0, most))
 
     async def _attempt(self, ticket: Ticket) -> bool:
         """Dials once. True when the hub has registered."""
-        assert self.endpoint is not None
-        self._token = token = random.getrandbits(62)
+        assert self.transport is not None
+        self._token = token = self.chance.getrandbits(62)
         try:
-            timeout = min(self._options.dial_timeout, TRY_ONE if len(self.hubs) > 1 else math.inf)
-            self.endpoint.dial(token, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=timeout)
+            timeout = min(self.options.dial_timeout, TRY_ONE if len(self.hubs) > 1 else math.inf)
+            self.transport.dial(token, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=timeout)
         except ValueError as error:
             self._failure = Unreachable(f"the ticket cannot be dialled: {error}")
             self._signal()
             return False
         try:
-            async with asyncio.timeout(self._options.dial_timeout + REGISTER_TIMEOUT):
+            async with asyncio.timeout(self.options.dial_timeout + REGISTER_TIMEOUT):
                 while self._token == token and self._conn is None:
                     await self._change.wait()
                 while self._conn is not None and not self._registered:
@@ -489,3 +498,16 @@ class Link:
             self._failure = Unreachable("the hub took the connection and then said nothing")
             self._token = -1
         return self._registered
+
+
+def refuses(code: int | None, *, registered: bool) -> bool:
+    """Whether a connection that ended with this code will end so again. Before the hub has ``registered``, what it
+    found wrong can only be this spoke's hub.register."""
+    return code in ADMISSION or (code in FAULTS and not registered)
+
+
+def refused(code: int | None, reason: str, node_id: str) -> Refused:
+    """The error for it, with what to do."""
+    advice = f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
+    text = f"the hub refused this spoke: {reason}{advice if code in ADMISSION else ''}"
+    return Refused(text, close_code=code or 0, reason=reason)

@@ -7,75 +7,55 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable
-from functools import partial
-from itertools import count
-from typing import Any, Final
+from typing import Any
 
-from broker.protocol.codec import encode, request_id_of
+from broker.clock import Alarm
 from broker.protocol.stall import TURN, Stall
-from broker.spoke.calls.calls import QUESTION
+from broker.spoke.calls.calls import Calls
 from broker.spoke.link.link import Link
+from broker.spoke.part import Part, Welcome
 
 __all__ = ["StallWatch"]
 
 log = logging.getLogger("broker.spoke")
 
-ANSWERS: Final = ("call.responded", "call.error")
 
-
-class StallWatch:
+class StallWatch(Part):
     """Of one spoke's link."""
 
-    def __init__(self, link: Link, patience: float) -> None:
-        self._link, self._patience = link, patience
-        self._conn: int | None = None
-        self._stall = Stall(patience)
-        self._asked = ""
-        self._numbers = count(1)
-        self._others: dict[str, Callable[[Any], None]] = {}
-        """Who gets the answers otherwise, while one of them is this."""
+    def __init__(self, link: Link, calls: Calls) -> None:
+        self._link, self._calls = link, calls
+        self._stall = Stall(link.options.idle_timeout)
+        self._answer: asyncio.Future[Any] | None = None
+        self._alarm = Alarm(link.clock, self._ring)
 
-    async def run(self) -> None:
-        """For as long as the spoke lives. Without relays there is nothing to watch: direct paths QUIC gives up soon."""
-        while (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
-            self._turn(time.monotonic())
-            await asyncio.sleep(TURN)
+    def hub_up(self, hub: Welcome) -> None:
+        """Without relays there is nothing to watch: direct paths QUIC gives up soon."""
+        self._stall, self._answer = Stall(self._link.options.idle_timeout), None
+        if (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
+            self._alarm.set(self._link.clock.monotonic() + TURN)
+
+    def hub_down(self) -> None:
+        self._alarm.cancel()
+
+    def _ring(self) -> None:
+        now = self._link.clock.monotonic()
+        self._alarm.set(now + TURN)
+        self._turn(now)
 
     def _turn(self, now: float) -> None:
         link, conn = self._link, self._link.conn
-        if conn is None or link.endpoint is None or not link.up:
-            self._conn = None
+        if conn is None or link.endpoint is None:
             return
-        if conn != self._conn:
-            self._conn, self._stall = conn, Stall(self._patience)
+        if self._answer is not None and self._answer.done():
+            self._answer = None
+            self._stall.answered()
         match self._stall.look(now, link.endpoint.paths(conn)):
             case "ask":
-                self._ask()
+                if self._answer is not None:
+                    self._answer.cancel()
+                self._answer = self._calls.probe()
+                self._stall.asked(self._answer is not None)
             case "leave":
                 log.warning("nothing comes through the connection to the hub any more; connecting again")
                 link.leave("nothing came through it any more, though one of its paths was alive")
-
-    def _ask(self) -> None:
-        """Past the calls of the program, which may have as many under way as it may. Until the answer is there, it is
-        taken out of those to them."""
-        id = f"alive-{next(self._numbers)}"
-        detail = {"requestId": id, "stream": False, "timeoutMs": int(1000 * self._patience), **QUESTION}
-        sent = self._link.send_calls([encode("call.requested", detail)])
-        self._stall.asked(sent)
-        if not sent:
-            return
-        self._asked = id
-        if not self._others:
-            self._others = {type: self._link.receivers[type] for type in ANSWERS}
-            for type in ANSWERS:
-                self._link.receivers[type] = partial(self._receive, type)
-
-    def _receive(self, type: str, detail: Any) -> None:
-        if request_id_of(detail, type) == self._asked:
-            self._stall.answered()
-            self._link.receivers.update(self._others)
-            self._others = {}
-        else:
-            self._others[type](detail)

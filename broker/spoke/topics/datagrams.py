@@ -5,7 +5,6 @@ They have no number, so no verdict speaks of them. Not here: the events of seque
 
 from __future__ import annotations
 
-import time
 from typing import Any, Final
 
 from broker.errors import FrameError, TopicError
@@ -32,7 +31,7 @@ class Datagrams:
     def publish(self, topic: str, detail: Any) -> Published:
         """Sends it once, if there is a hub and its QUIC has room. EventTooLarge names what the path takes."""
         check_topic(topic)
-        meta = {"author": self._link.node_id, "ts": time.time_ns() // 1_000_000}
+        meta = {"author": self._link.node_id, "ts": int(self._link.clock.time() * 1000)}
         if self._link.send_datagram(encode(topic, detail, meta)):
             self.sent += 1
         else:

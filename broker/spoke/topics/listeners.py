@@ -12,6 +12,7 @@ import orjson
 
 from broker.errors import BrokerError
 from broker.events import Event
+from broker.spoke.part import Part, Welcome
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["Listener", "Listeners"]
@@ -21,7 +22,7 @@ log = logging.getLogger("broker.spoke")
 Listener = Callable[[Event], Awaitable[None]]
 
 
-class Listeners:
+class Listeners(Part):
     """``subscribe`` gives a subscription to a pattern."""
 
     def __init__(self, subscribe: Callable[[str], Subscription]) -> None:
@@ -41,17 +42,17 @@ class Listeners:
         self._all.append((pattern, listener))
         self._start(pattern, listener)
 
-    def begin(self) -> None:
+    def started(self) -> None:
         self._tasks = []
         for pattern, listener in self._all:
             self._start(pattern, listener)
 
-    def connected(self) -> None:
-        """To a hub that may have another mind."""
+    def hub_up(self, hub: Welcome) -> None:
+        """It may have another mind."""
         self._anew.set()
         self._anew = asyncio.Event()
 
-    async def end(self) -> None:
+    async def leave(self) -> None:
         """A listener that itself ends its spoke goes on."""
         tasks, self._tasks = set(self._tasks or ()) - {asyncio.current_task()}, None
         for task in tasks:

@@ -10,6 +10,7 @@ import asyncio
 from collections import OrderedDict, deque
 from typing import Final
 
+from broker.clock import Timer
 from broker.protocol.gossip.holding import Holding
 from broker.protocol.topics.publication import Publication
 
@@ -39,7 +40,7 @@ class Outbox:
         """Events that may be in the swarm unacknowledged while the hub is there."""
         self.holding = Holding()
         """Of what is in the swarm."""
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: Timer | None = None
         """For what is held."""
         self.stream_only = False
         """So its author wants it."""

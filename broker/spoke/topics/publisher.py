@@ -14,22 +14,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, FrameError
 from broker.protocol.topics.names import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from broker.protocol.wire import CloseCode
-from broker.spoke.topics.carriers import NoWays, Ways
+from broker.spoke.link.link import Link
+from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.outbox import Outbox, Outboxes, wake
 
-__all__ = ["Published", "Publisher"]
+__all__ = ["Carrier", "Published", "Publisher", "check_carrier"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -42,6 +41,27 @@ BARRED = 30.0
 """Seconds for which the events then go to the hub alone: the swarm's members may have a reason not to take them."""
 NAMED = 5
 """Topics that a warning names; of the others it says how many they are."""
+REFUSALS = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
+CARRIERS = ("auto", "stream", "gossip", "datagram")
+
+
+def check_carrier(carrier: str) -> None:
+    """ValueError for one that there is not."""
+    if carrier not in CARRIERS:
+        raise ValueError(f"carrier {carrier!r} is not there; {', '.join(CARRIERS)} are")
+
+
+class Carrier(Protocol):
+    """The swarms that this spoke hears."""
+
+    def open(self, topic: str) -> bool:
+        """Whether a topic's events go into its swarm."""
+
+    def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
+        """False: there is no room; `Publisher.look` follows when there is."""
+
+    def message_bytes(self, topic: str) -> int:
+        """The largest event that goes whole; the hub gets a larger one by stream too."""
 
 
 class Published(NamedTuple):
@@ -51,22 +71,14 @@ class Published(NamedTuple):
     seq: int
 
 
-class Publisher:
-    """All publications of one spoke. ``send`` hands frames to the hub and says False when the path is full."""
+class Publisher(Part):
+    """All publications of one spoke, each made by ``publication``."""
 
-    def __init__(
-        self,
-        *,
-        send: Callable[[list[bytes]], bool],
-        send_control: Callable[[str, Any], None],
-        clock_ms: Callable[[], int],
-        max_frame_bytes: int,
-        ways: Ways | None = None,
-    ) -> None:
-        self._ways = ways or NoWays()
-        self._send, self._send_control, self._clock_ms = send, send_control, clock_ms
-        self._limits = PublicationLimits(max_event_bytes=max_frame_bytes)
-        self._author = ""
+    def __init__(self, link: Link, swarms: Carrier, *, publication: Callable[..., Publication] = Publication) -> None:
+        self._link, self._swarms, self._publication = link, swarms, publication
+        self._send, self._clock = link.send_topics, link.clock
+        self.controls = {"topic.ack": self.on_ack}
+        self._limits = PublicationLimits(max_event_bytes=link.max_frame_bytes)
         self._boxes = Outboxes()
         self._connected = False
         self.acknowledges = True
@@ -80,11 +92,9 @@ class Publisher:
         """Takes no more events; sends none either."""
         self.published = self.given_up = self.gone = 0
 
-    def identify(self, node_id: str) -> None:
-        """The NodeId that signs what is published; known once the endpoint is bound."""
-        self._author = node_id
-
-    async def publish(self, topic: str, detail: Any, *, timeout: float | None, stream_only: bool = False) -> Published:
+    async def publish(
+        self, topic: str, detail: Any, *, timeout: float | None, stream_only: bool = False, id: str | None = None
+    ) -> Published:
         """Waits while the topic's buffer is full (the hub is away, or holds publishers back)."""
         while True:
             box = self._boxes.get(topic) or await self._open(topic, timeout)
@@ -100,7 +110,7 @@ class Publisher:
             await self._wait(box.waiters, box.takes, f"event on {topic}", timeout)
         publication = box.publication
         seq = publication.next_seq
-        frame = publication.publish(detail, self._clock_ms())
+        frame = publication.publish(detail, int(self._clock.time() * 1000), id)
         if box not in self._boxes.open:
             self._boxes.look(box)
         if not box.by_swarm:
@@ -126,7 +136,7 @@ class Publisher:
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
         self._raise_too_large()
 
-    async def leave(self) -> None:
+    async def finish(self) -> None:
         """Takes no more events, and returns when the hub has acknowledged those that it took."""
         self._leaving = True
         if not self._closed:
@@ -149,9 +159,10 @@ class Publisher:
 
     # What the link tells it.
 
-    def connected(self, *, acknowledges: bool, max_frame_bytes: int) -> None:
+    def hub_up(self, hub: Welcome) -> None:
         """Tells the hub how far each publication is; its answer (topic.ack) says where to go on. A hub that does not
         acknowledge is sent everything once, from the first event not yet sent."""
+        acknowledges, max_frame_bytes = "topic.ack" in hub.said.capabilities, hub.max_frame_bytes
         self._connected, self.acknowledges = True, acknowledges
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
         for box in self._boxes.values():
@@ -165,11 +176,11 @@ class Publisher:
                 box.unsent.clear()
                 publication = box.publication
                 head = {**publication.head(), "acked": publication.acked}
-                self._send_control("topic.head", head | ({"gossip": box.gossiped} if box.gossiped else {}))
+                self._link.control("topic.head", head | ({"gossip": box.gossiped} if box.gossiped else {}))
             else:
                 self._schedule(box)
 
-    def disconnected(self) -> None:
+    def hub_down(self) -> None:
         self._connected = False
         self._sending.clear()
         for topic, box in self._boxes.items():
@@ -191,9 +202,9 @@ class Publisher:
         if not box.live:
             self._resume(box, seq)
         box.window = window
-        box.holding.acknowledged(seq, time.monotonic())
+        box.holding.acknowledged(seq, self._clock.monotonic())
         if box.publication.ack(seq) or window == 0:  # 0: it has heard all that it let go, and others have not
-            box.acked_at = time.monotonic()
+            box.acked_at = self._clock.monotonic()
         self._room_made(box)
         if box.by_swarm or box.held_from is not None:
             self._schedule(box)
@@ -219,8 +230,8 @@ class Publisher:
         """The swarm of a topic is heard, is heard no more, or has room again."""
         if (box := self._boxes.get(topic)) is None:
             return
-        swarm = self._ways.open(topic) and not box.stream_only and self.acknowledges
-        swarm = swarm and (time.monotonic() >= box.barred_until or not self._connected)
+        swarm = self._swarms.open(topic) and not box.stream_only and self.acknowledges
+        swarm = swarm and (self._clock.monotonic() >= box.barred_until or not self._connected)
         if not swarm and box.by_swarm:
             self._to_stream(box)
         elif swarm and not self._connected and not box.by_swarm:
@@ -236,7 +247,7 @@ class Publisher:
 
     def _to_swarm(self, box: Outbox, first: int) -> None:
         box.by_swarm, box.held_from, box.next = True, None, first
-        box.acked_at = time.monotonic()
+        box.acked_at = self._clock.monotonic()
         box.unsent.clear()
         box.holding.forget()
 
@@ -252,7 +263,7 @@ class Publisher:
         an author that comes back with its clock set back, say, are old news to whoever knew it before."""
         if (box := self._boxes.get(topic)) is None:
             return
-        now = time.monotonic()
+        now = self._clock.monotonic()
         if self._connected and box.by_swarm and box.publication.unacked and now - box.acked_at >= UNHEARD:
             log.warning("%s: the hub does not acknowledge what goes into the swarm; it goes by stream now", topic)
             box.barred_until = now + BARRED
@@ -268,10 +279,11 @@ class Publisher:
         box = self._boxes.get(topic)
         return box.publication if box is not None and box.publication.epoch == epoch else None
 
-    def refused(self, topic: str, message: str) -> None:
+    def complained(self, complaint: Complaint) -> None:
         """The hub takes no events on this topic. They are not kept: that would fill the buffer and wait for ever."""
-        if (box := self._boxes.get(topic)) is not None:
-            box.refused = message
+        code, message, topic, action = complaint
+        if code in REFUSALS and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
+            box.refused = f"{code}: {message}"
             box.unsent.clear()
             self._sending.pop(topic, None)
             wake(box.waiters)
@@ -297,7 +309,7 @@ class Publisher:
                 *(self.unacknowledged, ", ".join(named + others)),
             )
 
-    def drained(self) -> None:
+    def hub_drained(self) -> None:
         """The path has room again."""
         self._pump()
 
@@ -308,7 +320,7 @@ class Publisher:
         await self._wait(self._boxes.waiters, self._boxes.make_room, f"topic, {topic},", timeout)
         if (other := self._boxes.get(topic)) is not None:
             return other  # somebody else waited too
-        box = Outbox(Publication(topic, self._author, secrets.token_hex(8), self._limits))
+        box = Outbox(self._publication(topic, self._link.node_id, self._link.chance.randbytes(8).hex(), self._limits))
         box.live = self._connected
         self._boxes[topic] = box
         self.look(topic)
@@ -367,7 +379,7 @@ class Publisher:
             self._sending[box.publication.topic] = box
             if not self._pump_due:
                 self._pump_due = True
-                asyncio.get_running_loop().call_soon(self._pump)
+                self._clock.call_soon(self._pump)
 
     def _pump(self) -> None:
         self._pump_due = False
@@ -379,7 +391,7 @@ class Publisher:
             del self._sending[topic]
 
     def _pump_one(self, box: Outbox) -> bool:
-        """False when the path is full; ``drained`` comes when it has room."""
+        """False when the path is full; ``hub_drained`` comes when it has room."""
         if box.held_from is not None:
             if box.publication.acked + 1 >= box.held_from:
                 self._to_swarm(box, box.publication.acked + 1)
@@ -394,21 +406,21 @@ class Publisher:
         """What has no room waits for `look`, what is beyond the window for an acknowledgement, and while those are late
         (protocol/gossip/holding.py) what fills no message for that or for a moment."""
         publication, topic, before = box.publication, box.publication.topic, box.next
-        newest, now = publication.next_seq - 1, time.monotonic()
+        newest, now = publication.next_seq - 1, self._clock.monotonic()
         if self._connected and box.window is not None:
             newest = min(newest, publication.acked + box.window)
-            if box.next <= newest and (wait := box.wait(newest, self._ways.message_bytes(topic), now)):
+            if box.next <= newest and (wait := box.wait(newest, self._swarms.message_bytes(topic), now)):
                 if box.timer is None:
-                    box.timer = asyncio.get_running_loop().call_later(wait, self._waited, box)
+                    box.timer = self._clock.call_later(wait, self._waited, box)
                 return
         while box.next <= newest:
             last = min(newest, box.next + SEND_BATCH - 1)
             for first, frames in publication.runs(box.next, last):
-                if not self._ways.publish(topic, publication.epoch, first, frames):
+                if not self._swarms.publish(topic, publication.epoch, first, frames):
                     box.gave(first - 1)
                     return
                 box.gossiped = first + len(frames) - 1
-                self._send_large(frames, self._ways.message_bytes(topic))
+                self._send_large(frames, self._swarms.message_bytes(topic))
             box.gave(last)
         if box.next != before:
             box.holding.gave(box.next - 1, now)

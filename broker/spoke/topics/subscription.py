@@ -31,6 +31,7 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
+from broker.clock import Clock, Timer
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
@@ -82,6 +83,7 @@ class Mark(NamedTuple):
 class Owner(Protocol):
     """What a subscription asks of the spoke that it belongs to."""
 
+    clock: Clock
     swarm: Callable[[str], Awaitable[None]]
     """Returns when the swarm of a topic is heard."""
 
@@ -114,6 +116,7 @@ class Subscription:
         gap_patience: Mapping[str, float],
         gossip: bool = False,
         only_datagrams: bool = False,
+        sequences: Callable[..., Sequences[Event]] = Sequences,
     ) -> None:
         """``gap_patience``: seconds, by topic, before a gap there is asked for. ``gossip``: it begins when the swarms
         of its topics are heard. ``only_datagrams``: events of sequences are nothing to it."""
@@ -129,7 +132,7 @@ class Subscription:
         self.only_datagrams = only_datagrams
         self.datagrams = self.datagrams_dropped = 0
         """Datagrams that came, and those of them that this reader was too slow for."""
-        self._sequences: Sequences[Event] = Sequences(since, patience=gap_patience)
+        self._sequences = sequences(since, patience=gap_patience)
         self._gossip, self._by_gossip = gossip, gap_patience
         self._waiter: asyncio.Future[None] | None = None
         self._paused = False
@@ -161,7 +164,7 @@ class Subscription:
         """The first answer of those that have come since all were answered."""
         self._passed = dict(self.marks)
         """The marks whose events it has taken."""
-        self._telling: asyncio.TimerHandle | None = None
+        self._telling: Timer | None = None
         self._told = 0
         """Lost events that the log has heard of."""
         self._fell_behind = False
@@ -571,7 +574,7 @@ class Subscription:
         """Something may be lost. Not every program looks at the verdict, and a listener has none: the log tells it."""
         if self._telling is None and self.policy != "drop_oldest":  # whose program has chosen to miss some
             delay = TELL_AGAIN if self._told else TELL_FIRST
-            self._telling = asyncio.get_running_loop().call_later(delay, self._tell_losses)
+            self._telling = self._owner.clock.call_later(delay, self._tell_losses)
 
     def _tell_losses(self) -> None:
         self._telling = None

@@ -6,19 +6,19 @@ happens inside a subscription (subscription.py).
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
-from broker.errors import BrokerError, FrameError, TopicError
+from broker.clock import Alarm, Clock
+from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.sequence import Repair
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import BEGIN, CloseCode
+from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.subscription import Mark, Policy, Subscription
 
 __all__ = ["Subscriptions"]
@@ -36,13 +36,27 @@ ROUTES = 10_000
 RUN_EVENTS = 1_024
 """Events handled as one: enough that what is done once does not count, few beside a subscription's queue."""
 
+REFUSALS = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
-class Subscriptions:
+
+async def _no_swarm(topic: str) -> None:
+    raise TopicError(f"{topic}: this spoke does not gossip", code="NO_SWARM")
+
+
+class Subscriptions(Part):
     """``send`` hands the hub a control message, which it hears unless the connection ends. The owner of every
-    subscription here."""
+    subscription here. ``swarm`` returns when the swarm of a topic is heard; ``ask_members`` asks others than the hub
+    for a hole."""
 
-    def __init__(self, send: Callable[[str, Any], None]) -> None:
-        self._send = send
+    def __init__(
+        self,
+        send: Callable[[str, Any], None],
+        clock: Clock,
+        *,
+        swarm: Callable[[str], Awaitable[None]] = _no_swarm,
+        ask_members: Callable[[Repair], bool] = lambda _hole: False,
+    ) -> None:
+        self._send, self.clock, self.swarm, self.ask_members = send, clock, swarm, ask_members
         self._all: dict[Subscription, None] = {}
         self._count = 0
         self._holders: dict[str, dict[Subscription, None]] = {}
@@ -57,8 +71,7 @@ class Subscriptions:
         self._routes: dict[str, list[Subscription]] = {}
         self._datagram_routes: dict[str, list[Subscription]] = {}
         self._woken: dict[Subscription, None] = {}
-        self._repair_timer: asyncio.TimerHandle | None = None
-        self._repair_at = 0.0
+        self._alarm = Alarm(clock, self._ask_repairs)
         self._connected = self._begins = False
         self._hub = ""
         self._asked = 0
@@ -66,21 +79,16 @@ class Subscriptions:
         """By their tags, what the hub has still to answer."""
         self._named: dict[str, set[tuple[str, str, str]]] = {}
         """The sequences that answers in parts have named so far."""
-        self.receivers: dict[str, Callable[[Any], None]] = {
+        self.controls = {
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
             "topic.lost": self.on_lost,
         }
-        """What the hub says about subscriptions."""
         self.frame_bytes = 1_048_576
-        """What the hub takes in one message; set by the spoke."""
+        """What the hub takes in one message."""
         self.received = self.repairs = 0
         self.gap_patience: dict[str, float] = {}
         """By topic, of those in whose swarm this spoke is: seconds before a gap is asked for."""
-        self.swarm: Callable[[str], Awaitable[None]] = _no_swarm
-        """Returns when the swarm of a topic is heard; set by the spoke."""
-        self.ask_members: Callable[[Repair], bool] = lambda _hole: False
-        """Asks others than the hub for a hole."""
 
     # The owner's side of a subscription.
 
@@ -166,13 +174,18 @@ class Subscriptions:
         elif resume:
             self._send("topic.resume", {"topics": resume})
 
-    def refused(self, pattern: str, error: BrokerError) -> None:
+    def complained(self, complaint: Complaint) -> None:
         """The hub does not take a pattern: nothing would ever come, so those who wait for it are told."""
+        code, message, pattern, action = complaint
+        if code not in REFUSALS or action not in (None, "subscribe"):
+            return
+        text = f"the hub does not take the subscription to {pattern!r}: {message}"
+        error = AccessDenied(text) if code == "ACCESS_DENIED" else TopicError(text, code=code)
         for subscription in list(self._holders.get(pattern, ())):
             self.end(subscription)
             subscription.finish(error)
 
-    def fail_all(self) -> None:
+    async def leave(self) -> None:
         for subscription in list(self._all):
             subscription.finish(None)
 
@@ -187,13 +200,14 @@ class Subscriptions:
 
     # What the link tells.
 
-    def on_up(self, hub: str = "", *, begins: bool = False) -> None:
-        """Subscribes again, from where each subscription is. ``begins``: this hub says where sequences begin."""
-        self._connected, self._hub, self._begins = True, hub, begins
+    def hub_up(self, hub: Welcome) -> None:
+        """Subscribes again, from where each subscription is."""
+        self._connected, self._hub, self._begins = True, hub.node_id, BEGIN in hub.said.capabilities
+        self.frame_bytes = hub.max_frame_bytes
         self._paused.clear()
         self._questions.clear()
         self._named.clear()
-        now = time.monotonic()
+        now = self.clock.monotonic()
         for subscription in self._all:
             subscription.questions.clear()
             if subscription.placed:
@@ -203,17 +217,15 @@ class Subscriptions:
         self._holey.update(self._all)
         self._mind_holes()
 
-    def on_down(self) -> None:
+    def hub_down(self) -> None:
         self._connected = False
-        if self._repair_timer is not None:
-            self._repair_timer.cancel()
-            self._repair_timer = None
+        self._alarm.cancel()
         self._holey.update(self._all)
         self._mind_holes()
 
     def on_events(self, messages: list[Event]) -> None:
         """Events in the order of arrival. Those that follow each other in one author's sequence are handled as one."""
-        now = time.monotonic()
+        now = self.clock.monotonic()
         self.received += len(messages)
         at = 0
         while at < len(messages):
@@ -248,7 +260,7 @@ class Subscriptions:
     ) -> None:
         """Events of the topic's swarm that follow each other in one sequence. Of one that is not placed yet they may
         be: it knows of them then."""
-        now = time.monotonic() if now is None else now
+        now = self.clock.monotonic() if now is None else now
         self.received += len(events)
         for subscription in self._route(topic):
             if subscription.placed:
@@ -259,7 +271,7 @@ class Subscriptions:
 
     def on_swarm_head(self, topic: str, author: str, epoch: str, seq: int) -> None:
         """The newest number of a sequence, as its swarm says; also of an event that is to be had by stream alone."""
-        now = time.monotonic()
+        now = self.clock.monotonic()
         for subscription in self._route(topic):
             subscription.announced(topic, author, epoch, seq, now=now)
             self._woken[subscription] = None
@@ -268,7 +280,7 @@ class Subscriptions:
         """From here on the topic comes by stream alone: the hub goes on from what is known here."""
         if not self._connected:
             return
-        now = time.monotonic()
+        now = self.clock.monotonic()
         for subscription in self._route(topic):
             patterns = [pattern for pattern in subscription.patterns if matches(pattern, topic)]
             if subscription.placed:
@@ -283,7 +295,7 @@ class Subscriptions:
         """Where sequences begin and how far they are, or a mark, or both: for everybody, or as the answer to the
         question of one subscription."""
         rows, tag, mark = _beginning(self._hub, detail)
-        now = time.monotonic()
+        now = self.clock.monotonic()
         asker = self._questions.get(tag) if tag else None
         if tag and asker is None:
             return  # it has ended meanwhile
@@ -319,7 +331,7 @@ class Subscriptions:
         if self._begins:
             return
         topic, author, epoch, seq = _place_of(detail, "seq")
-        baseline, tag, now = detail.get("baseline") is True, detail.get("tag"), time.monotonic()
+        baseline, tag, now = detail.get("baseline") is True, detail.get("tag"), self.clock.monotonic()
         for subscription in self._route(topic):
             if tag in (None, subscription.tag):  # else the answer to another one, which may begin elsewhere
                 subscription.head(topic, author, epoch, seq, baseline=baseline, now=now)
@@ -331,7 +343,7 @@ class Subscriptions:
         last = detail.get("to")
         if type(last) is not int:
             raise FrameError("topic.lost needs an integer 'to'", close_code=CloseCode.BAD_MESSAGE)
-        now = time.monotonic()
+        now = self.clock.monotonic()
         for subscription in self._route(topic):
             subscription.lost(topic, author, epoch, first, last, now)
             self._woken[subscription] = None
@@ -424,18 +436,10 @@ class Subscriptions:
                 self._holey.pop(subscription, None)
             elif due is None or next_due < due:
                 due = next_due
-        if due is None:
-            return
-        if self._repair_timer is not None:
-            if self._repair_at <= due:
-                return
-            self._repair_timer.cancel()
-        self._repair_at = due
-        self._repair_timer = asyncio.get_running_loop().call_later(max(due - time.monotonic(), 0.0), self._ask_repairs)
+        self._alarm.set(due)
 
     def _ask_repairs(self) -> None:
-        self._repair_timer = None
-        now = time.monotonic()
+        now = self.clock.monotonic()
         for subscription in list(self._holey):
             for hole in subscription.wanted(now):
                 if not self._connected:
@@ -445,10 +449,6 @@ class Subscriptions:
                     self._send("topic.repair", hole.to_json())
             subscription.wake()  # what is given up settles it
         self._mind_holes()
-
-
-async def _no_swarm(topic: str) -> None:
-    raise TopicError(f"{topic}: this spoke does not gossip", code="NO_SWARM")
 
 
 def _place_of_event(topic: str, meta: dict[str, Any]) -> tuple[str, str, int]:

@@ -1,0 +1,54 @@
+"""How a spoke comes by its transport. Not here: what it does with it (link.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from broker import _gossip_ext as ext
+from broker.border import Handler, SwarmHandler, attach
+from broker.protocol.ticket import Ticket
+from broker.relays import read_authorities, way
+from broker.spoke.options import SpokeOptions
+from broker.transport import Transport
+
+__all__ = ["Bound", "Network", "iroh"]
+
+INBOX_BYTES: Final = 131_072
+"""Read ahead of the program. Some hundred events: more leave the processor's cache before they are read (measured: 2.9
+us of a subscriber's CPU an event beside 2.2). QUIC's windows hold the rest."""
+
+
+class Bound(NamedTuple):
+    """A transport that tells its handler what arrives."""
+
+    transport: Transport
+    detach: Callable[[], None]
+    """The handler is told nothing more."""
+    close: Callable[[float], None]
+    """Ends it, with so many seconds for goodbyes. It may be called twice."""
+    endpoint: ext.Endpoint | None = None
+    """Without one there is no gossip, no direct connection, no datagram and no relay."""
+
+
+Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], Bound]
+"""Binds an identity's secret, for the way to a ticket's hubs (None: it waits to be dialled)."""
+
+
+def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler) -> Bound:
+    """Raises BindError, ConfigError."""
+    address, relays = way(ticket, options.relays)
+    endpoint = ext.Endpoint.bind(
+        secret,
+        bind=options.bind or address,
+        relay_urls=relays,
+        relay_ca=read_authorities(options.relay_ca),
+        accept=options.accept or options.gossip or options.introduced,
+        open=options.accept,
+        lookup=options.lookup or "",
+        max_frame_bytes=options.max_frame_bytes,
+        inbox_bytes=INBOX_BYTES,
+        idle_timeout=options.idle_timeout,
+        gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
+    )
+    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint)
