@@ -16,7 +16,7 @@ from typing import Final
 __all__ = ["MOVED"]
 
 FOLDERS: Final = {
-    ("broker.hub", "broker.hub.calls"): "call_messages:messages operations listings later:deferred",
+    ("broker.hub", "broker.hub.calls"): "call_messages:messages operations listings later:operations",
     ("broker.hub", "broker.hub.topics"): (
         "channel fan_out marks readers places:reservations topic_messages:messages datagrams"
     ),
@@ -24,7 +24,7 @@ FOLDERS: Final = {
         "swarms swarm swarm_members:members swarm_messages:messages holes:repairs forwards peers"
     ),
     ("broker.hub", "broker.hub.realm"): "realm_links:links joining",
-    ("broker.hub", "broker.hub.access"): "admission administration guests limits",
+    ("broker.hub", "broker.hub.access"): "admission administration guests:gate limits",
     ("broker.hub", "broker.hub.spokes"): "registrations introductions dialling",
     ("broker.hub", "broker.hub.metrics"): "exposition extension_metrics:extension swarm_metrics:gossip",
     ("broker.protocol", "broker.protocol.calls"): "call_records:records caller answering choosing outcomes",
@@ -37,10 +37,11 @@ FOLDERS: Final = {
     ),
     ("broker.protocol", "broker.protocol.access"): "bans grants",
     ("broker.protocol", "broker.protocol"): "parts:chunks",
-    ("broker.spoke", "broker.spoke.link"): "hubs door:incoming connections refusals stall draining",
+    ("broker.spoke", "broker.spoke"): "session:spoke registering:life complaints:part",
+    ("broker.spoke", "broker.spoke.link"): "hubs door:incoming connections refusals:link stall draining",
     ("broker.spoke", "broker.spoke.calls"): "answers handlers arguments operations offering threads",
     ("broker.spoke", "broker.spoke.topics"): (
-        "publisher outbox subscription subscriptions unread listeners datagrams complaints ways:carriers"
+        "publisher outbox subscription subscriptions unread listeners datagrams ways:publisher"
     ),
     ("broker.spoke", "broker.spoke.gossip"): "swarms swarm members swarm_messages:messages repairs",
     ("broker.spoke", "broker.spoke.direct"): "directs peers:introduced introductions resuming",
@@ -51,6 +52,11 @@ MOVED: Final = {
     for (before, now), names in FOLDERS.items()
     for name in names.split()
 }
+RENAMED: Final = {
+    "broker.hub.holes": {"Holes": "Repairs"},
+    "broker.hub.places": {"Places": "Reservations"},
+}
+"""What such a module had under another name, which it has again for whoever imports it so."""
 
 
 class _Finder(MetaPathFinder, Loader):
@@ -60,7 +66,9 @@ class _Finder(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self) if fullname in MOVED else None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+        present = sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+        for before, now in RENAMED.get(module.__name__, {}).items():
+            setattr(present, before, getattr(present, now))
 
 
 sys.meta_path.append(_Finder())

@@ -42,7 +42,7 @@ async def test_a_spoke_takes_the_event_that_was_named_and_no_other() -> None:
         await until(lambda: b._swarms.members(TOPIC))
         right, wrong = (event(x.node_id, 1, one * 40_000, topic=TOPIC) for one in "xy")
         assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
-        await until(lambda: b._link.named.known)
+        await until(lambda: b._link.references.known)
         assert b._link._conn is not None
         b._link.frames(b._link._conn, [wrong])  # as if the hub had sent it
         b._link.batch_done(1)
@@ -62,7 +62,7 @@ async def test_a_batch_may_come_in_parts_and_not_without_end() -> None:
         (data, *_) = y.swarms["a"].batches(x.node_id, EPOCH, 1, 3)
         text = base64.b64encode(data).decode()
         swarm = hub.router.swarms.by_topic["a"]
-        swarm.holes._asked[x.node_id, EPOCH] = None
+        swarm.repairs._asked[x.node_id, EPOCH] = None
         before = Numbers(hub)("published_total", topic="a", carrier="gossip")
         duplicates = swarm.channel.counters.duplicates
         y.say("topic.batch", {"topic": "a", "data": text[:99], "more": True})
