@@ -16,7 +16,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, call, check, demo, hub, key, lab, ls, pub, relay, serve, sub
+from broker.cli import admit, bench, call, check, demo, hub, key, lab, ls, pub, relay, serve, store, sub
 from broker.cli.output import error_lines, tell
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
@@ -75,6 +75,7 @@ for command, panel in (
     (admit.kick, "Administer"),
     (bench.bench, "Tools"),
     (check.check, "Tools"),
+    (store.store, "Tools"),
 ):
     settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
     app.command(rich_help_panel=panel, context_settings=settings)(command)

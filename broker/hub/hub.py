@@ -35,6 +35,7 @@ from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.spokes.dialling import Dialling
+from broker.hub.store.opening import all_stored, open_store
 from broker.hub.web import Web
 from broker.hub.whereabouts import looked_up, watch_places
 from broker.hub.wiring import HubRouter
@@ -190,6 +191,7 @@ class Hub:
         metrics.registry.register(web)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
         realm = await self._realm(endpoint)
+        store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
         router = self._router = HubRouter(
             config,
             Both(endpoint, web.transport) if config.http else endpoint,
@@ -200,6 +202,8 @@ class Hub:
             chance=SystemRandom(),
             sign=lambda message: ext.sign(secret, message),
             ticket=self._ticket,
+            store=store,
+            last=self._last,
             book=book,
             admins=self._admins(),
             on_realm_changed=self._write_ticket,
@@ -207,7 +211,6 @@ class Hub:
         )
         if self._last.port is not None:
             router.topics.reservations.expect(RETURN_TIME)
-            router.topics.marks.restarted(self._last.mark)
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
@@ -334,7 +337,8 @@ class Hub:
         )
 
     async def _say_mark(self) -> None:
-        """Subscribers get the last mark, so that the next hub on this data directory knows what they knew."""
+        """Authors get the last acknowledgements, and subscribers the last mark: the next hub knows what they knew."""
+        await all_stored(self.router.topics.kept)
         if self.config.data is None:
             return
         self.router.settle()
@@ -354,7 +358,10 @@ class Hub:
         config = self.config
         if config.data is not None:
             port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a router's
-            self._last = HubState(port=port, node_id=self.node_id)
+            topics = self.router.topics
+            self._last = HubState(
+                port=port, node_id=self.node_id, life=topics.marks.life if topics.kept.lasting else None
+            )
             write_state(config.data, self._last)
         try:
             self._write_ticket()

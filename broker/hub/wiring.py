@@ -28,6 +28,7 @@ from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.gossip.valve import Valve
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.metrics.store import StoreMetrics
 from broker.hub.part import Agenda, Part
 from broker.hub.realm.links import RealmLinks
 from broker.hub.realm.realm import Realm
@@ -36,9 +37,12 @@ from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
+from broker.hub.store.kept import Opened
+from broker.hub.store.opening import in_memory
 from broker.hub.topics.datagrams import Datagrams
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
+from broker.keys import HubState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.names import Subscriptions
@@ -64,7 +68,7 @@ class HubRouter(Router):
 
     Connections are the ``transport``'s; ``endpoint`` is for what iroh alone has: addresses and gossip. ``sign`` signs
     with the hub's key, ``ticket`` makes the hub's ticket with an invite's secret, and ``on_realm_changed`` is told when
-    there are other hubs than before."""
+    there are other hubs than before. ``last`` is what the process before has left beside the ``store``."""
 
     def __init__(
         self,
@@ -78,6 +82,8 @@ class HubRouter(Router):
         chance: Random,
         sign: Callable[[bytes], bytes],
         ticket: Callable[[str | None], Ticket],
+        store: Opened | None = None,
+        last: HubState = HubState(),  # noqa: B008 - frozen
         book: AddressBook | None = None,
         admins: Iterable[str] = (),
         admissions: State | None = None,
@@ -110,15 +116,19 @@ class HubRouter(Router):
         self.call_messages, self.operations = call_messages, operations
 
         # Topics, by stream and by gossip.
+        store = store or in_memory(clock)
         topics = self.topics = Topics(
             config, transport, sessions, subscriptions, realm, metrics, agenda, clock, chance,
-            send=limits.send, on_open=lambda channel: swarms.topic_opened(channel), make_ring=machines.ring,
+            store=store, send=limits.send,
+            on_open=lambda channel: swarms.topic_opened(channel), make_ring=machines.ring,
         )  # fmt: skip
         swarms: Swarms = Swarms(
             config, transport, endpoint, sessions, topics, realm, admission, limits, metrics, agenda, clock, chance,
             make_sequences=machines.sequences,
         )  # fmt: skip
         self.swarms = swarms
+        topics.restore(store.state, last)
+        metrics.registry.register(StoreMetrics(topics.kept, clock))
         self.datagrams = Datagrams(transport, subscriptions, limits, metrics)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, machines.open_batch)
         self.valve = Valve(transport, sessions, swarms, metrics, agenda, clock)

@@ -38,9 +38,10 @@ class Reader:
 
 
 @pytest.mark.timeout(120)
-async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path) -> None:
+@pytest.mark.parametrize("engine", ["memory", "sqlite"])
+async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path, engine: str) -> None:
     count = 60_000
-    async with hub_process(tmp_path) as (first, ready):
+    async with hub_process(tmp_path, store__engine=engine) as (first, ready):
         ticket = ready["ticket"]
         async with (
             spokes(ticket, "pub", "s1", "s2", "s3", options=FAST) as (pub, *subs),
@@ -62,7 +63,7 @@ async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path)
             await first.wait()
             killed = time.monotonic()
             assert not publishing.done()
-            async with hub_process(tmp_path) as (_, again):
+            async with hub_process(tmp_path, store__engine=engine) as (_, again):
                 assert again["node_id"] == ready["node_id"]
                 assert again["ticket"] == ticket
                 everybody = (pub, *subs)
@@ -81,7 +82,10 @@ async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path)
                     assert verdict.received == len(got)
                     assert verdict.word.partition("(")[0] in (("lost",) if lost else ("complete", "repaired"))
                     word = reader.events.verdict
-                    assert word.startswith("lost(") if lost else word == "unknown", "another may have spoken and left"
+                    # Without a disk another may have spoken and left.
+                    whole = "unknown" if engine == "memory" else ("complete", "repaired")
+                    assert word.startswith("lost(" if lost else whole)
+                    assert not lost or engine == "memory" or reader.events is e3
                 for reader in readers:
                     reader.task.cancel()
 

@@ -12,14 +12,14 @@ from tests.rig import FAST, a_hub, a_peer, cut, details, spokes, take, until
 
 
 async def test_after_an_orderly_restart_who_knew_all_is_complete_and_the_past_is_unknown(tmp_path: Path) -> None:
-    async with a_hub(data=tmp_path) as first:
+    async with a_hub(data=tmp_path, store={"engine": "memory"}) as first:
         ticket = first.ticket
         async with spokes(ticket, "pub", "sub", options=FAST) as (pub, sub), sub.subscribe("a") as events:
             await sub.call("hub.topics")
             await pub.publish("a", 1)
             assert details(await take(events, 1)) == [1]
             await first.__aexit__(None, None, None)
-            async with a_hub(data=tmp_path), sub.subscribe("a", since="start") as all:
+            async with a_hub(data=tmp_path, store={"engine": "memory"}), sub.subscribe("a", since="start") as all:
                 await until(lambda: "pending" not in (events.verdict, all.verdict))
                 assert (events.verdict, events.why) == ("complete", "")
                 await pub.publish("a", 2)
@@ -30,7 +30,7 @@ async def test_after_an_orderly_restart_who_knew_all_is_complete_and_the_past_is
 
 async def test_after_a_crash_nobody_can_say_who_spoke_last_but_of_who_is_back_all_is_known(tmp_path: Path) -> None:
     async with (
-        a_hub(data=tmp_path) as first,
+        a_hub(data=tmp_path, store={"engine": "memory"}) as first,
         spokes(first.ticket, "pub", "sub", options=FAST) as (pub, sub),
         sub.subscribe("a") as events,
     ):
@@ -40,7 +40,7 @@ async def test_after_a_crash_nobody_can_say_who_spoke_last_but_of_who_is_back_al
         state = read_state(tmp_path)
         await first.__aexit__(None, None, None)
         write_state(tmp_path, state)  # a hub that is killed writes nothing
-        async with a_hub(data=tmp_path):
+        async with a_hub(data=tmp_path, store={"engine": "memory"}):
             await until(lambda: events.verdict == "unknown")
             assert "killed" in events.why
             await until(lambda: [one.word for one in events.verdicts] == ["complete"])
@@ -54,7 +54,7 @@ async def test_after_a_crash_nobody_can_say_who_spoke_last_but_of_who_is_back_al
 async def test_the_past_of_a_hub_to_which_nothing_ever_came_is_known(tmp_path: Path) -> None:
     for _ in range(2):
         async with (
-            a_hub(data=tmp_path) as hub,
+            a_hub(data=tmp_path, store={"engine": "memory"}) as hub,
             spokes(hub.ticket, "sub") as (sub,),
             sub.subscribe("a", since="start") as events,
         ):

@@ -145,8 +145,8 @@ class SimHub(Process):
             whole.of_hub[self.name].marked(number, waiting=waiting)
             return number
 
-        def answered(peer: int, channels: Sequence[Channel], since: Any, tag: str | None, *, again: bool) -> None:
-            answer(peer, channels, since, tag, again=again)
+        def answered(peer: int, channels: Sequence[Channel], since: Any, tag: str | None, **more: Any) -> None:
+            answer(peer, channels, since, tag, **more)
             spoke, tag = self.endpoint.wires[peer].spoke.name, (tag or "").partition(":")[0]
             self._checker.answered(spoke, tag, marks.life, marks._number)
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
+from broker.hub.store.topic import KeptTopic
 from broker.protocol.codec import encode
 from broker.protocol.gossip.line import Line
 from broker.protocol.topics.positions import Beginning, RingSince
@@ -82,6 +83,7 @@ class Channel:
         "forgotten",
         "group",
         "intake",
+        "kept",
         "leftover",
         "line",
         "paused",
@@ -113,6 +115,7 @@ class Channel:
         """(author, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
         what subscribers that were here may be taken to have had."""
         self.intake = intake
+        self.kept: KeptTopic | None = None
         self.credit = 0
         """Bytes that the intake is given before somebody looks at the hub's ``line`` (gossip/valve.py)."""
         self.line: Line | None = None
@@ -140,7 +143,7 @@ class Channel:
         what ``since`` names; ``moved``: of sequences silent since then it need not hear again."""
         ring, found = self.ring, dict[tuple[str, str], Beginning]()
         ahead = self.intake.ahead()
-        had = ring.authors.had(since) if isinstance(since, dict) else {}
+        had = ring.had(since) if isinstance(since, dict) else {}
         for source in ring.authors.all():
             key = source.author, source.epoch
             if isinstance(since, dict) and (after is None or since.get(source.author, ("",))[0] == source.epoch):
@@ -163,6 +166,14 @@ class Channel:
             begins, newest = found[key][2:] if key in found else (_number(since), 0)
             found[key] = Beginning(*key, begins, max(known, newest))
         return list(found.values())
+
+    def from_last(self) -> list[Beginning]:
+        """The same for who begins with the topic's newest event."""
+        ring = self.ring
+        last = {
+            (one.author, one.epoch): one.newest for one in ring.authors.all() if one.newest_index == ring.next_index - 1
+        }
+        return [row._replace(first=last.get(row[:2], row.first)) for row in self.beginnings(None)]
 
 
 def _number(since: object) -> int:
@@ -187,6 +198,7 @@ def head_frames(
     return frames
 
 
-def lost_frame(topic: str, author: str, epoch: str, first: int, last: int) -> bytes:
+def lost_frame(topic: str, author: str, epoch: str, first: int, last: int, why: str = "") -> bytes:
     """A ``topic.lost`` to be sent in order with the events."""
-    return encode("topic.lost", {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last})
+    detail = {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last}
+    return encode("topic.lost", {**detail, "why": why} if why else detail)

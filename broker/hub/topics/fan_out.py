@@ -82,8 +82,7 @@ class FanOut(Intake):
         read them is told."""
         self.limited("log_bytes")
         for channel in list(self.channels.values()):
-            while self.over and len(channel.ring):
-                channel.ring.shed(len(channel.ring) // 4 + 1)
+            while self.over and channel.ring.shed(len(channel.ring) // 4 + 1):
                 self.account(channel)
             self.mind(channel)
 

@@ -3,7 +3,8 @@
 A mark is a number of this hub's. Who holds one knew of all that came before it: each subscribe is answered with one,
 and each second with events everybody gets one who has nothing left to read. So who comes back says its mark, and is
 told of what has spoken since; that the hub has forgotten some of it is told too, as a gap. A new life has new numbers:
-after a crash nobody can say what came last. Not here: which events a subscriber reads (readers.py), and old spokes,
+after a crash nobody can say what came last. With a store that lasts the life goes on however a process ends, and what
+is forgotten is the topics that were not kept. Not here: which events a subscriber reads (readers.py), and old spokes,
 which say their positions and are told heads (topics.py).
 """
 
@@ -14,15 +15,18 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from broker.clock import Clock
+from broker.hub.store.kept import Kept
 from broker.hub.topics.channel import Channel, begin_frame
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
+from broker.keys import HubState
 from broker.protocol.chunks import MORE, parts
 from broker.protocol.codec import encode
+from broker.protocol.topics.keeping import keeps_all
 from broker.protocol.topics.names import Subscriptions
-from broker.protocol.topics.positions import MARKS, RingSince
+from broker.protocol.topics.positions import MARKS, Beginning, RingSince
 
-__all__ = ["Marks"]
+__all__ = ["LIFE", "Marks"]
 
 EVERY: Final = 1.0
 """Seconds between marks: as much of a stream comes twice after a connection broke."""
@@ -33,17 +37,31 @@ MAX_ROWS: Final = 1_000
 """Sequences that members are told of at a time; when more have spoken, they keep the mark that they have."""
 MAX_ENDED: Final = 4_096
 """Topics ended for room that are remembered by name; of those beyond it everybody is taken to have missed something."""
+LIFE: Final = ("marks", "life")
+ENDED: Final = "ended"
+"""In the store: one record, and a kind of them."""
+LEAP: Final = 2**32
+"""From the newest number in the store to the first of a process: more than the one before can have told since."""
+MAX_ERAS: Final = 16
+"""Sets of keep rules that are remembered; under an older one nothing is taken to have been kept."""
 MAX_OWED: Final = 1_000
 """Questions of one peer that wait until it has read everything. An older one is not asked any more."""
 
 
 class Start(NamedTuple):
     """Where a subscriber goes on in one topic: by the ring's own rules for ``since``, and, if ``after`` is given, where
-    it knew everything before that place of the ring. ``fed``: it is sent what came then, else it asks for it."""
+    it knew everything before that place of the ring. ``fed``: it is sent what came then, else it asks for it.
+    ``after`` stands for a ``mark``, or else is the place of the topic's last event."""
 
     since: RingSince
     after: int | None = None
     fed: bool = True
+    mark: int | None = None
+
+    def beginnings(self, channel: Channel, *, moved: bool = False) -> list[Beginning]:
+        if self.after is not None and self.mark is None:
+            return channel.from_last()
+        return channel.beginnings(self.since, self.after, moved=moved)
 
 
 class Marks:
@@ -55,6 +73,7 @@ class Marks:
         fan_out: FanOut,
         readers: Readers,
         subscriptions: Subscriptions,
+        kept: Kept,
         most: int,
         clock: Clock,
         chance: Random,
@@ -62,6 +81,9 @@ class Marks:
         self._node_id, self._most, self._clock = node_id, most, clock
         self._fan_out, self._readers, self._subscriptions = fan_out, readers, subscriptions
         self.life, self._number, self._forgot = chance.randbytes(8).hex(), 1, -1
+        self._kept = kept
+        self._eras: list[tuple[dict[str, bool], int]] = []
+        """Keep rules, the present ones last, each with the mark up to which what it did not keep is forgotten."""
         self._ended: dict[str, int] = {}
         """The last mark before the newest event of topics that were ended for room."""
         self.owed: dict[int, dict[str, None]] = {}
@@ -80,7 +102,34 @@ class Marks:
             self.life, self._number = last
         self._forgot = self._number - 1 if self._number > 1 else -1
 
+    def restore(self, last: HubState, newest: int, *, alone: bool) -> None:
+        """The same with a store that lasts, whose events go up to the mark ``newest``. Not ``alone``: other hubs have
+        taken events meanwhile."""
+        kind, key = LIFE
+        record, rules = self._kept.records(kind).get(key), self._kept.rules
+        self._ended = dict(sorted(self._kept.records(ENDED).items(), key=lambda one: one[1]))
+        self._number = max(newest, record["number"] if record else 0) + LEAP
+        self._eras = [(rules, -1)]
+        if record and (last.port is None or last.life == record["life"]):
+            self.life, forgot = record["life"], (last.mark[1] if last.mark else self._number) - 1
+            self._forgot = record["forgot"] if alone else max(forgot, record["forgot"])
+            eras = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
+            self._eras = [*((of, mark) for of, mark in eras if of != rules), (rules, forgot)]
+            if len(self._eras) > MAX_ERAS:
+                self._forgot = max(self._forgot, self._eras.pop(0)[1])
+        elif newest or last.port is not None:
+            self._forgot = self._number - 1
+        self._save()
+
+    def _save(self) -> None:
+        self._kept.put(*LIFE, {"life": self.life, "number": self._number, "forgot": self._forgot, "eras": self._eras})
+
     # -- numbers
+
+    @property
+    def number(self) -> int:
+        """The newest that anybody may have been told."""
+        return self._number
 
     def now(self) -> int:
         """The mark of this moment. What has not been fanned out yet comes after it."""
@@ -96,41 +145,59 @@ class Marks:
         """A topic is ended for room; maybe once more, and with nothing new in it."""
         self.now()
         self._ended[channel.topic] = max(self._ended.pop(channel.topic, -1), channel.ring.spoke - 1)
+        changed = [channel.topic]
         if len(self._ended) > MAX_ENDED:
-            self._forgot = max(self._forgot, self._ended.pop(next(iter(self._ended))))
+            changed.append(next(iter(self._ended)))
+            self._forgot = max(self._forgot, self._ended.pop(changed[-1]))
+        if self._kept.lasting:
+            self._save()
+            for topic in changed:
+                self._kept.put(ENDED, topic, self._ended.get(topic))
 
     def known(self, since: Any) -> int | None:
         """The mark that a subscriber names, if it is one of ours. 0: it asks for all that ever was."""
         if not isinstance(since, Mapping) or MARKS not in since:
             return 0
         life, number = since[MARKS].get(self._node_id, ("", 0))
-        return number if life == self.life else None
+        return number if life == self.life and number <= self._number else None
 
     # -- answers
 
     def start(self, channel: Channel, since: Any) -> Start:
         """Where a subscriber with this ``since`` goes on."""
+        if since == "last":
+            there = channel.kept.has_last(self._kept.now()) if channel.kept else channel.ring.next_index > 0
+            return Start(None, channel.ring.next_index - 1 if there else None)
         if not isinstance(since, Mapping):
             return Start(since)
         if MARKS not in since:
             return Start(since.get(channel.topic, {}))
         known = self.known(since)
-        return Start(since.get(channel.topic), 0 if known is None else channel.ring.after(known), known is not None)
+        return Start(since.get(channel.topic), channel.ring.after(known or 0), known is not None, known or 0)
 
-    def answer(self, peer: int, channels: Sequence[Channel], since: Any, tag: str | None, *, again: bool) -> None:
+    def answer(
+        self,
+        peer: int,
+        channels: Sequence[Channel],
+        since: Any,
+        tag: str | None,
+        *,
+        again: bool,
+        patterns: Sequence[str],
+    ) -> None:
         """Tells a subscriber where it begins in each sequence. ``again``: it knows those that were there at its
         mark."""
         number, known = self.now(), self.known(since)
         marked = self._readers.marked.setdefault(peer, number)
         rows: list[list[Any]] = []
         for channel in channels:
-            of_topic, after, _ = self.start(channel, since)
-            rows += [[channel.topic, *one] for one in channel.beginnings(of_topic, after, moved=again)]
+            rows += [[channel.topic, *one] for one in self.start(channel, since).beginnings(channel, moved=again)]
         # Who asks about some topics again hears others by gossip, and keeps the mark that it has.
         detail: dict[str, Any] = {"at": rows, "mark": [self.life, marked if again else number]}
         if tag is not None:
             detail["tag"] = tag
-        if since is not None and (known is None or self._forgot_since(peer, channels, known)):
+        whole = () if since == "last" else channels  # of a last value it does not matter who spoke before
+        if since is not None and (known is None or self._forgot_since(peer, patterns, whole, known)):
             detail["gap"] = "life" if known is None else "forgot"
         self.owe(peer)
         self._fan_out.answers.setdefault(peer, []).extend(
@@ -143,10 +210,11 @@ class Marks:
         for peer, frames in answers.items():
             self._readers.tell_ahead(peer, frames)
 
-    def _forgot_since(self, peer: int, channels: Sequence[Channel], mark: int) -> bool:
+    def _forgot_since(self, peer: int, patterns: Sequence[str], channels: Sequence[Channel], mark: int) -> bool:
         """Whether something may have come after this mark that nobody knows of any more."""
         return (
             self._forgot >= mark
+            or any(not keeps_all(rules, one) for rules, forgot in self._eras if forgot >= mark for one in patterns)
             or any(one.ring.authors.forgot >= one.ring.after(mark) for one in channels)
             or any(at >= mark and peer in self._subscriptions.match(topic) for topic, at in self._ended.items())
         )

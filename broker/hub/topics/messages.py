@@ -17,6 +17,7 @@ from broker.hub.sessions import MAX_ABOUT, Sessions
 from broker.hub.topics.channel import Intake
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
+from broker.protocol.topics.keeping import ttl_of
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
 from broker.protocol.topics.sequence import MAX_SEQ, parse_since
 from broker.protocol.wire import BEGIN, RESERVED_PREFIXES, CloseCode
@@ -55,8 +56,9 @@ class TopicMessages(Part):
         patience: float,
     ) -> None:
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
-        self._valve, self._chance = valve, chance
+        self._valve, self._chance, self._kept = valve, chance, topics.kept
         self.patience = min(patience, MAX_PATIENCE)
+        self._told_of_ttl: set[int] = set()
         self.controls = {
             "__subscribe": self.subscribe,
             "__unsubscribe": self.unsubscribe,
@@ -92,6 +94,8 @@ class TopicMessages(Part):
         session.events += 1
         try:
             meta = message.meta
+            if (self._kept.full or (meta is not None and "ttl" in meta)) and not self._is_taken(session, topic, meta):
+                return
             if meta is not None and meta.get("author") == session.node_id and _placed(meta):
                 channel = self.topics.channels.get(topic) or self.topics.open(topic)
                 channel.credit -= len(frame)
@@ -101,6 +105,23 @@ class TopicMessages(Part):
                 self._publish_stamped(session, message)
         except TopicError as error:
             self._sessions.complain(session.peer, error.code, str(error), topic)
+
+    def _is_taken(self, session: Session, topic: str, meta: dict[str, Any] | None) -> bool:
+        """An event with a time to live, for which its topic has to be kept; or any while the store is far behind."""
+        channel, expires = self.topics.channel(topic), ttl_of(meta or {}) is not None
+        if self.topics.keep(channel, wanted=expires):
+            if self._kept.full:
+                why = "the hub's store is behind by more than store.waiting_bytes; send again later"
+                self._sessions.close(session.peer, CloseCode.LIMIT, why)
+                return False
+        elif expires and session.peer not in self._told_of_ttl:
+            self._told_of_ttl.add(session.peer)
+            why = f"{topic} is not kept (topics.keep): its events are delivered, and their ttl does nothing"
+            self._sessions.complain(session.peer, "NOT_KEPT", why, topic, "publish")
+        return True
+
+    def gone(self, session: Session, code: int | None, reason: str) -> None:
+        self._told_of_ttl.discard(session.peer)
 
     def count(self, session: Session) -> None:
         """The events of one batch count towards their author's rate."""

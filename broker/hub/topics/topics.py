@@ -3,11 +3,13 @@
 Each concrete topic has one channel: a ring of its newest events (protocol/topics/ring.py) and a group in the extension
 of those that keep up. Fan-out is fan_out.py, those who lag are readers.py, those who are expected back reservations.py.
 Here events come in, topics begin and end, and subscriptions are made, paused and ended. Not here: decoding and access
-(messages.py).
+(messages.py), and how kept topics are stored (hub/store/).
 """
 
 from __future__ import annotations
 
+import heapq
+import logging
 from collections.abc import Callable, Sequence
 from itertools import islice
 from random import Random
@@ -21,11 +23,15 @@ from broker.hub.part import Agenda, Part
 from broker.hub.realm.realm import Realm
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store import Run, State, Topic
+from broker.hub.store.backlog import Backlog
+from broker.hub.store.kept import Kept, Listener, Opened
+from broker.hub.store.topic import any_expires
 from broker.hub.topics.channel import Channel, Intake, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import ACK_DELAY, FanOut
 from broker.hub.topics.marks import Marks, Start
-from broker.hub.topics.readers import Readers
 from broker.hub.topics.reservations import Reservations
+from broker.keys import HubState
 from broker.protocol.topics.authors import MAX_AUTHORS
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
@@ -35,6 +41,8 @@ from broker.protocol.wire import CloseCode
 from broker.transport import Transport
 
 __all__ = ["Topics"]
+
+log = logging.getLogger("broker.hub")
 
 FAN_OUT_EVENTS = 512
 """Events of one batch after which a topic is fanned out, at the latest: well before its ring could overwrite them."""
@@ -52,7 +60,7 @@ ANY = SubscribeOptions()
 """For tables of patterns alone."""
 
 
-class Topics(Part):
+class Topics(Part, Listener):
     """All topics of a hub. Whoever uses it from outside calls :meth:`touch` too.
 
     ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun."""
@@ -69,6 +77,7 @@ class Topics(Part):
         clock: Clock,
         chance: Random,
         *,
+        store: Opened,
         send: Callable[[int, str, Any], None],
         on_open: Callable[[Channel], None],
         make_ring: Callable[..., Ring],
@@ -91,7 +100,15 @@ class Topics(Part):
             most_pending=min(FAN_OUT_EVENTS, max(1, topics.ring_events // 2)),
             most_bytes=topics.log_bytes_total,
         )
-        self.readers: Readers = Readers(
+        self.kept = Kept(store, config, clock, mark=lambda: self.marks.number, touched=self.touch, wanted=self._wanted)
+        self.kept.listen(self)
+        self._sessions = sessions
+        self._warned: set[int] = set()
+        """Authors that know that the store fails."""
+        self._least: list[tuple[Channel, tuple[bool, int, bool]]] = []
+        """The next topics to make room, the first of them last, and what each was worth."""
+        self.readers: Backlog = Backlog(
+            self.kept,
             transport,
             self._fan_out,
             self.subscriptions,
@@ -102,7 +119,14 @@ class Topics(Part):
         )
         frame_bytes = config.limits.max_frame_bytes
         self.marks: Marks = Marks(
-            transport.node_id, self._fan_out, self.readers, self.subscriptions, frame_bytes // 2, clock, chance
+            transport.node_id,
+            self._fan_out,
+            self.readers,
+            self.subscriptions,
+            self.kept,
+            frame_bytes // 2,
+            clock,
+            chance,
         )
         self.reservations = Reservations(self._fan_out, self.readers, subscriptions, clock)
         self.channels = self._fan_out.channels
@@ -125,6 +149,8 @@ class Topics(Part):
 
     def accept(self, channel: Channel, author: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
         """Consecutive events that have passed their topic's intake."""
+        if channel.kept is None and any_expires(frames):
+            self.keep(channel, wanted=True)
         at = 0
         while some := frames[at : at + self._fan_out.most_pending - len(channel.pending)]:
             new = channel.ring.extend(author, epoch, first_seq + at, some)
@@ -148,7 +174,10 @@ class Topics(Part):
         channel, key = self.channel(topic), (author, epoch)
         channel.intake.announced(peer, author, epoch, first, gossiped)
         channel.remember_author(key, peer)
-        self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": channel.ring.ackable(author, epoch)})
+        has, authors = channel.ring.ackable(author, epoch), channel.ring.authors
+        if channel.kept and authors.forgot >= 0 and not (authors.get(*key) or self._realm.shared):
+            has = acked  # it is forgotten and its events are not: sent again they would be kept twice
+        self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": has})
         channel.announced.pop(key, None)
         if seq <= channel.ring.newest(author, epoch):
             return
@@ -192,6 +221,8 @@ class Topics(Part):
     def _forgotten(self, channel: Channel) -> None:
         """Whoever may not have heard all of these sequences can ask for it no more."""
         gone, channel.ring.authors.gone = channel.ring.authors.gone, []
+        if channel.kept:
+            self.kept.changed(channel.kept, gone)
         rows = [Beginning(one.author, one.epoch, one.first, one.newest) for one in gone]
         self.readers.tell_of(channel, {*channel.leftover, *channel.by_gossip}, rows)
 
@@ -212,7 +243,12 @@ class Topics(Part):
         check_topic(topic)
         if len(self.channels) >= self._config.most_topics:
             self._close_idlest()
-        ring = self._make_ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
+        return self._open(topic, self._ring())
+
+    def _ring(self) -> Ring:
+        return self._make_ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
+
+    def _open(self, topic: str, ring: Ring, row: Topic | None = None) -> Channel:
         channel = Channel(topic, ring, self._transport.group(), self._metrics.topic(topic), self._fan_out)
         self.channels[topic] = channel
         self._names.add(topic)
@@ -224,7 +260,8 @@ class Topics(Part):
                 self.readers.pause(channel, peer)
             else:
                 channel.group.add(peer)
-        self.reservations.opened(channel, now)
+        if not self.keep(channel, row):
+            self.reservations.opened(channel, now)
         self._on_open(channel)
         return channel
 
@@ -235,12 +272,19 @@ class Topics(Part):
         quietest = islice(self.channels.values(), MAX_IDLE_LOOKED_AT)
         victim = next((c for c in quietest if not len(c.group) and not c.leftover and c.intake is self._fan_out), None)
         victim = victim or next(iter(self.channels.values()))
+        if victim.kept:
+            victim = self._least_worth()
         members = set(victim.by_gossip)
         victim.intake.close()
         self._fan_out.flush(victim)
         self._fan_out.ack_due.pop(victim.topic, None)
-        for head in victim.ring.last_heads():
-            self._fan_out.ack(victim, *head)
+        if victim.kept:
+            if victim.kept.first < victim.kept.next:
+                log.warning("%s goes with its kept events, to make room: raise topics.most_topics", victim.topic)
+            self.kept.end(victim.topic)
+            self.kept.when_stored(lambda: self._last_acks(victim))  # when a crash can no longer hide that it went
+        else:
+            self._last_acks(victim)
         for peer in members.union(victim.leftover):
             self.readers.tell_heads(victim, peer)
         self.marks.ended(victim)
@@ -249,6 +293,93 @@ class Topics(Part):
         self._names.remove(victim.topic)
         self.readers.channels.pop(victim, None)
         self.readers.moved.pop(victim, None)
+
+    def _last_acks(self, channel: Channel) -> None:
+        for head in channel.ring.last_heads():
+            self._fan_out.ack(channel, *head)
+
+    def _least_worth(self) -> Channel:
+        """The quietest topic may have a week of events. One look at all of them finds a sixteenth that have least."""
+        while True:
+            if not self._least:
+                some = heapq.nsmallest(len(self.channels) // 16 + 1, self.channels.values(), key=self._worth)
+                self._least = [(channel, self._worth(channel)) for channel in reversed(some)]
+            channel, worth = self._least.pop()
+            if self.channels.get(channel.topic) is channel and self._worth(channel) <= worth:
+                return channel
+
+    def _worth(self, channel: Channel) -> tuple[bool, int, bool]:
+        kept = channel.kept
+        events = kept.next - kept.first if kept and not kept.name.startswith("hub.presence.") else 0
+        return events > 0 and self.kept.is_wanted(channel.topic), events, bool(len(channel.group) or channel.leftover)
+
+    # Kept topics.
+
+    def restore(self, state: State, last: HubState) -> None:
+        """Before anybody connects: goes on from what the store has, and the process before. Raises StoreError."""
+        if not self.kept.lasting:
+            if last.port is not None:
+                self.marks.restarted(last.mark)
+            return
+        newest = max((one.mark for one in state.sequences.values()), default=0)
+        self.marks.restore(last, newest, alone=not self._realm.shared)
+        sequences: dict[str, list[Any]] = {}
+        while state.sequences:
+            (topic, author, epoch), one = state.sequences.popitem()
+            sequences.setdefault(topic, []).append((author, epoch, *one))
+        for topic, row in state.topics.items():
+            if self.kept.keep_of(topic) is None:
+                log.warning("%s is not kept any more: its %d events are removed", topic, row.next - row.first)
+                self.kept.end(topic)
+                continue
+            ring = self._ring()
+            ring.restore(row.next, row.forgot, sequences.get(topic, ()))
+            self._account(self._open(topic, ring, row))
+        self.kept.write_now()
+
+    def keep(self, channel: Channel, row: Topic | None = None, *, wanted: bool = False) -> bool:
+        """Whether a topic is kept; from now on, if the rules say so, or let somebody who has ``wanted`` it decide."""
+        if channel.kept is None and (keep := self.kept.keep_of(channel.topic, wanted=wanted)):
+            channel.kept = self.kept.add(channel.topic, channel.ring, keep, row)
+        return channel.kept is not None
+
+    def _wanted(self, pattern: str) -> None:
+        for channel in self._covered([pattern]):
+            self.keep(channel)
+
+    def writing(self) -> None:
+        for channel in self._fan_out.dirty:
+            if channel.kept and self.channels.get(channel.topic) is channel:
+                self.kept.grew(channel.kept)
+
+    def stored(self, topic: str, runs: list[Run]) -> None:
+        channel = self.channels[topic]
+        self._warned.clear()
+        channel.unacked = channel.unacked or 1  # so that what is withheld now is released later
+        self._fan_out.released(channel)
+        self._account(channel)
+
+    def removed(self, topic: str) -> None:
+        self._fan_out.released(self.channels[topic])
+        self._account(self.channels[topic])
+
+    def failed(self, topic: str) -> None:
+        for peer in set(self.channels[topic].authors.values()) - self._warned:
+            if peer in self._sessions:
+                self._warned.add(peer)
+                self._sessions.send(
+                    peer, "hub.error", {"code": "STORE_FAILS", "message": self.kept.failure, "about": topic}
+                )
+
+    def stop(self) -> None:
+        self.kept.stop()
+
+    def _account(self, channel: Channel) -> None:
+        self._fan_out.account(channel)
+        if channel.ring.authors.gone:
+            self._forgotten(channel)
+
+    # After each batch.
 
     def settle(self, now: float) -> float | None:
         """Fans out what the batch brought, acknowledges it, and feeds readers of the topics that moved."""
@@ -265,7 +396,10 @@ class Topics(Part):
                 if channel in self.readers.channels:
                     self._fan_out.mind(channel)
                     self.readers.feed_all(channel)
-                self._fan_out.acknowledge(channel)
+                if channel.kept:
+                    self.kept.grew(channel.kept)
+                else:
+                    self._fan_out.acknowledge(channel)
                 self._fan_out.account(channel)
                 if channel.ring.authors.gone:
                     self._forgotten(channel)
@@ -304,13 +438,14 @@ class Topics(Part):
         for channel in covered:
             self._fan_out.flush(channel)
         if begins:
-            self.marks.answer(peer, covered, since, tag, again=again)
+            self.marks.answer(peer, covered, since, tag, again=again, patterns=taken)
         for channel in covered:
             start = self.marks.start(channel, since)
             if not begins:
-                rows = channel.beginnings(start.since)
+                rows = start.beginnings(channel) if since == "last" else channel.beginnings(start.since)
                 self.readers.tell_ahead(
-                    peer, head_frames(channel.topic, rows, begins=since is None, comes=since is not None, tag=tag)
+                    peer,
+                    head_frames(channel.topic, rows, begins=since in (None, "last"), comes=since is not None, tag=tag),
                 )
             self._start(channel, peer, start)
         return refused
@@ -329,7 +464,7 @@ class Topics(Part):
     def _start(self, channel: Channel, peer: int, start: Start) -> None:
         """Where a subscriber begins on one topic. Who reads already never goes forward by it."""
         ring, now = channel.ring, self._clock.monotonic()
-        since, after, fed = start
+        since, after, fed, mark = start
         if since is None and (after is None or not fed or after >= ring.next_index):
             if peer in channel.leftover:
                 self._look_again(channel, peer)
@@ -343,11 +478,12 @@ class Topics(Part):
         if since is None:
             ring.back_to(peer, after or 0, options, now)
         elif peer in channel.leftover:
-            ring.back_to(peer, ring.place_after(ring.authors.had(since)), options, now)
+            ring.back_to(peer, ring.place_after(ring.had(since)), options, now)
         else:
             ring.seek(peer, since, options, now)
         if ring.lagging(peer):
             self.readers.add(channel, peer)
+            self.readers.begin(channel, peer, since, after, mark)
             self.readers.feed(channel, peer)
         else:
             self.readers.rejoin(channel, peer)
@@ -451,6 +587,7 @@ class Topics(Part):
             self.reservations.keep(peer, session.node_id)
         self.subscriptions.drop(peer)
         self._pauses.drop(peer)
+        self._warned.discard(peer)
         self.readers.gone(peer)
         self.marks.gone(peer)
 

@@ -1,0 +1,103 @@
+"""``broker store DIR``: what a data directory keeps, whether it is sound, and a copy of it; also while its hub runs."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.console import Console
+
+from broker.cli.options import Json
+from broker.cli.output import dumps, table
+from broker.errors import UsageError
+
+if TYPE_CHECKING:
+    from broker.hub.store import State
+    from broker.hub.store.sqlite import SqliteStore
+
+__all__ = ["store"]
+
+READ_BYTES = 1 << 20
+
+
+def store(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory.", show_default=False)],
+    check: Annotated[bool, typer.Option("--check", help="Reads every event; status 1 if any is damaged.")] = False,
+    copy: Annotated[Path | None, typer.Option(metavar="FILE", help="Writes a backup to a new file.")] = None,
+    json: Json = False,
+) -> None:
+    """Lists, checks or copies the topics that a data directory keeps."""
+    from broker.hub.store.sqlite import FILE, SqliteStore
+
+    def say(text: str, **facts: object) -> None:
+        typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
+
+    path = directory / FILE
+    if not path.is_file():
+        raise UsageError(f"there is no {path}\ngive the directory of `broker hub --data DIR`")
+    with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
+        state = opened.load()
+        if check:
+            fault = None
+            for fault in _faults(opened, state):
+                say(fault, event="fault", what=fault)
+            if fault is not None:
+                raise typer.Exit(1)
+            events = sum(one.next - one.first for one in state.topics.values())
+            say(f"{path} is sound: {events} events", event="sound", events=events)
+        if copy is not None:
+            _copy(opened, copy)
+            say(f"copied to {copy}", event="copied", file=str(copy))
+    if not check and copy is None:
+        _list(state, json)
+
+
+def _list(state: State, json: bool) -> None:
+    rows = [
+        {"topic": name, "events": one.next - one.first, "bytes": one.size, "removed": one.first}
+        for name, one in sorted(state.topics.items())
+    ]
+    if json:
+        typer.echo(b"".join(map(dumps, rows)), nl=False)
+    else:
+        columns = "topic", "events", "bytes", "removed"
+        Console().print(table("Kept topics", {name: itemgetter(name) for name in columns}, rows))
+
+
+def _faults(opened: SqliteStore, state: State) -> Iterator[str]:
+    yield from opened.faults()
+    for name, topic in state.topics.items():
+        place, missing = topic.first, topic.next - topic.first
+        while (runs := opened.read(name, place, READ_BYTES)) and runs[-1].end > place:
+            for run in runs:
+                missing -= run.since(topic.first).events
+                if not run.frames:
+                    yield f"{name}: events {run.first} to {run.last} of {run.author[:10]} are damaged"
+            place = runs[-1].end
+        if missing > 0:
+            yield f"{name}: {missing} events are missing"
+
+
+def _copy(opened: SqliteStore, target: Path) -> None:
+    """The copy lacks the hub's life: a hub that starts from it says that it may have forgotten something."""
+    from broker.hub.store import Batch
+    from broker.hub.store.sqlite import SqliteStore
+    from broker.hub.topics.marks import LIFE
+
+    if target.exists():
+        raise UsageError(f"{target} exists and is kept\ngive a new file")
+    try:
+        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".copy-") as beside:
+            part = Path(beside, target.name)
+            part.touch(0o600)
+            opened.copy(part)
+            with contextlib.closing(SqliteStore(part)) as other:
+                other.write(Batch(records={LIFE: None}))
+            part.rename(target)
+    except OSError as error:
+        raise UsageError(f"{target} cannot be written: {error.strerror}") from None

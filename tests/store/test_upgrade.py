@@ -1,0 +1,42 @@
+"""before_the_store/ is what a hub of commit c1526ad left that had admitted one NodeId and banned another. Its key files
+are not in it: each key was one byte, 32 times."""
+
+import shutil
+from pathlib import Path
+
+import orjson
+import pytest
+
+from broker import _gossip_ext as ext
+from broker import keys
+from broker.protocol.ticket import Ticket
+from tests.rig import PATIENCE, a_hub, details, serving, take
+
+HUB, ADMIN, REALM, GUEST, BANNED = (bytes([number]) * 32 for number in range(1, 6))
+
+
+@pytest.mark.parametrize(("store", "new", "kept"), [({}, {"topics.db"}, ["first"]), ({"engine": "memory"}, set(), [])])
+async def test_a_directory_from_before_the_store_opens_whole(tmp_path, store, new, kept):
+    data = shutil.copytree(Path(__file__).with_name("before_the_store"), tmp_path / "data")
+    for name, secret in (("hub", HUB), ("admin", ADMIN), ("realm", REALM)):
+        keys.save(data / f"{name}.key", secret)
+    async with a_hub() as probe:  # the port that it had may be somebody's now
+        (address,) = Ticket.decode(probe.ticket).addrs
+    state = orjson.loads((data / "state.json").read_bytes()) | {"port": int(address.rpartition(":")[2])}
+    (data / "state.json").write_bytes(orjson.dumps(state))
+    ticket = Ticket(ext.node_id(HUB), (address,)).encode()
+    before = {path.name: path.read_bytes() for path in data.iterdir()}
+
+    async with a_hub(data=data, open=False, store=store), serving(ticket, "admin", secret=ADMIN) as admin:
+        assert ext.node_id(BANNED) in str(await admin.call("hub.admissions"))
+        await admin.publish("t", "first")
+        await admin.flush(PATIENCE)
+    async with (
+        a_hub(data=data, open=False, store=store),
+        serving(ticket, "guest", secret=GUEST) as guest,
+        guest.subscribe("t", since="start") as events,
+    ):
+        assert await events.settle(PATIENCE) == "unknown", "of what came before the store nobody knows"
+        assert details(await take(events, events.queued)) == kept
+    assert {path.name for path in data.iterdir()} == {*before, "lock", *new}
+    assert {name for name, was in before.items() if (data / name).read_bytes() != was} <= {"state.json", "realm.json"}
