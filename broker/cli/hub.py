@@ -15,6 +15,7 @@ from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, labelled, note, prose, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import HubConfig, load_config
+from broker.errors import ExecutionFailed
 from broker.ticket_file import read_ticket
 
 if TYPE_CHECKING:
@@ -157,12 +158,22 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         labelled("metrics", f"{scheme}://{hub.http_address}/metrics" if hub.http_address else "off"),
         "",
         *([] if hub.config.open else ["Only NodeIds of its allow list may connect (--open lets everybody in).", ""]),
+        *_console(hub),
         "Next, in other terminals:",
         f"  broker ls {ticket}",
         f"  broker sub {ticket} 'demo.>'",
         f"  broker pub {ticket} demo.hello '{{\"n\": 1}}'",
     ]
     await writer.text(prose(lines), wrap=False)
+
+
+def _console(hub: Hub) -> list[str]:
+    """For a terminal alone: a log is no place for an administrator's invite."""
+    try:
+        link = hub.console_link()
+    except ExecutionFailed as error:
+        return [f"No link to the console: {error}", ""]
+    return ["Open the console (the link makes one browser an administrator):", f"  {link}", ""] if link else []
 
 
 async def _drain(hub: Hub, timeout: float) -> None:

@@ -51,7 +51,9 @@ from broker.keys import (
     write_atomically,
     write_state,
 )
+from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
+from broker.protocol.url import HubUrl
 from broker.relays import read_authorities
 from broker.transport.both import Both
 from broker.version import VERSION
@@ -62,6 +64,7 @@ log = logging.getLogger("broker.hub")
 
 RETURN_TIME = 10.0
 """Seconds in which the spokes of a killed hub notice (limits.idle_timeout) and come back to the restarted one."""
+LINK_TIME = 3_600.0
 ADDRESS_FILE = "peers.json"
 """In the data directory: where those are that the hub dials."""
 CLOSE_TIMEOUT = 6.0
@@ -125,6 +128,15 @@ class Hub:
     def close(self) -> None:
         """Ends :meth:`serve_forever`. Leaving the block closes the connections."""
         self._done.set()
+
+    def console_link(self) -> str | None:
+        """Opens the console. It has a new invite, which makes one browser an administrator within an hour. None
+        without ``/ws``; ExecutionFailed when no invite can be made."""
+        if self.url is None:
+            return None
+        web = self.config.web
+        where = web.origins[0] if web.origins and (web.cert or web.proxies) else self.url
+        return HubUrl.read(where).link(self.router.admission.invite((ADMIN,), LINK_TIME)[0])
 
     def dial(self, whom: str | Ticket) -> str:
         """Keeps a connection to a spoke that listens: the ticket that it printed, or the NodeId of one that the address
@@ -234,7 +246,7 @@ class Hub:
                     not_ready=self._not_ready,
                     status=self._status,
                     told=told,
-                    routes=web.routes(),
+                    routes=web.routes(self._status),
                     tls=web.tls,
                 )
             )

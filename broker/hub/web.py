@@ -7,7 +7,7 @@ none is no browser. Not here: the login and all after it (transport/websocket/),
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from aiohttp import web
@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from broker.clock import Clock
 from broker.config import HubConfig
 from broker.config_values import join_address, split_address
+from broker.hub.console import files
 from broker.hub.http import Certificate
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.url import HubUrl
@@ -43,8 +44,8 @@ class Web(Collector):
         self.tls = None if cert is None or key is None else Certificate(cert, key)
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
 
-    def routes(self) -> list[web.RouteDef]:
-        return [web.get("/ws", self._socket, allow_head=False)] if self._config.enabled else []
+    def routes(self, status: Callable[[], str]) -> list[web.RouteDef]:
+        return [web.get("/ws", self._socket, allow_head=False), *files.routes(status)] if self._config.enabled else []
 
     def origins(self, bound: str) -> list[str]:
         """Those of the config, then those of the port at ``bound``."""

@@ -6,6 +6,7 @@ The convention, for README.md and docs/*.md:
     ```python       saved as a file there, and run with `python FILE`. It is called as its first line says, if that is
                     `# NAME.py`
     ```bash make    lines of `make TARGET`: not run, but the targets must exist in the Makefile
+    ```js           run in Chromium by tests/browser, if it is in docs/browser.md
     ```text         not run: a sketch, a format. Likewise the data tags in NOT_RUN
 
 Any other tag, or none, is an error: nothing that looks like code goes unchecked by accident.
@@ -17,7 +18,7 @@ import re
 from dataclasses import dataclass
 
 RUN = frozenset({"bash", "python", "bash make"})
-NOT_RUN = frozenset({"text", "json", "toml", "yaml", "ini", "html", "mermaid", "promql", "diff", "rust"})
+NOT_RUN = frozenset({"text", "json", "toml", "yaml", "ini", "html", "js", "mermaid", "promql", "diff", "rust"})
 FENCE = re.compile(r"^(?P<indent> *)(?P<ticks>`{3,})(?P<info>[^`]*)$")
 
 

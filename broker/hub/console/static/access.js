@@ -1,0 +1,73 @@
+// Access: who may enter. Invite, ban, kick.
+import { explain, form, h, heading, labelled, moment, nodeIds, searchField, set, short, table } from "./dom.js";
+
+const LIFETIMES = [["an hour", 3600], ["a day", 86400], ["a week", 604800]];
+const STATES = { admitted: "admitted", banned: "banned", invites: "invited" };
+const DONE = {
+  Kick: ({ connections }) => `Kicked. Connections ended: ${connections}.`,
+  Ban: ({ connections }) => `Banned. Connections ended: ${connections}.`,
+  Unban: ({ changed }) => (changed ? "The ban is lifted." : "It was not banned."),
+};
+
+export function access({ hub, about, listing, whileOpen }) {
+  const search = searchField("Search NodeIds and scopes"), policy = h("p.dim");
+  const all = table("Admissions", [
+    { ...nodeIds, text: id => short(id) + (id === hub.nodeId ? " (you)" : "") },
+    { title: "State", value: row => STATES[row.list], tone: row => (row.list === "banned" ? "bad" : "") },
+    { title: "Scopes", value: row => row.scopes?.join(", "), width: 2 },
+    { title: "By", value: row => row.by },
+    { title: "Expires", value: row => row.expires, text: moment },
+  ], { search, empty: "Nobody is on a list.", rank: row => row.list !== "admitted" });
+  const tools = h(".split", inviting(hub, refresh), removing(hub, about, refresh));
+  tools.hidden = true;
+  async function refresh() {
+    try {
+      const { rows, open, durable } = await listing("hub.admissions");
+      all.show(rows.map((row, at) => [`${row.list} ${row.node_id ?? at}`, row]));
+      tools.hidden = false;
+      set(policy, (open ? "This hub is open: everybody who is not banned may enter." : "Only those who are admitted may enter.") +
+        (durable ? "" : " It has no data directory, and forgets invites and bans when it stops."));
+    } catch (error) {
+      all.fail(error);
+      if (error.code === "ACCESS_DENIED") set(policy, `This browser is no administrator. The link that “broker hub” prints makes it one. Its NodeId is ${hub.nodeId}.`);
+    }
+  }
+  whileOpen(refresh);
+  return [heading("Access", search), policy, tools, all];
+}
+
+/** A card with a form, below which stands what `action` gives, or why it failed. */
+function tool(title, action, refresh, ...fields) {
+  const result = h(".stack", { role: "status" });
+  async function run(button) {
+    result.replaceChildren(...(await action(button.textContent).catch(error => [h("p.bad", explain(error))])));
+    refresh();
+  }
+  return h("section.card.stack", h("h2", title), form(run, fields), result);
+}
+
+function inviting(hub, refresh) {
+  const scopes = h("input"), ttl = h("select", LIFETIMES.map(([text, value]) => h("option", { value }, text)));
+  const toCopy = value => h("input.mono", { value, readOnly: true, onfocus: ({ target }) => target.select() });
+  async function invite() {
+    const { ticket, secret } = await hub.call("hub.invite", { scopes: scopes.value.match(/[^\s,]+/g), ttl: +ttl.value });
+    return [
+      h("p.good", "It admits one NodeId, and is shown only now."),
+      labelled("Link", "for a browser", toCopy(new URL(`#invite=${secret}`, location).href)),
+      labelled("Ticket", "for a program", toCopy(ticket)),
+    ];
+  }
+  const fields = h(".split", labelled("Scopes", "“admin” administers", scopes), labelled("Good for", "", ttl));
+  return tool("Let somebody in", invite, refresh, fields, h(".bar", h("button.primary", "Invite")));
+}
+
+function removing(hub, value, refresh) {
+  const id = h("input.mono", { value, required: true, pattern: "\\s*[0-9a-fA-F]{64}\\s*", spellcheck: false });
+  async function act(verb) {
+    const node_id = id.value.trim();
+    if (verb !== "Unban" && !confirm(`${verb} ${short(node_id)}? Its connections end at once.`)) return [];
+    return [h("p.good", DONE[verb](await hub.call(`hub.${verb.toLowerCase()}`, { node_id })))];
+  }
+  const buttons = h(".bar", h("button", "Kick"), h("button.bad", "Ban"), h("button", "Unban"));
+  return tool("Send somebody away", act, refresh, labelled("NodeId", "or click one in a table", id), buttons);
+}

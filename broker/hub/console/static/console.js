@@ -1,0 +1,139 @@
+// The console's frame: the way in, the connection's state, pages and keys.
+import { connect } from "./broker.js";
+import { explain, form, h, labelled, moment, set, short } from "./dom.js";
+import { access } from "./access.js";
+import { now } from "./now.js";
+import { operations } from "./operations.js";
+import { spokes } from "./spokes.js";
+import { tail } from "./tail.js";
+import { topics } from "./topics.js";
+
+const PAGES = new Map(Object.entries({ now, spokes, topics, operations, tail, access }));
+const NOT_ADMITTED = 4032;
+const $ = selector => document.querySelector(selector), main = $("main");
+const capital = word => word[0].toUpperCase() + word.slice(1);
+let hub, visit, invite;
+
+/** Runs `work` now, and again each time that the hub is back. */
+function whileOpen(signal, work) {
+  const run = () => hub.state === "open" && work();
+  hub.addEventListener("__state", run, { signal });
+  run();
+}
+
+/** Keeps a view in step with a list of `hub.watch`. */
+function watch(signal, list, view) {
+  whileOpen(signal, async function follow() {
+    const all = new Map();
+    try {
+      for await (const { rows, gone, more, cut } of hub.stream("hub.watch", { list }, { signal, credit: 2 })) {
+        for (const key of gone) all.delete(key);
+        for (const [key, row] of Object.entries(rows)) all.set(key, row);
+        if (!more) view.show(Object.assign(all, { cut }));
+      }
+    } catch (error) {
+      if (signal?.aborted || hub.state !== "open") return;
+      if (!error.code) throw error;
+      view.fail?.(error);
+      if (error.details?.retryable) setTimeout(follow, 2000);
+    }
+  });
+}
+
+/** A listing of the hub with the rows of all its pages. */
+async function listing(signal, operation) {
+  const rows = [];
+  for (let after; ; ) {
+    const page = await hub.call(operation, { after }, { signal });
+    rows.push(...page.rows);
+    if (!(after = page.next)) return { ...page, rows };
+  }
+}
+
+function show() {
+  const [, wanted, rest] = location.hash.match(/^#?([^/]*)\/?(.*)/), name = PAGES.has(wanted) ? wanted : "now";
+  visit?.abort();
+  const { signal } = (visit = new AbortController());
+  for (const a of $("nav").children) a.ariaCurrent = a.hash === `#${name}` ? "page" : null;
+  main.replaceChildren(...PAGES.get(name)({
+    hub,
+    signal,
+    about: new URLSearchParams(`about=${rest}`).get("about"), // decodes, and never throws
+    watch: (list, view) => watch(signal, list, view),
+    listing: operation => listing(signal, operation),
+    whileOpen: work => whileOpen(signal, work),
+  }));
+  main.focus({ preventScroll: true });
+  scrollTo(0, 0);
+}
+
+function showState() {
+  const away = hub.state === "connecting", trouble = $("#trouble");
+  if (away && trouble.hidden) {
+    set(trouble, `No hub since ${moment(Date.now() / 1000)}: ${hub.error.message}. What you see is old. Trying again…`);
+  }
+  trouble.hidden = !away;
+  main.classList.toggle("stale", away);
+  set($("#state"), away ? "reconnecting" : "live", away ? "bad" : "good");
+  if (hub.state === "closed") door(hub.error);
+}
+
+/** Why this browser is not in, and how it gets there. */
+function door(error) {
+  const stranger = error.details?.code === NOT_ADMITTED, nodeId = error.details?.nodeId;
+  const secret = h("input", { type: "password", autocomplete: "off", pattern: ".*[0-9a-f]{64}\\s*" });
+  function again() {
+    const [given] = secret.value.match(/(tok_)?[0-9a-f]{64}/) ?? [];
+    if (given?.startsWith("tok_")) return enter(given);
+    invite = given ?? invite;
+    enter();
+  }
+  visit?.abort();
+  $("nav").replaceChildren();
+  set($("#state"), "not connected", "dim");
+  main.replaceChildren(h(".card.door.stack",
+    h("h1", stranger ? "This browser needs an invite" : error.code === "REFUSED" ? "The hub sent this browser away" : "No connection"),
+    h(stranger ? "p.dim" : "p.bad", capital(error.message)),
+    stranger && [
+      h("p", "Open the link that ", h("code", "broker hub"), " printed in its terminal. It works once. An administrator makes a new one on the Access page, or with:"),
+      h("pre", `broker invite TICKET --key DATA/admin.key \\\n  --scopes admin --web ${location.origin}`),
+    ],
+    form(again, labelled("Invite link or token", "", secret), h(".bar", h("button.primary", "Connect"))),
+    nodeId && h("p.dim", "This browser’s NodeId is ", h("code", nodeId))));
+}
+
+async function enter(token) {
+  main.replaceChildren(h("p.dim", "Connecting…"));
+  try {
+    hub = await connect(undefined, { name: "console", invite, token });
+  } catch (error) {
+    return door(error);
+  }
+  hub.addEventListener("__state", showState);
+  $("nav").replaceChildren(...[...PAGES.keys()].map(name => h("a", { href: `#${name}` }, capital(name))));
+  showState();
+  show();
+  watch(undefined, "hub", {
+    show(all) {
+      const { name, version, started, alerts } = all.get("hub"), open = alerts.filter(one => !one.until).length;
+      set($("#name"), name);
+      set($("#about"), `broker ${version} · hub ${short(hub.hubId)} · up since ${moment(started)}`);
+      document.title = `${open ? `(${open}) ` : ""}${name} · broker`;
+      if (open) $("nav a").dataset.count = open;
+      else delete $("nav a").dataset.count;
+    },
+    fail: error => set($("#about"), explain(error)),
+  });
+}
+
+const invited = () => location.hash.match(/^#invite=(\w+)/)?.[1];
+addEventListener("hashchange", () => (invited() ? location.reload() : hub && hub.state !== "closed" && show()));
+addEventListener("keydown", event => {
+  if (event.key === "Escape") return main.focus({ preventScroll: true });
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
+  if (event.key !== "/") return $("nav").children[event.key - 1]?.click();
+  event.preventDefault();
+  $("[type=search]")?.focus();
+});
+if ((invite = invited())) history.replaceState(null, "", "#now"); // the secret leaves the address bar
+enter();

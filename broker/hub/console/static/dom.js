@@ -1,0 +1,139 @@
+// What the pages are made of. Strings become text nodes and nothing else.
+
+/** `h("a.dim", {href}, "text")`. What is null or false is left out. */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split("."), element = document.createElement(tag || "div");
+  element.classList.add(...classes);
+  if (children[0]?.constructor === Object) Object.assign(element, children.shift());
+  element.append(...children.flat().filter(child => child != null && child !== false));
+  return element;
+}
+
+/** Writes only what differs: the rest is not laid out again, and stays selected. */
+export function set(element, text, className = element.className) {
+  if (element.textContent !== text) element.textContent = text;
+  if (element.className !== className) element.className = className;
+}
+
+const digits = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
+export const count = n => digits.format(n < 100 ? n : Math.round(n));
+export const short = id => id.slice(0, 10);
+export const link = (page, about) => `#${page}/${encodeURIComponent(about)}`;
+export const clip = (text, most) => (text.length > most ? `${text.slice(0, most)}… (${count(text.length)} characters)` : text);
+export const pretty = value => clip(JSON.stringify(value, null, 2), 20000);
+export const explain = error => (error.code ? `${error.code}: ${error.message}` : error.message);
+
+const scaled = units => n => {
+  const [size, unit] = units.findLast(([size]) => n >= size) ?? units[0];
+  return `${count(n / size)} ${unit}`;
+};
+export const bytes = scaled([[1, "B"], [2 ** 10, "KiB"], [2 ** 20, "MiB"], [2 ** 30, "GiB"]]);
+export const duration = scaled([[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
+
+/** Of Unix seconds; with the day unless that is today. */
+export function moment(seconds) {
+  const date = new Date(seconds * 1000), day = date.toDateString();
+  return (day === new Date().toDateString() ? "" : day.slice(4, 11)) + date.toTimeString().slice(0, 8);
+}
+
+/** Shows [key, value] pairs in `parent`, reusing elements by key. `make()` gives an element and what fills it. */
+export function rows(parent, make) {
+  const shown = new Map();
+  return entries => {
+    const wanted = new Map(entries), focused = document.activeElement;
+    for (const [key, { element }] of shown) if (!wanted.has(key) && shown.delete(key)) element.remove();
+    let place = parent.firstChild;
+    for (const [key, value] of wanted) {
+      const one = shown.get(key) ?? shown.set(key, make()).get(key);
+      if (one.value !== value) one.fill((one.value = value));
+      if (one.element === place) place = place.nextSibling;
+      else parent.insertBefore(one.element, place);
+    }
+    if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // a row that moves loses it
+  };
+}
+
+export const searchField = (ariaLabel, value = "") => h("input", { type: "search", ariaLabel, placeholder: ariaLabel, value });
+export const heading = (title, ...tools) => h(".bar", h("h1", title), tools);
+
+/** A column of numbers. Above zero they have the tone `alarm`. */
+export const numbers = (title, key, text = count, alarm = "") =>
+  ({ title, value: row => row[key], text, kind: "number", tone: row => (row[key] ? alarm : "dim") });
+export const nodeIds = { title: "NodeId", value: row => row.node_id, text: short, kind: "mono", width: 1.2, href: row => link("access", row.node_id) };
+
+const words = new Intl.Collator("en", { numeric: true });
+const compare = (a, b) => (typeof (a ?? b) === "string" ? words.compare(a ?? "", b ?? "") : (a ?? -1) - (b ?? -1));
+
+/**
+ * A table to sort and search; `show(entries)` fills it. Until a title is pressed, rows of higher `rank` come first.
+ * A column is `{title, value(row), text?(value), tone?(row), href?(row), kind?, width?}`.
+ */
+export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
+  let entries, order = (a, b) => rank(b) - rank(a) || compare(columns[0].value(a), columns[0].value(b));
+  const heads = columns.map(({ title, value, kind }, at) => {
+    function onclick() {
+      const down = heads[at].ariaSort ? heads[at].ariaSort === "ascending" : kind === "number";
+      for (const head of heads) head.ariaSort = null;
+      heads[at].ariaSort = down ? "descending" : "ascending";
+      order = (a, b) => compare(value(a), value(b)) * (down ? -1 : 1);
+      draw();
+    }
+    return h(kind === "number" ? ".number" : "", { role: "columnheader" }, h("button", { onclick }, title));
+  });
+  const body = h("", { role: "rowgroup" }), note = h("p", "Asking the hub…"), fill = rows(body, () => tableRow(columns));
+  const element = h(".table", h("", { role: "table", ariaLabel }, h(".row.head", { role: "row" }, heads), body), note);
+  element.style.setProperty("--columns", columns.map(({ width = 1 }) => `${width}fr`).join(" "));
+  function draw() {
+    if (!entries) return;
+    const wanted = search?.value.trim().toLowerCase();
+    const has = row => columns.some(({ value }) => value(row)?.toLowerCase?.().includes(wanted));
+    const found = [...entries].filter(([, row]) => !wanted || has(row));
+    fill(found.sort((a, b) => order(a[1], b[1])));
+    const cut = entries.cut ? `Only the first ${count(entries.size)} are here; “broker ls” lists all.` : "";
+    set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty));
+  }
+  search?.addEventListener("input", draw);
+  return Object.assign(element, {
+    show(next) {
+      entries = next;
+      draw();
+    },
+    fail: error => set(note, explain(error)),
+  });
+}
+
+function tableRow(columns) {
+  const cells = columns.map(({ title, href }) => {
+    const cell = h("", { role: "cell" }, href && h("a"));
+    cell.dataset.title = title;
+    return cell;
+  });
+  const fill = row => columns.forEach(({ value, text = String, tone, href, kind = "" }, at) => {
+    const shown = value(row), target = href ? cells[at].firstChild : cells[at];
+    set(target, shown == null ? "" : text(shown), `${kind} ${tone?.(row) ?? ""}`);
+    if (typeof shown !== "string" || target.title === shown) return;
+    target.title = shown;
+    if (href) target.href = href(row);
+  });
+  return { element: h(".row", { role: "row" }, cells), fill };
+}
+
+/** A canvas, emptied and sharp, and the colours of the scheme. */
+export function easel(canvas) {
+  const { clientWidth: width, clientHeight: height } = canvas, style = getComputedStyle(canvas);
+  Object.assign(canvas, { width: width * devicePixelRatio, height: height * devicePixelRatio });
+  const pen = canvas.getContext("2d"), colours = {};
+  pen.scale(devicePixelRatio, devicePixelRatio);
+  return { pen, width, height, colour: name => (colours[name] ??= style.getPropertyValue(`--${name}`)) };
+}
+
+export const labelled = (name, hint, input) => h("label", h("span", name, " ", h("small", hint)), input);
+
+/** A form that is sent nowhere: `action` gets the button that was pressed. */
+export function form(action, ...children) {
+  function onsubmit(event) {
+    event.preventDefault();
+    action(event.submitter);
+  }
+  return h("form", { onsubmit }, ...children);
+}

@@ -1,0 +1,57 @@
+// Now: what is wrong, since when, and what to do.
+import { bytes, count, duration, easel, explain, h, heading, moment, rows, set } from "./dom.js";
+import { departures } from "./spokes.js";
+
+const FIGURES = [
+  ["spokes", "Spokes", count], ["published", "Events in /s", count], ["delivered", "Events out /s", count],
+  ["calls", "Calls /s", count], ["lag", "Loop lag", duration], ["memory", "Memory", bytes],
+];
+
+export function now({ watch }) {
+  const word = h(".card.alert.dim", "Asking the hub…"), list = h(".stack"), fill = rows(list, alert);
+  const figures = FIGURES.map(figure), left = departures();
+  watch("hub", {
+    show(all) {
+      const { alerts, figures: values } = all.get("hub");
+      word.hidden = alerts.some(one => !one.until);
+      set(word, "All is well: the hub is ready, and no alert fires.", "card alert good");
+      fill(alerts.map(one => [one.name, one]));
+      for (const one of figures) one.show(values);
+    },
+    fail(error) {
+      word.hidden = false;
+      set(word, explain(error), "card alert bad");
+    },
+  });
+  watch("departures", { show: all => left.show([...all].slice(-5)), fail: left.fail });
+  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Left last"), left];
+}
+
+function alert() {
+  const title = h("h2"), when = h("span.dim"), what = h("span"), where = h("a");
+  const element = h("section", h(".bar", title, when), h("p", what, " ", where));
+  function fill({ name, severity, summary, advice, page, since, until }) {
+    element.className = `card alert ${until ? "dim" : severity === "page" ? "bad" : "warn"}`;
+    set(title, `${until ? "Over" : severity === "page" ? "Urgent" : "Warning"}: ${summary}`);
+    set(when, `${name} · ${until ? `${moment(since)} to ${moment(until)}` : `since ${moment(since)}`}`);
+    set(what, advice);
+    set(Object.assign(where, { href: `#${page}`, hidden: !page }), `See ${page} →`);
+  }
+  return { element, fill };
+}
+
+function figure([key, title, text]) {
+  const number = h("b", "–"), canvas = h("canvas", { role: "img" });
+  function show({ [key]: values }) {
+    const { pen, width, height, colour } = easel(canvas), most = Math.max(...values);
+    const points = values.length > 1 ? values : [values[0], values[0]];
+    set(number, text(values.at(-1)));
+    canvas.title = `at most ${text(most)}`;
+    points.forEach((value, at) => pen.lineTo((at / (points.length - 1)) * width, height - 1 - (value / (most || 1)) * (height - 6)));
+    Object.assign(pen, { strokeStyle: colour("accent"), fillStyle: colour("accent"), lineWidth: 1.5 }).stroke();
+    pen.lineTo(width, height);
+    pen.lineTo(0, height);
+    Object.assign(pen, { globalAlpha: 0.12 }).fill();
+  }
+  return Object.assign(h(".card", h("span.dim", title), number, canvas), { show });
+}
