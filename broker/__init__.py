@@ -4,10 +4,10 @@
     Spoke, SpokeOptions    offer operations, listen to topics
     connect                a connected spoke for the time of a block
     Event, Verdict         what a subscriber is handed, and the truth about what is missing
+    Retry, Will            when an event of a name comes again; what the hub says of a spoke that has died
     run                    an event loop that shares its thread with the network (asyncio.run works too)
 
-Errors are in ``broker.errors``. This is a broker of events between programs that trust one hub; it is not a database,
-and what it keeps it keeps in memory.
+Errors are in ``broker.errors``. This is a broker of events between programs that trust one hub; it is not a database.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from broker import moved as _moved  # noqa: F401 - older names of modules
+from broker.errors import Retry
 from broker.events import Event
 from broker.loop import run
 from broker.protocol.topics.sequence import Verdict
-from broker.spoke import Published, Spoke, SpokeOptions, connect
+from broker.spoke import Published, Spoke, SpokeOptions, Will, connect
 from broker.version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -30,9 +31,11 @@ __all__ = [
     "Hub",
     "HubConfig",
     "Published",
+    "Retry",
     "Spoke",
     "SpokeOptions",
     "Verdict",
+    "Will",
     "__version__",
     "connect",
     "run",

@@ -64,6 +64,7 @@ __all__ = [
     "KeyDescription",
     "LimitsConfig",
     "MetricsConfig",
+    "NamesConfig",
     "ScopeConfig",
     "StoreConfig",
     "Table",
@@ -238,6 +239,17 @@ class CallsConfig(Table):
         return self
 
 
+class NamesConfig(Table):
+    """Subscriptions with a name. After a failure ``delay`` passes, five times as much after each further one and an
+    hour at most. A member is lost after ``silence``, or ``grace`` after the end of its connection."""
+
+    most: Annotated[int, Field(ge=0, le=10_000)] = 1_000
+    tries: Annotated[int, Field(ge=1, le=1_000_000)] = 5
+    delay: Annotated[float, Field(ge=0, le=3_600)] = 1.0
+    silence: Annotated[float, Field(ge=1, le=86_400)] = 30.0
+    grace: Annotated[float, Field(ge=0, le=86_400)] = 10.0
+
+
 class MetricsConfig(Table):
     """How many label values spokes can make; what comes later is counted under ``other``."""
 
@@ -308,6 +320,7 @@ class HubConfig(Table):
     access: AccessConfig = AccessConfig()
     topics: TopicsConfig = TopicsConfig()
     store: StoreConfig = StoreConfig()
+    names: NamesConfig = NamesConfig()
     gossip: GossipConfig = GossipConfig()
     limits: LimitsConfig = LimitsConfig()
     calls: CallsConfig = CallsConfig()

@@ -42,3 +42,22 @@ class Event(Message):
     def reliable(self) -> bool:
         """It has its place in a sequence, of which a verdict speaks. False for a datagram."""
         return "seq" in self.meta
+
+    # Of subscriptions with a name. Elsewhere an event comes once, and nobody hears what became of it.
+
+    @property
+    def again(self) -> bool:
+        """Some member of the name may have begun it before, or even finished it."""
+        return False
+
+    @property
+    def tries(self) -> int:
+        """How many have failed before this one."""
+        return 0
+
+    async def done(self, timeout: float | None = 30.0) -> None:
+        """It is handled. Returns when the hub has stored that; CallTimeout if it has not in time, though it may yet."""
+
+    def retry(self, after: float | None = None) -> None:
+        """This try has failed, as if :class:`Retry` were raised."""
+        raise RuntimeError("only an event of a subscription with a name is tried again")

@@ -3,6 +3,8 @@
 from broker.spoke.calls.calls import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
 from broker.spoke.direct.directs import Neighbour
+from broker.spoke.names.presence import Will
+from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke, connect
 from broker.spoke.topics.publisher import Published
@@ -12,11 +14,13 @@ __all__ = [
     "Answer",
     "Call",
     "Missing",
+    "NamedSubscription",
     "Neighbour",
     "Published",
     "RollCall",
     "Spoke",
     "SpokeOptions",
     "Subscription",
+    "Will",
     "connect",
 ]

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from broker.clock import Clock
+from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, PROTOCOL_VERSION
@@ -27,6 +28,8 @@ from broker.spoke.link.incoming import Take
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
 from broker.spoke.link.stall import StallWatch
+from broker.spoke.names.memberships import Memberships
+from broker.spoke.names.presence import Attendance
 from broker.spoke.options import SpokeOptions
 from broker.spoke.part import Complaint, Part, Welcome, controls_of
 from broker.spoke.topics.datagrams import Datagrams
@@ -55,6 +58,7 @@ class Life:
         offers: Mapping[str, Offer],
         listeners: Listeners,
         ended: list[Ended],
+        presence: Presence | None,
         network: Network,
         clock: Clock,
         chance: Random,
@@ -77,9 +81,12 @@ class Life:
         self.datagrams = Datagrams(link, self.subscriptions)
         self.repairs = Repairs(link, self.swarms, self.publisher)
         self.members: Members = Members(link, self.swarms, self.repairs)
+        self.names = Memberships(link)
         self.parts: tuple[Part, ...] = (
             StallWatch(link, self.calls),
+            self.names,
             listeners,
+            Attendance(link, self.calls, presence),
             self.subscriptions,
             self.calls,
             self.answers,
@@ -109,7 +116,8 @@ class Life:
     async def drain(self, timeout: float) -> int:
         self._draining = True
         self.link.control("hub.register", self.registration())
-        return await drain(self.link, self.calls, self.answers, self.directs, timeout)
+        of_calls = drain(self.link, self.calls, self.answers, self.directs, timeout)
+        return sum(await asyncio.gather(of_calls, self.names.drain(timeout)))
 
     async def close(self, timeout: float) -> None:
         """The hub gets what was published, for which there are ``timeout`` seconds."""

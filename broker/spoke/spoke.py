@@ -10,12 +10,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from random import Random, SystemRandom
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 from broker import _gossip_ext as ext
 from broker.clock import Clock, SystemClock
 from broker.errors import Closed
 from broker.protocol.codec import encode
+from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.names import check_pattern
@@ -28,6 +29,8 @@ from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.life import Life
 from broker.spoke.link.draining import LEAVE_TIMEOUT
 from broker.spoke.link.network import Network, iroh
+from broker.spoke.names.presence import Will
+from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.topics.listeners import Listener, Listeners
 from broker.spoke.topics.publisher import Published, check_carrier
@@ -43,7 +46,9 @@ T = TypeVar("T")
 
 
 class Spoke(Offering):
-    """One identity with its operations and listeners. Use :meth:`run` to serve, or :func:`connect` for a session."""
+    """One identity with its operations and listeners. Use :meth:`run` to serve, or :func:`connect` for a session.
+
+    With ``presence`` or a ``will`` the hub says on ``hub.presence.NODEID`` whether it is online."""
 
     def __init__(
         self,
@@ -51,6 +56,8 @@ class Spoke(Offering):
         *,
         secret: bytes | None = None,
         options: SpokeOptions | None = None,
+        presence: bool = False,
+        will: Will | None = None,
         network: Network = iroh,
         clock: Clock | None = None,
         chance: Random | None = None,
@@ -60,6 +67,7 @@ class Spoke(Offering):
         self.name = name
         self.options = options or SpokeOptions()
         self._secret = secret or ext.generate_secret()
+        self._presence = will.presence() if will else Presence() if presence else None
         self._listeners = Listeners(self.subscribe)
         self._ended: list[Ended] = []
         self._assemble()
@@ -72,6 +80,7 @@ class Spoke(Offering):
             offers=self._offers,
             listeners=self._listeners,
             ended=self._ended,
+            presence=self._presence,
             network=self._network,
             clock=self._clock,
             chance=self._chance,
@@ -82,12 +91,31 @@ class Spoke(Offering):
 
     # Declaring.
 
-    def on(self, pattern: str) -> Callable[[Listener], Listener]:
-        """Decorator: the coroutine function gets every event whose topic matches, one at a time."""
+    def on(
+        self,
+        pattern: str,
+        *,
+        name: str | None = None,
+        since: Literal["start", "last"] | None = None,
+        at_once: int = 1,
+        in_order: bool = False,
+    ) -> Callable[[Listener], Listener]:
+        """Decorator: the coroutine function gets every event whose topic matches, one at a time.
+
+        With a ``name`` it shares them, as in :meth:`subscribe`: what it returns from is handled, what it raises for is
+        tried again."""
         check_pattern(pattern)
+        if name is not None:
+
+            def named() -> NamedSubscription:
+                return self._life.names.subscribe([pattern], name, since=since, at_once=at_once, in_order=in_order)
+
+            named()  # what is wrong with it is said here
+        elif since or at_once != 1 or in_order:
+            raise ValueError("since, at_once and in_order are for a listener with a name")
 
         def declare(listener: Listener) -> Listener:
-            self._listeners.add(pattern, listener)
+            self._listeners.add(pattern, listener, None if name is None else named)
             self._offers_changed()
             return listener
 
@@ -290,6 +318,7 @@ class Spoke(Offering):
         """Returns when the hub has acknowledged everything published. CallTimeout names what is still open."""
         await self._publisher.flush(timeout)
 
+    @overload
     def subscribe(
         self,
         *patterns: str,
@@ -297,12 +326,35 @@ class Spoke(Offering):
         policy: Policy = "block",
         patience: float = 2.0,
         carrier: str = "auto",
-    ) -> Subscription:
+    ) -> Subscription: ...
+    @overload
+    def subscribe(
+        self,
+        *patterns: str,
+        name: str,
+        since: Literal["start", "last"] | None = None,
+        at_once: int = 1,
+        in_order: bool = False,
+    ) -> NamedSubscription: ...
+    def subscribe(
+        self,
+        *patterns: str,
+        since: Any = None,
+        policy: Policy = "block",
+        patience: float = 2.0,
+        carrier: str = "auto",
+        name: str | None = None,
+        at_once: int = 1,
+        in_order: bool = False,
+    ) -> Subscription | NamedSubscription:
         """Events whose topic matches, from now on, from ``"start"``, from a seq, or from `Subscription.positions`.
 
         ``carrier``: ``auto`` is the hub's choice. ``gossip`` asks for a swarm of each topic and begins when it is
         heard; it takes names, no patterns. ``stream`` keeps this spoke out of them for as long as it lives.
-        ``datagram``: those alone; with any other carrier they come too (:attr:`Event.reliable` tells them apart)."""
+        ``datagram``: those alone; with any other carrier they come too (:attr:`Event.reliable` tells them apart).
+
+        Of a ``name`` the hub remembers what is handled, and all who use it share the rest; ``since`` counts when it is
+        new. A member works on ``at_once`` events, one of a key; ``in_order`` makes all events one key."""
         self._alive()
         if not patterns:
             raise ValueError("subscribe to at least one pattern")
@@ -311,6 +363,12 @@ class Spoke(Offering):
                 raise TypeError(f"a pattern is a string, and several are given one by one: subscribe(*{pattern!r})")
             check_pattern(pattern)
         check_carrier(carrier)
+        if name is not None:
+            if policy != "block" or carrier not in ("auto", "stream"):
+                raise ValueError("a name gets its events from the hub's store: it has no policy and no carrier")
+            return self._life.names.subscribe(patterns, name, since=since, at_once=at_once, in_order=in_order)
+        if at_once != 1 or in_order:
+            raise ValueError("at_once and in_order are for a subscription with a name")
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
         for pattern in patterns if carrier == "stream" else ():
@@ -335,7 +393,7 @@ class Spoke(Offering):
             "calls_running": self._answers.running + self._directs.running,
             "published": self._publisher.published,
             "given_up": self._publisher.given_up,
-            "received": self._subscriptions.received,
+            "received": self._subscriptions.received + self._life.names.received,
             **self._datagrams.counts(),
         }
 
@@ -389,6 +447,8 @@ async def connect(
     options: SpokeOptions | None = None,
     leave_timeout: float = LEAVE_TIMEOUT,
     direct: bool | None = None,
+    presence: bool = False,
+    will: Will | None = None,
     network: Network = iroh,
 ) -> AsyncIterator[Spoke]:
     """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
@@ -396,7 +456,7 @@ async def connect(
     ``direct`` is short for that of the options: False keeps all calls at the hub."""
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
-    spoke = Spoke(name, secret=secret, options=options, network=network)
+    spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)
     try:
         begun = time.monotonic()
         if file := TicketFile.named(ticket):

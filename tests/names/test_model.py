@@ -139,7 +139,7 @@ class World:
 
     def cut(self, worker):
         if worker in self.joined:
-            self.name.dealer.away(self.name.dealer.seats[worker.id], self.now, expected=True)
+            self.name.dealer.away(self.name.dealer.seats[worker.id], self.now)
         self.joined.discard(worker)
         self.answers = [answer for answer in self.answers if answer[0] is not worker]
         worker.member.disconnected()

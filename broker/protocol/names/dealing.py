@@ -16,7 +16,7 @@ from __future__ import annotations
 import heapq
 from bisect import insort
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
@@ -63,7 +63,7 @@ class Seat:
     heard: int = 0
     """Its last report."""
     ready: bool = False
-    """It is connected, and has said what it holds."""
+    """It is connected, has said what it holds, and takes more."""
     full: bool = False
     """Its connection takes nothing now; set by the shell."""
     turn: int = 0
@@ -164,16 +164,16 @@ class Dealer:
         seat.heard, seat.ahead = report.ref, report.ahead
         if report.only:
             self._take_back([item for id, item in seat.out.items() if id not in seat.named])
-            seat.ready = True
+            seat.ready = not report.drains
             self._expected.discard(seat.id)
         seat.named.clear()
         if report.leaves:
             self._unseat(seat)
 
-    def away(self, seat: Seat, now: float, *, expected: bool) -> None:
-        """Its connection has ended. ``expected``: it may be back."""
+    def away(self, seat: Seat, now: float) -> None:
+        """Its connection has ended. It may be back."""
         seat.ready = False
-        seat.until = min(seat.until, now + self._rules.grace * expected)
+        seat.until = min(seat.until, now + self._rules.grace)
 
     def expire(self, now: float) -> list[Seat]:
         """Members that are lost by now."""
@@ -278,10 +278,9 @@ class Dealer:
             if len(line.waiting) < len(waiting):
                 self._offer(line)
 
-    def ages(self) -> Iterator[tuple[str, float]]:
-        """Topics and times of storing, among them those of the oldest unsettled event of each topic."""
-        yield from ((id[0], item.at) for id, item in self._open.items() if item.frame)
-        yield from self.progress.behind.items()
+    def oldest(self) -> dict[str, float]:
+        """By topic, when its oldest event that is not settled was stored."""
+        return self.progress.behind | {id[0]: item.at for id, item in reversed(self._open.items()) if item.frame}
 
     def _next_line(self, seat: Seat, now: float, wall: float) -> _Line | None:
         """The one with the oldest event that this member may have."""

@@ -83,7 +83,7 @@ class Member:
         self._sent: deque[tuple[int, float]] = deque(maxlen=MAX_UNANSWERED)
         self._handled: deque[float] = deque(maxlen=MAX_AHEAD)
         self._due = self._lease = -math.inf
-        self._leaves = False
+        self.drains = self._leaves = False
 
     # The hub.
 
@@ -156,6 +156,7 @@ class Member:
             only=only,
             # One alone may have taken any time.
             ahead=max(len(self._handled) - 1, 0),
+            drains=self.drains,
             leaves=self._leaves,
         )
 
@@ -184,10 +185,22 @@ class Member:
         if self._end(job, Failure(job.id, job.tries, why, after and min(after, MAX_AFTER))) and job.key is not None:
             self._give_back()
 
+    def drain(self) -> None:
+        """It finishes what is running, and takes no more."""
+        if not self.drains:
+            self.drains = True
+            self._give_back()
+
     def leave(self) -> None:
         """What is running comes again, to another member, and has not failed."""
-        self._leaves = True
-        self._give_back()
+        if not self._leaves:
+            self.drains = self._leaves = True
+            self._give_back()
+
+    @property
+    def left(self) -> bool:
+        """The hub has stored that."""
+        return self._leaves and self.standing is not None and self.standing.ref >= self._since
 
     def ask(self) -> int:
         """A report is due now. Its ``ref``: when that is answered, all so far is stored."""

@@ -1,4 +1,4 @@
-"""What a hub and the members of a name say to each other, and the form of a dead letter. Each is checked on reading.
+"""What a hub and its spokes say of names and presence, and the form of a dead letter. Each is checked on reading.
 
 Not here: when it is said (dealing.py, member.py).
 """
@@ -16,12 +16,13 @@ from pydantic import Field, ValidationError
 from broker.errors import FrameError, TopicError
 from broker.protocol.chunks import MORE, parts
 from broker.protocol.codec import Message, compact, decode, encode
+from broker.protocol.topics.keeping import MAX_KEY
 from broker.protocol.values import adapter, misfit
 from broker.protocol.wire import DEAD, CloseCode
 
 __all__ = [
-    "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY",
-    "Dealt", "Failure", "Id", "Join", "Report", "Standing", "Work",
+    "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY", "MAX_WILL", "REJOIN",
+    "Dealt", "Failure", "Id", "Join", "Presence", "Report", "Standing", "Work",
     "check_name", "dead_letter", "key_of", "read", "revived", "work_frames",
 ]  # fmt: skip
 
@@ -34,7 +35,9 @@ MAX_AFTER: Final = 7 * 86_400.0
 """Seconds by which a member may put off the next try: as long as a topic is kept by default."""
 MAX_WHY: Final = 300
 """Characters of the reason for a failure."""
-MAX_KEY: Final = 255
+MAX_WILL: Final = 1_536
+"""Bytes of a will as an event: the hub holds one for each NodeId, and as a text it fits the smallest frame."""
+REJOIN: Final = "REJOIN"
 WORK_BYTES: Final = 262_144
 """Of one ``topic.work``: a quarter of a connection's lane."""
 AROUND: Final = 512
@@ -89,7 +92,7 @@ class Join:
 @dataclass(frozen=True, slots=True)
 class Report:
     """``topic.handled``. ``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
-    ``ahead``: how many it takes beyond those that it can begin."""
+    ``ahead``: how many it takes beyond those that it can begin; ``drains``: it takes none at all."""
 
     member: Word
     ref: Count
@@ -98,6 +101,7 @@ class Report:
     holds: list[tuple[Id, Key | None]] = field(default_factory=list)
     only: bool = False
     ahead: Annotated[int, Field(ge=0, le=MAX_AHEAD)] = 0
+    drains: bool = False
     leaves: bool = False
     more: bool = False
 
@@ -119,7 +123,7 @@ class Work:
 @dataclass(frozen=True, slots=True)
 class Standing:
     """``topic.standing``: reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
-    ``REJOIN`` may be one again, every other is a refusal."""
+    ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection."""
 
     member: str
     ref: int = 0
@@ -132,6 +136,15 @@ class Standing:
 
     def frame(self) -> bytes:
         return encode("topic.standing", self)
+
+
+@dataclass(frozen=True, slots=True)
+class Presence:
+    """``hub.presence``. ``will``: the text of an event. Not ``online``: a goodbye."""
+
+    online: bool = True
+    after: Annotated[float, Field(ge=0, le=MAX_AFTER)] = 10.0
+    will: Annotated[str, Field(max_length=MAX_WILL)] | None = None
 
 
 def read(shape: type[T], type: str, detail: Any) -> T:

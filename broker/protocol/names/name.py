@@ -24,21 +24,31 @@ class Name:
         self.dead = 0
         self._written: dict[str, Any] = {}
 
-    def track(self, topic: str, begin: int = 0) -> Track:
-        """Its track in a topic; a new one begins at ``begin``."""
+    def track(self, topic: str) -> Track:
+        """Its track in a topic, a new one if it had none."""
         if topic not in self.progress.tracks:
-            self.progress.add(Track(topic, self._generation, Places([0, begin] if begin else []), end=begin))
+            self.progress.add(Track(topic, self._generation, Places()))
         return self.progress.tracks[topic]
 
     def removed(self, topic: str, first: int, why: str) -> None:
-        self.progress.remove(self.track(topic), first, why)
-        self.dealer.sweep()
+        track, lost = self.track(topic), self.progress.lost
+        self.progress.remove(track, first, why)
+        if self.progress.lost > lost:
+            self.dealer.sweep()
 
     def ended(self, topic: str) -> None:
         """If it comes again, its places begin anew."""
         self._generation += 1
         self.progress.drop(self.track(topic))
         self.dealer.sweep()
+
+    def records(self) -> Iterator[str]:
+        """Of all records that it may have."""
+        progress = self.progress
+        tried = [(topic, place) for topic, track in progress.tracks.items() for place in track.tried]
+        yield self.name
+        yield from (f"{self.name} {topic}" for topic in (*progress.tracks, *progress.changed))
+        yield from (f"{self.name} {topic} {place}" for topic, place in (*tried, *progress.retried))
 
     def changes(self, now: float, wall: float) -> Iterator[tuple[str, Any]]:
         """The records that are others than at the last call, by key. None: it goes."""

@@ -140,13 +140,19 @@ class Progress:
 
     def grow(self, track: Track, end: int, runs: Sequence[Stored] = (), *, attended: bool = False) -> None:
         """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
-        before, track.end = track.end, end
+        before, track.end = track.end, max(end, track.end)
         self.waiting += track.settled.lacks(before, end)
         following = track.runs[-1].place + len(track.runs[-1].frames) if track.runs else track.read
         if runs and runs[0].place == following:
             self._keep(track, runs, attended=attended)
         elif track.topic not in self.behind:
             self._line_up(track)
+
+    def skip(self, track: Track, until: int) -> None:
+        """What comes after its end and before ``until`` is not due."""
+        track.settled.add(track.end, until)
+        self.grow(track, until)
+        self.changed[track.topic] = None
 
     def remove(self, track: Track, first: int, why: str) -> None:
         """The store has given up what is before ``first``."""

@@ -27,7 +27,7 @@ from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import Named
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import HUB_TOPICS, RESERVED_PREFIXES, CloseCode
 from broker.spoke.calls.operations import registrable
 from broker.spoke.link.connections import Connections
 from broker.spoke.link.hubs import KnownHubs
@@ -245,7 +245,7 @@ class Link:
         """One message that may not be lost while the connection lasts: it waits for room, in order."""
         if self._conn is not None:
             self._pay()
-            self._in_order(encode(type, detail))
+            self.in_order(encode(type, detail))
 
     def about_topics(self, type: str, detail: dict[str, Any]) -> None:
         """The same, in several messages if its list of topics is longer than a frame takes; a tag is the last one's."""
@@ -254,9 +254,10 @@ class Link:
         elif self._conn is not None:
             self._pay()
             for frame in parts(type, detail, self.max_frame_bytes, cut=("topics",), first={"tag": None}):
-                self._in_order(frame)
+                self.in_order(frame)
 
-    def _in_order(self, frame: bytes) -> None:
+    def in_order(self, frame: bytes) -> None:
+        """The same, encoded."""
         if self._conn is None or self.transport is None:
             return
         if not self._backlog and self.send_calls([frame]):
@@ -360,7 +361,7 @@ class Link:
                             before, events = events, []
                             self._parts.on_events(before)
                         control(message.detail)
-                    elif not kind.startswith(RESERVED_PREFIXES):  # else of a later version than this
+                    elif not kind.startswith(RESERVED_PREFIXES) or kind.startswith(HUB_TOPICS):  # else of a later hub
                         topic = kind
                         events.append(message)
             finally:  # what came whole before a fault is handed on

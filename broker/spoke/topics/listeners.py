@@ -7,11 +7,13 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import orjson
 
 from broker.errors import BrokerError
 from broker.events import Event
+from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.part import Part, Welcome
 from broker.spoke.topics.subscription import Subscription
 
@@ -20,6 +22,8 @@ __all__ = ["Listener", "Listeners"]
 log = logging.getLogger("broker.spoke")
 
 Listener = Callable[[Event], Awaitable[None]]
+Hear = Callable[[], Awaitable[None]]
+"""Subscribes, and gives a listener its events until the subscription ends."""
 
 
 class Listeners(Part):
@@ -27,7 +31,7 @@ class Listeners(Part):
 
     def __init__(self, subscribe: Callable[[str], Subscription]) -> None:
         self._subscribe = subscribe
-        self._all: list[tuple[str, Listener]] = []
+        self._all: list[tuple[str, Hear]] = []
         self._tasks: list[asyncio.Task[None]] | None = None
         """None: the spoke does not run."""
         self._anew = asyncio.Event()
@@ -36,16 +40,18 @@ class Listeners(Part):
     def patterns(self) -> tuple[str, ...]:
         return tuple(pattern for pattern, _ in self._all)
 
-    def add(self, pattern: str, listener: Listener) -> None:
+    def add(self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None = None) -> None:
+        """``named`` gives its subscription, if that has a name."""
         if not inspect.iscoroutinefunction(listener):
             raise TypeError(f"a listener is an async function; {listener!r} is not")
-        self._all.append((pattern, listener))
-        self._start(pattern, listener)
+        hear = partial(self._hear, pattern, listener, named)
+        self._all.append((pattern, hear))
+        self._start(pattern, hear)
 
     def started(self) -> None:
         self._tasks = []
-        for pattern, listener in self._all:
-            self._start(pattern, listener)
+        for pattern, hear in self._all:
+            self._start(pattern, hear)
 
     def hub_up(self, hub: Welcome) -> None:
         """It may have another mind."""
@@ -59,20 +65,26 @@ class Listeners(Part):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _start(self, pattern: str, listener: Listener) -> None:
+    def _start(self, pattern: str, hear: Hear) -> None:
         if self._tasks is not None:
-            self._tasks.append(asyncio.create_task(self._listen(pattern, listener), name=f"broker-on-{pattern}"))
+            self._tasks.append(asyncio.create_task(self._listen(pattern, hear), name=f"broker-on-{pattern}"))
 
-    async def _listen(self, pattern: str, listener: Listener) -> None:
+    async def _listen(self, pattern: str, hear: Hear) -> None:
         while True:
             try:
-                async with self._subscribe(pattern) as events:
-                    async for event in events:
-                        await _hand(event if len(self._all) == 1 else _own(event), pattern, listener)
+                await hear()
                 return
             except BrokerError as error:
                 log.warning("the listener of %s hears nothing until the spoke connects anew: %s", pattern, error)
             await self._anew.wait()
+
+    async def _hear(self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None) -> None:
+        if named is not None:
+            await named().serve(listener)
+            return
+        async with self._subscribe(pattern) as events:
+            async for event in events:
+                await _hand(event if len(self._all) == 1 else _own(event), pattern, listener)
 
 
 def _own(event: Event) -> Event:

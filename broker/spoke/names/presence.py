@@ -1,0 +1,70 @@
+"""A spoke that wants it known whether it is online, and its will. Not here: when the hub takes it for gone."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final
+
+from broker.errors import EventTooLarge
+from broker.protocol.codec import encode
+from broker.protocol.names.messages import MAX_AFTER, MAX_WILL, Presence
+from broker.protocol.topics.names import check_topic
+from broker.protocol.wire import LASTING
+from broker.spoke.calls.calls import Calls
+from broker.spoke.link.link import Link
+from broker.spoke.part import Part, Welcome
+
+__all__ = ["Attendance", "Will"]
+
+log = logging.getLogger("broker.spoke")
+
+GOODBYE: Final = 1.0
+"""Seconds for the hub to hear it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Will:
+    """An event that the hub publishes when a spoke has been gone for ``after`` seconds without having been closed."""
+
+    topic: str
+    detail: Any = None
+    _: KW_ONLY
+    after: float = Presence().after
+
+    def __post_init__(self) -> None:
+        check_topic(self.topic)
+        if not 0 <= self.after <= MAX_AFTER:
+            raise ValueError(f"after {self.after!r}: seconds from 0 to {MAX_AFTER:.0f}")
+        self.presence()
+
+    def presence(self) -> Presence:
+        """What the hub is told."""
+        if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL:
+            raise EventTooLarge(f"a will of {size} bytes, the limit is {MAX_WILL}", size=size, limit=MAX_WILL)
+        return Presence(after=self.after, will=frame.decode())
+
+
+class Attendance(Part):
+    """Says ``presence``, if there is one, to each hub, and goodbye at the end."""
+
+    def __init__(self, link: Link, calls: Calls, presence: Presence | None) -> None:
+        self._link, self._calls, self._presence = link, calls, presence
+        self._said = False
+
+    def hub_up(self, hub: Welcome) -> None:
+        self._said = self._presence is not None and LASTING in hub.said.capabilities
+        if self._said:
+            self._link.control("hub.presence", self._presence)
+        elif self._presence is not None:
+            log.warning("this hub is of a version that knows neither presence nor wills")
+
+    async def leave(self) -> None:
+        self._presence = None
+        if self._said and self._link.up:
+            self._link.control("hub.presence", Presence(online=False))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GOODBYE):
+                    await self._calls.settled()

@@ -1,0 +1,291 @@
+"""A subscription with a name, as a program holds it: one member of that name.
+
+Not here: what may begin and what is reported (protocol/names/member.py), which message is whose (memberships.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import TracebackType
+from typing import Final, Protocol, Self
+
+from broker.clock import Alarm, Clock
+from broker.errors import BrokerError, CallTimeout, Closed, Retry
+from broker.events import Event
+from broker.protocol.names.member import Job, Member
+from broker.protocol.names.messages import Join, Report, Standing
+
+__all__ = ["NamedSubscription"]
+
+log = logging.getLogger("broker.spoke")
+
+JOIN_TIMEOUT: Final = 30.0
+LEAVE_TIMEOUT: Final = 2.0
+"""Seconds for the hub to store the last outcomes. What it has not by then comes again."""
+BREATH: Final = 0.005
+"""Seconds after which a loop over events lets reports go out, though it has more to do."""
+ASK_AGAIN: Final = 0.1
+TELL_AGAIN: Final = 60.0
+"""Seconds between two lines in the log about losses."""
+
+
+class Owner(Protocol):
+    def begin(self, subscription: NamedSubscription) -> None: ...
+    def end(self, subscription: NamedSubscription) -> None: ...
+    def report(self, report: Report) -> None: ...
+
+
+class _Dealt(Event):
+    """An event that knows whose it is."""
+
+    _job: Job
+    _of: NamedSubscription
+
+    @property
+    def again(self) -> bool:
+        return self._job.again
+
+    @property
+    def tries(self) -> int:
+        return self._job.tries
+
+    async def done(self, timeout: float | None = 30.0) -> None:
+        self._of.ended(self._job, None)
+        await self._of.stored(timeout)
+
+    def retry(self, after: float | None = None) -> None:
+        self._of.ended(self._job, Retry(after=after))
+
+
+class NamedSubscription:
+    """``async with spoke.subscribe(..., name=...) as events``, and then ``async for`` or :meth:`handle`.
+
+    In a loop, asking for the next event says that the last is handled. An exception that leaves the block is a failed
+    try; after ``break`` the event comes again."""
+
+    def __init__(self, join: Join, owner: Owner, clock: Clock) -> None:
+        self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
+        self.member, self._at_once = Member(join), join.at_once
+        self._owner, self._clock = owner, clock
+        self._alarm = Alarm(clock, self._report)
+        self._change = asyncio.Event()
+        self._current: Job | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._entered = self._reading = False
+        self._last_verdict = ""
+        """Empty until it has ended."""
+        self._error: BrokerError | None = None
+        self._breathed = self._told_at = -math.inf
+        self._told = 0
+
+    # What the program uses.
+
+    @property
+    def verdict(self) -> str:
+        """Of the whole name, when the hub last said how it stands: ``lost(n)`` since it was made or rewound, else
+        ``pending`` while events wait or the hub is away, ``unknown`` if a hub had forgotten it, else ``complete``: all
+        that the hub has stored is handled or a dead letter."""
+        return self._last_verdict or self.member.verdict(self._clock.monotonic())
+
+    @property
+    def why(self) -> str:
+        """What was lost last, or why nobody knows."""
+        lost = self.member.standing.why if self.member.standing else ""
+        return lost or ("the hub has lost its store, or is another one" if self.member.unsure else "")
+
+    async def settle(self, timeout: float = 5.0) -> str:
+        """Asks the hub how the name stands, until the verdict is not ``pending`` or the time is up."""
+        with suppress(TimeoutError, Closed):
+            async with asyncio.timeout(timeout):
+                await self.stored(None)
+                while self.verdict == "pending":
+                    await asyncio.sleep(ASK_AGAIN)
+                    await self.stored(None)
+                return self.verdict
+        return self._last_verdict or self.verdict.replace("complete", "pending")
+
+    async def __aenter__(self) -> Self:
+        """Returns when the name is stored: nothing published from then on is missed."""
+        await self._enter(JOIN_TIMEOUT)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._current is not None and isinstance(error, Exception):
+            self.ended(self._current, error)
+        await self.leave()
+
+    def __aiter__(self) -> Self:
+        if self._at_once > 1:
+            raise ValueError("a loop handles one event at a time; with at_once use `await events.handle(function)`")
+        return self
+
+    async def __anext__(self) -> Event:
+        if self._current is not None:
+            self.ended(self._current, None)
+        self._current = await self._next()
+        if self._current is None:
+            raise StopAsyncIteration
+        return self._event(self._current)
+
+    async def handle(self, function: Callable[[Event], Awaitable[object]]) -> None:
+        """Gives events to a coroutine function, ``at_once`` at a time, until the spoke ends. What it returns from is
+        handled; what it raises for is tried again. Who cancels this cancels those that run, and leaves the name."""
+        try:
+            while (job := await self._next()) is not None:
+                task = asyncio.create_task(self._run(function, job), name=f"broker-name-{self.name}")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            await self.leave()
+
+    # What its spoke does with it.
+
+    async def serve(self, function: Callable[[Event], Awaitable[object]]) -> None:
+        """For a listener, which waits for a hub however long that takes."""
+        with suppress(Closed):
+            await self._enter(None)
+            await self.handle(function)
+
+    async def stored(self, timeout: float | None) -> None:
+        """Returns when the hub has stored all outcomes so far."""
+        ref = self.member.ask()
+        self.moved()
+        try:
+            async with asyncio.timeout(timeout):
+                while self.member.standing is None or self.member.standing.ref < ref:
+                    if self._last_verdict:
+                        raise self._error or Closed(f"this member has left the name {self.name}")
+                    await self._change.wait()
+        except TimeoutError:
+            raise CallTimeout(f"name {self.name}: the hub is away, or has stored nothing for {timeout} s") from None
+
+    async def drain(self, timeout: float) -> int:
+        """Takes no more, and finishes what it has begun. Returns how many are not finished at the deadline."""
+        self.member.drain()
+        self.moved()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self.member.running and not self._last_verdict:
+                    await self._change.wait()
+        return len(self.member.running)
+
+    def spare(self, task: asyncio.Task[object] | None) -> None:
+        """A function that itself ends its spoke goes on."""
+        self._tasks -= {task}
+
+    async def leave(self) -> None:
+        try:
+            self.member.drain()
+            await self._cancel()  # before others get their keys
+            self.member.leave()
+            self.moved()
+            async with asyncio.timeout(LEAVE_TIMEOUT):
+                while self.member.connected and not self.member.left:
+                    await self._change.wait()
+        except TimeoutError:
+            log.warning("name %s: the hub has not confirmed the last outcomes; these events may come again", self.name)
+        finally:
+            self.finish(None)
+
+    def finish(self, error: BrokerError | None) -> None:
+        if not self._last_verdict:
+            self._last_verdict, self._error = self.verdict, error
+            self._alarm.cancel()
+            self.member.disconnected()
+            self._owner.end(self)
+            self.moved()
+
+    def ended(self, job: Job, error: BaseException | None) -> None:
+        if error is None:
+            self.member.done(job, self._clock.monotonic())
+        elif isinstance(error, Retry):
+            self.member.failed(job, str(error), error.after)
+        else:
+            self.member.failed(job, f"{type(error).__name__}: {error}")
+        self.moved()
+
+    def answered(self, standing: Standing) -> None:
+        self.member.answered(standing)
+        if standing.lost > self._told and (now := self._clock.monotonic()) >= self._told_at + TELL_AGAIN:
+            self._told, self._told_at = standing.lost, now
+            log.warning("name %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why)
+
+    def moved(self) -> None:
+        """Something has happened to its member."""
+        self._alarm.set(self.member.next_due())
+        self._change.set()
+        self._change.clear()
+
+    # Inside.
+
+    async def _enter(self, timeout: float | None) -> None:
+        if self._entered:
+            raise RuntimeError("a subscription begins once; subscribe anew")
+        self._entered = True
+        try:
+            self._owner.begin(self)
+            await self.stored(timeout)
+        except BaseException:
+            self.member.leave()
+            self._report()
+            self.finish(None)
+            raise
+
+    def _report(self) -> None:
+        if (report := self.member.report(self._clock.monotonic())) is not None:
+            self._owner.report(report)
+        self._alarm.set(self.member.next_due())
+
+    async def _next(self) -> Job | None:
+        """None at the end."""
+        if not self._entered:
+            raise RuntimeError("this subscription has not begun: `async with spoke.subscribe(...) as events:`")
+        if self._reading:
+            raise RuntimeError("one subscription has one reader; subscribe twice for two")
+        self._reading = True
+        try:
+            if self._clock.monotonic() > self._breathed + BREATH:
+                self._report()
+                await asyncio.sleep(0)
+                self._breathed = self._clock.monotonic()
+            while (job := self.member.begin(self._clock.monotonic())) is None:
+                if self._error is not None:
+                    raise self._error
+                if self._last_verdict or self.member.drains:
+                    break
+                await self._change.wait()
+        finally:
+            self._reading = False
+        return job
+
+    def _event(self, job: Job) -> Event:
+        event = _Dealt(*job.event)
+        event._job, event._of = job, self
+        return event
+
+    async def _run(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
+        try:
+            await function(self._event(job))
+        except (Exception, asyncio.CancelledError) as error:
+            if self.member.drains and (task := asyncio.current_task()) is not None and task.cancelling():
+                return  # in doubt: it comes again when this member has left
+            if not isinstance(error, Retry):
+                log.exception("name %s: try %d of an event of %s failed", self.name, job.tries + 1, job.event.type)
+            self.ended(job, error)
+        else:
+            self.ended(job, None)
+
+    async def _cancel(self) -> None:
+        for task in self._tasks:
+            if not task.cancelling():
+                task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
