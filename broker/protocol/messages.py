@@ -1,0 +1,263 @@
+"""The shapes of control messages: one class a message, checked on reading. docs/protocol.md is tested against them.
+
+A detail is wholly right or refused, with FrameError 24 and the field's name. Unknown keys are ignored, and so is a
+wrong value of a field that is `LENIENT`. Not here: ``hub.register`` (registration.py), ``call.*``, where each
+microsecond counts (calls/), and what follows from a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, Any, ClassVar, Final, Self
+
+from pydantic import Field, StrictBool, StrictInt, ValidationError, WrapValidator
+from pydantic_core import PydanticUseDefault
+
+from broker.errors import FrameError
+from broker.protocol.codec import encode
+from broker.protocol.topics.positions import MAX_NAME
+from broker.protocol.topics.tracker import MAX_SEQ
+from broker.protocol.values import adapter, misfit
+from broker.protocol.wire import CloseCode
+
+__all__ = [
+    "LENIENT",
+    "Ack", "Begin", "Contact", "Flag", "Head", "HubError", "Invitation", "Lost", "Pause", "PeerList", "Progress",
+    "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Unsubscribe",
+]  # fmt: skip
+
+MAX_PATTERNS_A_MESSAGE: Final = 10_000
+MAX_TAG: Final = 64
+"""Characters of what a subscriber calls its subscription."""
+MAX_CONTACTS: Final = 64
+"""Of one invitation, and addresses of each."""
+MAX_NODES: Final = 100_000
+"""NodeIds in one list."""
+
+
+def _or_default(value: Any, check: Callable[[Any], Any]) -> Any:
+    try:
+        return check(value)
+    except ValidationError:
+        raise PydanticUseDefault from None
+
+
+LENIENT: Final = WrapValidator(_or_default)
+
+# Lists fail fast: a frame has room for half a million wrong items.
+Flag = Annotated[StrictBool, LENIENT]
+Number = Annotated[StrictInt, Field(ge=0, le=MAX_SEQ)]
+Seq = Annotated[StrictInt, Field(ge=1, le=MAX_SEQ)]
+Name = Annotated[str, Field(max_length=MAX_NAME)]
+Tag = Annotated[str, Field(max_length=MAX_TAG)]
+Id = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+Ids = Annotated[tuple[Id, ...], Field(max_length=MAX_NODES, fail_fast=True)]
+Addresses = Annotated[tuple[str, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)]
+
+
+class Shape:
+    """The detail of one type of message, as a dataclass."""
+
+    TYPE: ClassVar[str]
+
+    @classmethod
+    def read(cls, detail: Any) -> Self:
+        kind: Any = cls
+        try:
+            found: Self = adapter(kind).validator.validate_python(detail)
+        except ValidationError as error:
+            why = misfit(error) if isinstance(detail, dict) else "its detail is no object"
+            raise FrameError(f"{cls.TYPE}: {why}", close_code=CloseCode.BAD_MESSAGE) from None
+        return found
+
+    def to_json(self) -> dict[str, Any]:
+        """Without the fields that are None."""
+        kind: Any = type(self)
+        detail: dict[str, Any] = adapter(kind).dump_python(self, by_alias=True, exclude_none=True)
+        return detail
+
+    def frame(self) -> bytes:
+        return encode(self.TYPE, self.to_json())
+
+
+@dataclass(frozen=True)
+class HubError(Shape):
+    """A complaint that does not end the connection. ``action``: what was wanted with what it is ``about``."""
+
+    TYPE = "hub.error"
+    code: Annotated[str, LENIENT] = ""
+    message: Annotated[str, LENIENT] = ""
+    about: Annotated[str | None, LENIENT] = None
+    action: Annotated[str | None, LENIENT] = None
+
+
+# Subscriptions.
+
+
+@dataclass(frozen=True)
+class _Patterns(Shape):
+    topics: Annotated[list[str], Field(min_length=1, fail_fast=True)]
+
+    def __post_init__(self) -> None:
+        if len(self.topics) > MAX_PATTERNS_A_MESSAGE:
+            why = f"{self.TYPE}: more than {MAX_PATTERNS_A_MESSAGE} topics in one message"
+            raise FrameError(why, close_code=CloseCode.LIMIT)
+
+
+@dataclass(frozen=True)
+class Subscribe(_Patterns):
+    """A wrong ``policy`` or ``patience`` is answered, and ends no connection; ``since`` is for `parse_since`."""
+
+    TYPE = "__subscribe"
+    policy: Any = "block"
+    patience: Any = None
+    since: Any = None
+    again: Flag = False
+    tag: Tag | None = None
+
+
+class Unsubscribe(_Patterns):
+    TYPE = "__unsubscribe"
+
+
+class Pause(_Patterns):
+    TYPE = "topic.pause"
+
+
+@dataclass(frozen=True)
+class Resume(_Patterns):
+    TYPE = "topic.resume"
+    tag: Tag | None = None
+
+
+@dataclass(frozen=True)
+class Begin(Shape):
+    """``at``: topic, author, epoch, first and newest number of sequences. ``mark``: the hub's life and its number."""
+
+    TYPE = "topic.begin"
+    at: Annotated[list[tuple[str, str, str, StrictInt, StrictInt]], Field(fail_fast=True)] | None = None
+    mark: tuple[str, StrictInt] | None = None
+    tag: str = ""
+    gap: str | None = None
+    asked: Flag = False
+    more: Flag = False
+
+
+# Sequences.
+
+
+@dataclass(frozen=True)
+class Head(Shape):
+    """From a hub: the newest number of a sequence."""
+
+    TYPE = "topic.head"
+    topic: str
+    author: Name
+    epoch: Name
+    seq: Number
+    baseline: Flag = False
+    tag: str | None = None
+
+
+@dataclass(frozen=True)
+class Progress(Shape):
+    """To a hub: how far the sender's own sequence is, or how far it has heard that of another ``author``."""
+
+    TYPE = "topic.head"
+    topic: str
+    epoch: Annotated[str, Field(pattern="^[0-9A-Za-z]{16}$")]
+    seq: Number
+    author: Annotated[str | None, LENIENT] = None
+    first: Annotated[Seq, LENIENT] = 1
+    acked: Annotated[Number | None, LENIENT] = None
+    gossip: Annotated[Number, LENIENT] = 0
+
+
+@dataclass(frozen=True)
+class Ack(Shape):
+    TYPE = "topic.ack"
+    topic: str
+    epoch: str
+    seq: StrictInt
+    window: Annotated[StrictInt | None, LENIENT] = None
+
+
+@dataclass(frozen=True)
+class _Range(Shape):
+    """Numbers of one sequence, both ends included."""
+
+    topic: str
+    author: Name
+    epoch: Name
+    a: Annotated[Seq, Field(alias="from")]
+    b: Annotated[Seq, Field(alias="to")]
+
+    def __post_init__(self) -> None:
+        if self.a > self.b:
+            raise ValueError("from is above to")
+
+
+class Question(_Range):
+    TYPE = "topic.repair"
+
+
+class Lost(_Range):
+    TYPE = "topic.lost"
+
+
+# Gossip.
+
+
+@dataclass(frozen=True)
+class PeerList(Shape):
+    TYPE = "hub.peers"
+    add: Ids = ()
+    remove: Ids = ()
+    full: Flag = False
+
+
+@dataclass(frozen=True)
+class Contact:
+    """One to join by way of, and where it is."""
+
+    id: str
+    addrs: Addresses = ()
+    relays: Addresses = ()
+
+
+@dataclass(frozen=True)
+class Invitation(Shape):
+    """From a hub. ``id`` None: the swarm is to be left. ``authors`` None: every member may publish."""
+
+    TYPE = "topic.swarm"
+    topic: str
+    generation: Number
+    id: Id | None = None
+    bootstrap: Annotated[tuple[Contact, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
+    hubs: Ids = ()
+    authors: Ids | None = None
+    max: Annotated[Number | None, LENIENT] = None
+
+
+@dataclass(frozen=True)
+class SwarmState(Shape):
+    """To a hub: whether the sender hears a swarm, or wants one."""
+
+    TYPE = "topic.swarm"
+    topic: str
+    generation: Number
+    joined: StrictBool
+    neighbours: Annotated[Number, LENIENT] = 0
+    want: Flag = False
+    lagged: Flag = False
+
+
+@dataclass(frozen=True)
+class SignedBatch(Shape):
+    """``data`` is base64, of which ``more`` may follow."""
+
+    TYPE = "topic.batch"
+    topic: str
+    data: str
+    more: Flag = False
