@@ -16,13 +16,14 @@ from rich.table import Table
 
 from benchmarks import line
 from benchmarks.gossip import PARTS, GossipBench, build_bare
+from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
 from benchmarks.processes import AGAINST
 from benchmarks.report import goals, machine, markdown
 from benchmarks.servers import OURS, certificates
 
 RESULTS = Path(__file__).parent / "results"
-FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape")
+FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "instructions")
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
 LINE = "line"
@@ -70,6 +71,7 @@ def main(
 
     print(orjson.dumps(lines[0]).decode(), flush=True)
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as directory:
+        (Path(directory) / "log").touch()
         bench = Bench(certificates(Path(directory)), Path(directory), rounds, scale, tell)
         gossip = GossipBench(Path(directory) / "log", rounds, scale, tell)
         try:
@@ -78,6 +80,8 @@ def main(
             if LINE in chosen:
                 asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
+            for figure in count_instructions(Path(directory)) if "instructions" in chosen else ():
+                tell(figure)
         except BaseException:
             console.print((Path(directory) / "log").read_text()[-6000:], markup=False)
             raise
@@ -107,8 +111,8 @@ async def _measure(
         for count in inflight:
             await bench.calls(names, count, 1_500 if count == 1 else 15_000)
     if "direct" in chosen:
-        for system in ours:
-            await bench.direct(system, 1_500)
+        for count in inflight:
+            await bench.calls(names, count, 1_500 if count == 1 else 15_000, direct=True)
     if "fanout" in chosen:
         for count in subscribers:
             await bench.fanout(names, count, max(1_000, min(20_000, 800_000 // count)), processes=processes)

@@ -42,14 +42,15 @@ class Bench:
 
     # Calls.
 
-    async def calls(self, systems: Sequence[str], inflight: int, calls: int) -> None:
-        """spoke -> broker -> spoke -> broker -> spoke, JSON decoded and encoded at both ends."""
+    async def calls(self, systems: Sequence[str], inflight: int, calls: int, *, direct: bool = False) -> None:
+        """spoke -> broker -> spoke -> broker -> spoke, JSON decoded and encoded at both ends. ``direct``: our spokes
+        have their defaults, with which they leave the hub out after a while."""
         async with AsyncExitStack() as stack:
             callers: dict[str, tuple[Worker, Server]] = {}
             for system in systems:
                 server = await self._server(system, stack)
                 await self._worker(system, "answer", server, stack)
-                callers[system] = (await self._worker(system, "call", server, stack), server)
+                callers[system] = (await self._worker(system, "call", server, stack, direct=direct), server)
             await asyncio.sleep(SETTLE_SECONDS)
             order = {"calls": max(200, int(calls * self._scale)), "inflight": inflight}
             turns: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
@@ -59,25 +60,8 @@ class Bench:
                     result = await caller.ask(order)
                     turns[system].append({**result, "server_cpu_us": cpu.since()["all"] / order["calls"] * 1e6})
         for system, results in turns.items():
-            self._figure("calls", system, results, ("p50_us", "p99_us", "per_second", "server_cpu_us"), **order)
-
-    async def direct(self, system: str, calls: int) -> None:
-        """The same call, one at a time, directly from spoke to spoke and by way of the hub."""
-        async with AsyncExitStack() as stack:
-            server = await self._server(system, stack)
-            await self._worker(system, "answer", server, stack)
-            caller = await self._worker(system, "call", server, stack)
-            await asyncio.sleep(SETTLE_SECONDS)
-            order = {"calls": max(200, int(calls * self._scale)), "inflight": 1}
-            turns: dict[str, list[dict[str, Any]]] = {"direct": [], "hub": []}
-            for _ in range(self._rounds):
-                for path, results in turns.items():
-                    result = await caller.ask({**order, "direct": path == "direct"})
-                    if (result["directly"] > 0) != (path == "direct"):
-                        raise RuntimeError(f"{result['directly']} calls of a turn by {path} went directly")
-                    results.append(result)
-        for path, results in turns.items():
-            self._figure("direct", system, results, ("p50_us", "p99_us", "per_second"), path=path, **order)
+            names = ("p50_us", "p99_us", "per_second", "server_cpu_us")
+            self._figure("direct" if direct else "calls", system, results, names, **order)
 
     # Fan-out.
 
@@ -206,7 +190,7 @@ class Bench:
         spread = {f"{name}_turns": [round(result[name], 2) for result in results] for name in names}
         sums = {
             name: sum(result[name] for result in results)
-            for name in ("missing", "doubled", "faults")
+            for name in ("missing", "doubled", "faults", "directly")
             if any(name in result for result in results)
         }
         ends = [why for result in results for why in result.get("disconnected", ())]

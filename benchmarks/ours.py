@@ -18,6 +18,7 @@ from broker.hub.metrics.exposition import encode as encode_metrics
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
+from broker.spoke import SpokeOptions
 
 CONNECTING = asyncio.Semaphore(16)
 """Handshakes at a time: what is measured comes after them."""
@@ -97,14 +98,11 @@ async def answer(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 async def call(job: dict[str, Any], io: WorkerIO) -> None:
-    """``direct`` in an order: over a connection with the spoke that answers, or not."""
-    async with connect(job["ticket"], name="bench calls", timeout=CONNECT_SECONDS) as spoke:
+    """``direct`` in the job: calls may take a connection with the spoke that answers, as they do by default."""
+    options = SpokeOptions() if job["direct"] else SpokeOptions(direct=False)
+    async with connect(job["ticket"], name="bench calls", options=options, timeout=CONNECT_SECONDS) as spoke:
 
         async def do(order: dict[str, Any]) -> dict[str, Any]:
-            if order.get("direct") and not spoke.neighbours():
-                await spoke.direct("bench answers", timeout=CONNECT_SECONDS)
-            elif not order.get("direct"):
-                spoke.part("bench answers")
             before = spoke.direct_counts()["asked"]
             result = await measure_calls(lambda value: spoke.call("bench.echo", value), order)
             return {**result, "directly": spoke.direct_counts()["asked"] - before}

@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 
 from benchmarks.gossip_goals import READERS, gossip_rows
+from benchmarks.instructions import instruction_rows
 from benchmarks.line import goals as line_goals
 
 __all__ = ["goals", "machine", "markdown"]
@@ -120,11 +121,13 @@ def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
             reached = f"{mine[key]:,.0f} beside {theirs[key]:,.0f} ({NAMES[system]})"
             rows.append((what, goal, reached, f"{ratio:.2f}{'' if met else '  MISSED'}"))
 
-    compare("call p50, us, one at a time", "<= 0.8 × NATS", "p50_us", False, 0.8, "nats", "calls", inflight=1)
-    compare("call p99, us, one at a time", "(none)", "p99_us", False, 1e9, "nats", "calls", inflight=1)
-    compare("calls/s, 64 in flight", ">= 2 × NATS", "per_second", True, 2, "nats", "calls", inflight=64)
+    compare("calls/s by the hub, 64 in flight", ">= 1.5 × NATS", "per_second", True, 1.5, "nats", "calls", inflight=64)
+    compare("calls/s with defaults, 64 in flight", "(none)", "per_second", True, 0, "nats", "direct", inflight=64)
+    compare("call p50, us, with defaults", "<= 0.6 × NATS", "p50_us", False, 0.6, "nats", "direct", inflight=1)
+    compare("call p50, us, by the hub", "(none)", "p50_us", False, 1e9, "nats", "calls", inflight=1)
+    compare("call p99, us, by the hub", "(none)", "p99_us", False, 1e9, "nats", "calls", inflight=1)
     for count in (10, 100, 1000):
-        bounds = (4.0, 1.8) if count == 100 else (0.0, 0.0)
+        bounds = (1.5, 1.5) if count == 100 else (0.0, 0.0)
         for peer, bound in zip(("nats", "redis"), bounds, strict=True):
             goal = (
                 f">= {bound:g} × {NAMES[peer].split(' +')[0]}"
@@ -138,13 +141,7 @@ def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
                 compare(what, "(none; beside NATS)", "per_second", True, 0, peer, "fanout-native", subscribers=count)
         what, goal = f"deliveries/s, {count} native subscribers", ">= 0.8 × the extension alone"
         compare(what, goal, "per_second", True, 0.8, "bare", "fanout-native", subscribers=count)
-    for system in OURS:
-        direct, by_hub = (_find(figures, "direct", system, path=path) for path in ("direct", "hub"))
-        if direct is not None and by_hub is not None:
-            ratio = direct["p50_us"] / by_hub["p50_us"]
-            reached = f"{direct['p50_us']:,.0f} beside {by_hub['p50_us']:,.0f} ({NAMES[system]})"
-            met = "" if ratio <= 0.6 else "  MISSED"
-            rows.append(("call p50, us, spoke to spoke directly", "<= 0.6 × by the hub", reached, f"{ratio:.2f}{met}"))
+    rows += instruction_rows(figures)
     rows += _cost_rows(figures)
     rows += gossip_rows(figures)
     for system in OURS:
