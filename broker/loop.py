@@ -22,7 +22,7 @@ from broker.signals import ended_by, hear, told, unhear
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
-__all__ = ["new_event_loop", "run", "run_network", "watch"]
+__all__ = ["new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
@@ -62,12 +62,16 @@ class DrivingSelector(selectors.BaseSelector):
         if self._woke and timeout is not None and timeout <= 0:
             self._woke = False  # whoever was woken by what has just come reads it before the network has another turn
             return []
+        return self._inner.select(0) if self.drive(timeout) else []
+
+    def drive(self, timeout: float | None) -> bool:
+        """The network's turn. True: a descriptor may be ready, which the next turn says again if nobody reads it."""
         readable = ext.drive(self._inner.fileno(), timeout, True)
         arrived = ext.arrived(self.inboxes)
         for endpoint in arrived:
-            self.call_soon(self._wake, endpoint)  # runs in this turn of the loop, like a descriptor's callback
+            self.call_soon(self._wake, endpoint)  # from `select` it runs in this turn, like a descriptor's callback
         self._woke = bool(arrived)
-        return self._inner.select(0) if readable else []
+        return readable
 
     def _wake(self, endpoint: ext.Endpoint) -> None:
         if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
@@ -104,6 +108,13 @@ def run_network(loop: asyncio.AbstractEventLoop) -> None:
     """Makes sure that the extension's runtime gets its turns while ``loop`` runs."""
     if not isinstance(loop, DrivingLoop):
         ext.start_thread()
+
+
+def push() -> None:
+    """Sends what is queued now, and not when the running loop has done all that is ready. The extension's own thread
+    needs no such word."""
+    if isinstance(loop := asyncio.get_running_loop(), DrivingLoop):
+        loop.driving.drive(0)
 
 
 def _unwatch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint) -> None:

@@ -27,7 +27,7 @@ FOLDERS: Final = {
     ("broker.hub", "broker.hub.access"): "admission administration guests:gate limits",
     ("broker.hub", "broker.hub.spokes"): "registrations introductions dialling",
     ("broker.hub", "broker.hub.metrics"): "exposition extension_metrics:extension swarm_metrics:gossip",
-    ("broker.protocol", "broker.protocol.calls"): "call_records:records caller answering choosing outcomes",
+    ("broker.protocol", "broker.protocol.calls"): "call_records:table caller answering choosing outcomes",
     ("broker.protocol", "broker.protocol.topics"): (
         "routing:names name_index:index ring cursor entries authors "
         "patience publication sequence tracker verdict place:positions"

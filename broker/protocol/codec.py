@@ -38,6 +38,7 @@ __all__ = [
     "encode",
     "encode_again",
     "frame",
+    "new_tuple",
     "request_id_of",
 ]
 
@@ -49,7 +50,7 @@ MAX_REQUEST_ID = 128
 
 HEADER_BYTES = 4
 
-_new = tuple.__new__
+new_tuple = tuple.__new__
 """A NamedTuple's own constructor is a function in Python; this is half its price, and one is made for every message."""
 
 
@@ -88,14 +89,14 @@ def decode(frame: bytes, into: type[Message] = Message) -> Message:
     if len(frame) > 2 * MAX_NESTING:
         _check_nesting(value)
     meta = value.get("meta")
-    return _new(into, (kind, value.get("detail"), meta if type(meta) is dict else None))
+    return new_tuple(into, (kind, value.get("detail"), meta if type(meta) is dict else None))
 
 
 def decode_batch(frames: list[bytes], into: type[M]) -> list[M]:
     """The messages of a signed batch's events, read as one JSON text, which costs two thirds of reading each. Only for
     frames of which the extension has seen that each, if it is JSON, is one object with a type and an object as meta
     (gossip_ext/src/event.rs). FrameError 19 or 20 when one is no JSON, or too nested."""
-    return [_new(into, (value["type"], value.get("detail"), value["meta"])) for value in check_batch(frames)]
+    return [new_tuple(into, (value["type"], value.get("detail"), value["meta"])) for value in check_batch(frames)]
 
 
 def check_batch(frames: list[bytes]) -> list[dict[str, Any]]:
@@ -161,7 +162,7 @@ class Run(Sequence[M]):
         metas: Iterable[dict[str, Any]] = ({} for _ in self._seqs) if self._told is None else self._told[1]
         for seq, detail, meta in zip(self._seqs, self.details, metas, strict=True):
             meta["author"], meta["epoch"], meta["seq"] = author, epoch, seq
-            yield _new(into, (topic, detail, meta))
+            yield new_tuple(into, (topic, detail, meta))
 
 
 def _list(text: bytes, length: int, events: int) -> list[Any]:
@@ -188,7 +189,7 @@ def encode(type: str, detail: Any, meta: dict[str, Any] | None = None) -> bytes:
 
 def encode_again(type: str, detail: Any) -> bytes:
     """The same of what was read, with up to four levels more around it: nothing can be wrong with it."""
-    return compact(orjson.dumps({"type": type, "detail": detail}))
+    return b"%b" % orjson.dumps({"type": type, "detail": detail})  # as `compact`
 
 
 def compact(text: bytes) -> bytes:

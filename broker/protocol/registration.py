@@ -1,4 +1,4 @@
-"""``hub.register``: what a peer says about itself when it connects, read into frozen values; and who offers what.
+"""``hub.register``: what a peer says about itself when it connects, read into frozen values.
 
 Rules:
 
@@ -6,17 +6,14 @@ Rules:
 2. Unknown keys are ignored, and every key may be absent: a peer that offers nothing is a caller.
 3. ``hub.*`` operations belong to the hub.
 
-4. An operation is on offer while at least one peer offers it. Of several, the one with the least to do is picked.
-
-Not here: what is asked of them (calls/table.py) and who may connect (access/policy.py).
+Not here: who offers what (calls/choosing.py) and who may connect (access/policy.py).
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, cast
 
 import orjson
 
@@ -27,10 +24,7 @@ from broker.protocol.wire import GOSSIP, PROTOCOL_VERSION, CloseCode
 __all__ = [
     "GossipPlace",
     "Kind",
-    "Offerer",
-    "Offers",
     "Operation",
-    "OperationRow",
     "Registration",
     "operation_detail",
     "parse",
@@ -59,9 +53,6 @@ MAX_HUBS = 64
 MESSAGE_BYTES = 4_096
 MAX_MESSAGE = 65_536
 """Bytes that a peer may name as its limit of a gossip message."""
-MAX_SCANNED = 32
-"""Offering peers compared for one call. Exact up to there; beyond, the least busy of the next 32 in turn, so that a
-call costs the same however many offer it."""
 
 Kind = Literal["query", "mutation", "subscription"]
 KINDS: frozenset[str] = frozenset({"query", "mutation", "subscription"})
@@ -191,89 +182,6 @@ def operation_detail(operation: Operation) -> dict[str, Any]:
     texts = {"inputSchema": operation.input_schema, "outputSchema": operation.output_schema, "errors": operation.errors}
     values = {key: orjson.loads(text) for key, text in texts.items() if text is not None}
     return {"id": operation.id, "kind": operation.kind, **told, **values}
-
-
-class OperationRow(NamedTuple):
-    """One operation in a listing, as the first that offers it describes it, and (node id, name) of all that do."""
-
-    operation: Operation
-    spokes: list[tuple[str, str | None]]
-
-
-class Offerer:
-    """A connected peer as balancing sees it: what it offers and, by id, what it has to do (``legs``)."""
-
-    __slots__ = ("legs", "name", "node_id", "operations")
-
-    def __init__(self, node_id: str, name: str | None):
-        self.node_id, self.name = node_id, name
-        self.operations: dict[str, Operation] = {}
-        self.legs: dict[str, Any] = {}
-
-
-P = TypeVar("P", bound=Offerer)
-
-
-class Offers(Generic[P]):
-    """Who offers what now. Bounded by connections times MAX_OPERATIONS."""
-
-    def __init__(self) -> None:
-        self._offers: dict[str, _Offer[P]] = {}
-
-    def __contains__(self, operation: object) -> bool:
-        return operation in self._offers
-
-    def replace(self, peer: P, operations: Iterable[Operation]) -> None:
-        """From now on the peer offers these and nothing else."""
-        offered = {operation.id: operation for operation in operations}
-        for id in peer.operations.keys() - offered.keys():
-            offer = self._offers[id]
-            offer.peers.remove(peer)
-            if not offer.peers:
-                del self._offers[id]
-        for id in offered.keys() - peer.operations.keys():
-            self._offers.setdefault(id, _Offer()).peers.append(peer)
-        peer.operations = offered
-
-    def pick(self, operation: str) -> P | None:
-        """The offering peer with the least to do; among equals, the next in turn. None when nobody offers it."""
-        offer = self._offers.get(operation)
-        return offer.pick() if offer is not None else None
-
-    def all(self, operation: str) -> list[P]:
-        offer = self._offers.get(operation)
-        return list(offer.peers) if offer is not None else []
-
-    def rows(self, first: str = "") -> Iterator[OperationRow]:
-        """Sorted by operation id, from ``first`` on. They are read before anything changes."""
-        for id in sorted(id for id in self._offers if id >= first):
-            peers = self._offers[id].peers
-            yield OperationRow(peers[0].operations[id], [(peer.node_id, peer.name) for peer in peers])
-
-
-class _Offer(Generic[P]):
-    """The peers that offer one operation: never none."""
-
-    __slots__ = ("peers", "turn")
-
-    def __init__(self) -> None:
-        self.peers: list[P] = []
-        self.turn = 0
-
-    def pick(self) -> P:
-        peers = self.peers
-        count = len(peers)
-        if count == 1:
-            return peers[0]
-        start = self.turn % count
-        best, least = start, len(peers[start].legs)
-        for index in range(start + 1, start + min(count, MAX_SCANNED)):
-            if not least:
-                break
-            if (load := len(peers[index % count].legs)) < least:
-                best, least = index % count, load
-        self.turn = best + 1
-        return peers[best]
 
 
 def _operation(item: Any, where: str, from_hub: bool) -> Operation:

@@ -18,8 +18,9 @@ from broker import _gossip_ext as ext
 from broker.errors import FrameError, TicketError, TopicError
 from broker.protocol import codec, registration
 from broker.protocol.access.policy import Action, Grant, Scope, check_operation_pattern
+from broker.protocol.calls.choosing import MAX_SCANNED, Offerer, Offers
 from broker.protocol.codec import FrameReader, decode, encode, encode_again
-from broker.protocol.registration import MAX_SCANNED, Offerer, Offers, Operation, Registration
+from broker.protocol.registration import Operation, Registration
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics import names as routing
 from broker.protocol.topics import positions as place

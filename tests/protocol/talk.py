@@ -48,7 +48,7 @@ class Talk:
 
     def empty(self) -> bool:
         peers = self.table._peers.values()
-        return (len(self.table), self.table._legs, any(peer.calls or peer.legs for peer in peers)) == (0, 0, False)
+        return (len(self.table), self.table.legs, any(peer.calls or peer.legs for peer in peers)) == (0, 0, False)
 
 
 def responded(peer: int, request_id: str, output: Any = None, **more: Any) -> Send:

@@ -330,7 +330,7 @@ class Everything(RuleBasedStateMachine):
     @invariant()
     def agree(self) -> None:
         assert len(self.table) == len(self.calls)
-        assert self.table._legs == len(self.legs) <= self.limits.in_flight
+        assert self.table.legs == len(self.legs) <= self.limits.in_flight
         for peer in self.here:
             assert self.table.in_flight(peer) == sum(call.open.get(leg) == peer for leg, call in self.legs.items())
             assert self.table.asked(peer) == sum(call.caller == peer for call in self.legs.values())
@@ -344,7 +344,7 @@ class Everything(RuleBasedStateMachine):
     def teardown(self) -> None:
         for peer in (ANN, BOB, CARL, HUB):
             self.leave(peer)
-        assert len(self.table) == self.table._legs == 0
+        assert len(self.table) == self.table.legs == 0
         assert self.table.next_deadline() is None
         assert self.table.operations() == []
         assert not any(spoke.calls or spoke.legs for spoke in self.table._peers.values())

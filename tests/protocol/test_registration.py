@@ -11,12 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import FrameError
+from broker.protocol.calls.choosing import MAX_SCANNED, Offerer, Offers
 from broker.protocol.registration import (
-    MAX_SCANNED,
     GossipPlace,
     Kind,
-    Offerer,
-    Offers,
     Operation,
     Registration,
     operation_detail,

@@ -120,7 +120,7 @@ class Limits(Part):
         """Why one more call is too many. A roll-call counts as often as it asks somebody, but is never refused for that
         alone: a hub may have more spokes than one NodeId may have calls."""
         most, table = self._config.calls_in_flight_per_node, self._calls
-        if sum(map(table.asked, self._sessions.by_node[session.node_id])) < most:
+        if table.legs < most or sum(map(table.asked, self._sessions.by_node[session.node_id])) < most:
             return None
         self._metrics.limited("calls_in_flight")
         message = (

@@ -11,7 +11,7 @@ from typing import Any
 from broker.clock import Clock
 from broker.hub.access.limits import Limits
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Part
+from broker.hub.part import Control, Part
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import Refused
@@ -40,25 +40,27 @@ class CallMessages(Part):
         self._on_local_call = on_local_call
         self.controls = {
             "call.requested": self._requested,
-            "call.responded": lambda session, detail: self._told(self.table.responded, session, detail),
-            "call.completed": lambda session, detail: self._told(self.table.completed, session, detail),
-            "call.aborted": lambda session, detail: self._told(self.table.aborted, session, detail),
-            "call.error": lambda session, detail: self._told(self.table.error, session, detail),
-            "call.credit": lambda session, detail: self._told(self.table.credit, session, detail),
+            "call.responded": self._told(table.responded),
+            "call.completed": self._told(table.completed),
+            "call.aborted": self._told(table.aborted),
+            "call.error": self._told(table.error),
+            "call.credit": self._told(table.credit),
         }
 
     def _requested(self, session: Session, detail: Any) -> None:
         now_ms = self._clock.time() * 1e3
-        operation = detail.get("operationId") if type(detail) is dict else None
-        refused = self._limits.call(session)
-        if type(operation) is str and not session.grant.may("call", operation):
-            refused = Refused("ACCESS_DENIED", session.grant.denial("call", operation))
+        grant, refused = session.grant, self._limits.call(session)
+        if not grant.everything:
+            operation = detail.get("operationId") if type(detail) is dict else None
+            if type(operation) is str and not grant.may("call", operation):
+                refused = Refused("ACCESS_DENIED", grant.denial("call", operation))
         self.perform(
             self.table.requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
         )
 
-    def _told(self, take: Callable[[int, Any, float], list[Effect]], session: Session, detail: Any) -> None:
-        self.perform(take(session.peer, detail, self._clock.monotonic()))
+    def _told(self, take: Callable[[int, Any, float], list[Effect]]) -> Control:
+        now = self._clock.monotonic
+        return lambda session, detail: self.perform(take(session.peer, detail, now()))
 
     def opened(self, session: Session) -> None:
         self.table.register(session.peer, session.node_id, None, Registration())
@@ -83,7 +85,7 @@ class CallMessages(Part):
                     sent = self._send(effect) or "from" in effect.detail
                     failed = None if sent else (effect.peer, effect.detail["requestId"])
             elif type(effect) is Ended:
-                code = "EXECUTION_ERROR" if failed == (effect.caller, effect.request_id) else effect.code
+                code = "EXECUTION_ERROR" if failed and failed == (effect.caller, effect.request_id) else effect.code
                 seconds = None if effect.kind == "subscription" else effect.seconds  # it lasts as long as it is read
                 self._metrics.call_ended(effect.operation, code, seconds, effect.request_id)
             elif type(effect) is Complain:

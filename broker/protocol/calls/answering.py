@@ -23,7 +23,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, TypeAlias
 
 from broker.protocol.calls.caller import MAX_TIMEOUT, MAX_WINDOW, Send
-from broker.protocol.codec import request_id_of
+from broker.protocol.codec import new_tuple, request_id_of
 
 __all__ = [
     "CODES",
@@ -34,11 +34,9 @@ __all__ = [
     "Refused",
     "Send",
     "Start",
-    "again_of",
     "credit_of",
     "error_detail",
-    "flag_of",
-    "operation_of",
+    "question_of",
     "timeout_of",
 ]
 
@@ -116,10 +114,22 @@ class Answering:
     def requested(self, detail: Any) -> Start | Send | None:
         """A call.requested of the peer: what :meth:`on` gives for it, if anything."""
         request_id = request_id_of(detail, "call.requested")
-        if request_id not in self._credit:
-            return self._requested(request_id, detail)
-        self.stray += 1
-        return None
+        if request_id in self._credit:
+            self.stray += 1
+            return None
+        try:
+            operation, _, stream, again = question_of(detail)
+            timeout = timeout_of(detail, None, MAX_TIMEOUT)
+            credit = credit_of(detail) if "credit" in detail else None
+            if len(self._credit) >= self._max_running:
+                message = f"busy: {self._max_running} calls are running, which is the limit"
+                raise Refused("EXECUTION_ERROR", message, {"retryable": True})
+        except Refused as no:
+            return Send("call.error", error_detail(request_id, no.code, no.message, no.details))
+        window = self._credit[request_id] = DEFAULT_WINDOW if credit is None else min(credit, MAX_WINDOW)
+        identity = detail.get("identity")
+        known = identity if type(identity) is dict else None
+        return new_tuple(Start, (request_id, operation, detail.get("input"), known, timeout, window, stream, again))
 
     def on(self, type: str, detail: Any, now: float) -> list[Effect]:
         """A call.requested, call.aborted or call.credit of the peer. FrameError 24 when it names no call."""
@@ -180,25 +190,6 @@ class Answering:
     def _last(self, request_id: str, type: str, detail: dict[str, Any]) -> list[Effect]:
         return [] if self._credit.pop(request_id, None) is None else [Send(type, detail)]
 
-    def _requested(self, request_id: str, detail: dict[str, Any]) -> Start | Send:
-        identity = detail.get("identity")
-        try:
-            operation = operation_of(detail)
-            timeout, credit, stream, again = (
-                timeout_of(detail, None, MAX_TIMEOUT),
-                credit_of(detail),
-                flag_of(detail, "stream"),
-                again_of(detail),
-            )
-            if len(self._credit) >= self._max_running:
-                message = f"busy: {self._max_running} calls are running, which is the limit"
-                raise Refused("EXECUTION_ERROR", message, {"retryable": True})
-        except Refused as no:
-            return Send("call.error", error_detail(request_id, no.code, no.message, no.details))
-        window = self._credit[request_id] = min(DEFAULT_WINDOW if credit is None else credit, MAX_WINDOW)
-        known = identity if isinstance(identity, dict) else None
-        return Start(request_id, operation, detail.get("input"), known, timeout, window, stream, again)
-
     def _credited(self, request_id: str, more: Any) -> list[Effect]:
         if type(more) is not int or more < 1:
             self.stray += 1
@@ -217,11 +208,16 @@ class Refused(Exception):
         self.code, self.message, self.details = code, message, details
 
 
-def operation_of(detail: dict[str, Any]) -> str:
-    operation = detail.get("operationId")
-    if type(operation) is str:
-        return operation
-    raise Refused("VALIDATION_ERROR", "operationId is not a string")
+def question_of(detail: dict[str, Any]) -> tuple[str, bool, bool | None, dict[str, Any] | None]:
+    """The operation, and how it is asked: ``all``, ``stream`` and ``again``."""
+    operation, roll, stream = detail.get("operationId"), detail.get("all"), detail.get("stream")
+    if type(operation) is not str:
+        raise Refused("VALIDATION_ERROR", "operationId is not a string")
+    if roll is not None and type(roll) is not bool:
+        raise Refused("VALIDATION_ERROR", "all is not a boolean")
+    if stream is not None and type(stream) is not bool:
+        raise Refused("VALIDATION_ERROR", "stream is not a boolean")
+    return operation, roll is True, stream, _again_of(detail) if "again" in detail else None
 
 
 def timeout_of(detail: dict[str, Any], now_ms: float | None, most: float) -> float | None:
@@ -247,14 +243,7 @@ def credit_of(detail: dict[str, Any]) -> int | None:
     raise Refused("VALIDATION_ERROR", "credit is not a whole number from 0")
 
 
-def flag_of(detail: dict[str, Any], key: str) -> bool | None:
-    value = detail.get(key)
-    if value is None or type(value) is bool:
-        return value
-    raise Refused("VALIDATION_ERROR", f"{key} is not a boolean")
-
-
-def again_of(detail: dict[str, Any]) -> dict[str, Any] | None:
+def _again_of(detail: dict[str, Any]) -> dict[str, Any] | None:
     """Which call over a direct connection this is, asked once more: ``id`` of the spoke that was asked, ``connection``,
     ``requestId`` there and how many answers were ``heard``."""
     if (again := detail.get("again")) is None:

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 from broker.errors import ExecutionFailed
-from broker.protocol.codec import MAX_REQUEST_ID, request_id_of
+from broker.protocol.codec import MAX_REQUEST_ID, new_tuple, request_id_of
 from broker.protocol.deadlines import Deadlines
 
 __all__ = ["Caller", "Effect", "Error", "Failed", "Finished", "Item", "Member", "Resolved", "Send"]
@@ -40,6 +41,7 @@ SLACK = 512
 """Items beyond the window before a stream is ended: the hub ends it at 256, so this is for one that does not."""
 GRACE = 2.0
 """Seconds after the deadline in which the hub's own TIMEOUT should have come."""
+NUMBER = (float, int)
 
 
 class Resolved(NamedTuple):
@@ -103,8 +105,9 @@ Effect: TypeAlias = Resolved | Item | Finished | Failed | Send
 class _Outgoing:
     __slots__ = ("granted", "live", "many", "most", "operation", "request_id", "roll", "waiting", "window")
 
-    def __init__(self, request_id: str, operation: str, window: int, *, many: bool, roll: bool):
-        self.request_id, self.operation, self.window, self.many, self.roll = request_id, operation, window, many, roll
+    def __init__(self, request_id: str, operation: str, window: int, many: bool, roll: bool):
+        self.request_id, self.operation = request_id, operation
+        self.window, self.many, self.roll = window, many, roll
         self.live = True
         self.waiting = 0
         """Items that came and were not consumed."""
@@ -121,6 +124,8 @@ class Caller:
 
     def __init__(self, *, max_calls: int = MAX_CALLS, grace: float = GRACE):
         self.stray = 0
+        self.last_deadline = math.inf
+        """Of the newest call that has one."""
         self._max_calls = max_calls
         self._grace = grace
         self._calls: dict[str, _Outgoing] = {}
@@ -157,33 +162,33 @@ class Caller:
         """
         if not isinstance(operation, str):
             raise TypeError(f"which operation? Its id is a text, as in 'stock.get', and not {operation!r:.60}")
-        for what, number in (("timeout", timeout), ("window", window)):
-            if number is not None and not isinstance(number, int | float):
-                raise TypeError(f"{what} is a number, and not {number!r:.60}")
+        if not isinstance(timeout, NUMBER) and timeout is not None:
+            raise TypeError(f"timeout is a number, and not {timeout!r:.60}")
+        if not isinstance(window, NUMBER):
+            raise TypeError(f"window is a number, and not {window!r:.60}")
         if request_id in self._calls or not 0 < len(request_id) <= MAX_REQUEST_ID:
             raise ValueError(f"request id {request_id!r} is in use, or not of 1 to {MAX_REQUEST_ID} characters")
         if window < 1 or (all and stream):
             raise ValueError("a window is at least 1, and a roll-call is not a stream")
-        if self.full:
+        if len(self._calls) >= self._max_calls:
             raise ExecutionFailed(f"{self._max_calls} calls are in flight, which is the limit", retryable=True)
         if timeout is None and not stream:
             timeout = DEFAULT_TIMEOUT
-        if timeout is not None and math.isnan(timeout):
-            raise ValueError("a timeout is not NaN")
-        window = min(window, MAX_WINDOW)
         detail: dict[str, Any] = {"requestId": request_id, "operationId": operation, "input": input}
         if all:
             detail["all"] = True
         else:
             detail["stream"] = stream
         if stream:
-            detail["credit"] = window
+            window = detail["credit"] = min(window, MAX_WINDOW)
         if parent is not None:
             detail["parentRequestId"] = parent
-        call = self._calls[request_id] = _Outgoing(request_id, operation, window, many=stream or all, roll=all)
+        call = _Outgoing(request_id, operation, window, stream or all, all)
         if timeout is not None:
-            milliseconds = detail["timeoutMs"] = max(1, round(min(timeout, MAX_TIMEOUT) * 1000))
-            self._deadlines.add(now + milliseconds / 1000 + self._grace, call, len(self._calls))
+            milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
+            self.last_deadline = now + milliseconds / 1000 + self._grace
+            self._deadlines.add(self.last_deadline, call, len(self._calls))
+        self._calls[request_id] = call
         return detail
 
     def on(self, type: str, detail: Any, now: float) -> list[Effect]:
@@ -193,8 +198,11 @@ class Caller:
             self.stray += 1
             return []
         match type:
+            case "call.responded" if not call.many:
+                self._end(call)
+                return [new_tuple(Resolved, (call.request_id, detail.get("output")))]
             case "call.responded":
-                return self._responded(call, detail)
+                return self._item(call, detail)
             case "call.completed":
                 return self._completed(call, detail)
             case "call.error":
@@ -262,11 +270,8 @@ class Caller:
             return []
         return [self._fail(call, "EXECUTION_ERROR", f"{call.operation}: {reason}", {"retryable": True})]
 
-    def _responded(self, call: _Outgoing, detail: dict[str, Any]) -> list[Effect]:
+    def _item(self, call: _Outgoing, detail: dict[str, Any]) -> list[Effect]:
         output = detail.get("output")
-        if not call.many:
-            self._end(call)
-            return [Resolved(call.request_id, output)]
         call.waiting += 1
         call.granted = max(call.granted - 1, 0)
         if call.waiting > (MAX_ROLL_CALL if call.roll else call.window + SLACK):
@@ -296,6 +301,13 @@ class Caller:
     def _end(self, call: _Outgoing) -> None:
         call.live = False
         del self._calls[call.request_id]
+
+
+@lru_cache(maxsize=64)  # a program has few
+def _milliseconds(timeout: float) -> int:
+    if math.isnan(timeout):
+        raise ValueError("a timeout is not NaN")
+    return max(1, round(min(timeout, MAX_TIMEOUT) * 1000))
 
 
 def _error_of(detail: dict[str, Any]) -> Error:

@@ -1,35 +1,100 @@
-"""Which spokes a call is for: the least busy that offers the operation, all of them, or the one that was asked before.
+"""Who offers what, and which of them a call is for.
 
-Not here: who offers what and the balancing (registration.py), and limits (records.py).
+An operation is on offer while at least one peer offers it. Of several, the one with the least to do is picked. Not
+here: what is asked of them (table.py).
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import Any, Generic, NamedTuple, TypeVar
 
-from broker.protocol.calls.answering import Refused
-from broker.protocol.calls.records import Spoke
-from broker.protocol.registration import Offers
+from broker.protocol.registration import Operation
 
-__all__ = ["spokes_for"]
+__all__ = ["Offerer", "Offers", "OperationRow"]
 
-MAX_SHOWN = 80
-"""Characters of a peer's own text in a message of ours."""
+MAX_SCANNED = 32
+"""Offering peers compared for one call. Exact up to there; beyond, the least busy of the next 32 in turn, so that a
+call costs the same however many offer it."""
 
 
-def spokes_for(offers: Offers[Spoke], operation: str, roll: bool, again: dict[str, Any] | None) -> list[Spoke]:
-    """At least one. Refused says why there is none. ``again``: it was asked over a direct connection before, and nobody
-    but that spoke knows whether it has run."""
-    if again is not None:
-        if asked := [one for one in offers.all(operation) if one.node_id == again["id"]]:
-            return asked[-1:]
-        message = f"the spoke that was asked for {operation[:MAX_SHOWN]} is not here; it may have done it"
-        raise Refused("EXECUTION_ERROR", message, {"retryable": True})
-    if not roll:
-        if (spoke := offers.pick(operation)) is not None:
-            return [spoke]
-    elif offering := offers.all(operation):
-        if spokes := [spoke for spoke in offering if spoke.operations[operation].kind != "subscription"]:
-            return spokes
-        raise Refused("VALIDATION_ERROR", f"{operation} is a subscription: it has no one answer for a roll-call")
-    raise Refused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_SHOWN]}")
+class OperationRow(NamedTuple):
+    """One operation in a listing, as the first that offers it describes it, and (node id, name) of all that do."""
+
+    operation: Operation
+    spokes: list[tuple[str, str | None]]
+
+
+class Offerer:
+    """A connected peer as balancing sees it: what it offers and, by id, what it has to do (``legs``)."""
+
+    __slots__ = ("legs", "name", "node_id", "operations")
+
+    def __init__(self, node_id: str, name: str | None):
+        self.node_id, self.name = node_id, name
+        self.operations: dict[str, Operation] = {}
+        self.legs: dict[str, Any] = {}
+
+
+P = TypeVar("P", bound=Offerer)
+
+
+class Offers(Generic[P]):
+    """Who offers what now. Bounded by connections times MAX_OPERATIONS."""
+
+    def __init__(self) -> None:
+        self._offers: dict[str, _Offer[P]] = {}
+
+    def __contains__(self, operation: object) -> bool:
+        return operation in self._offers
+
+    def replace(self, peer: P, operations: Iterable[Operation]) -> None:
+        """From now on the peer offers these and nothing else."""
+        offered = {operation.id: operation for operation in operations}
+        for id in peer.operations.keys() - offered.keys():
+            offer = self._offers[id]
+            offer.peers.remove(peer)
+            if not offer.peers:
+                del self._offers[id]
+        for id in offered.keys() - peer.operations.keys():
+            self._offers.setdefault(id, _Offer()).peers.append(peer)
+        peer.operations = offered
+
+    def pick(self, operation: str) -> P | None:
+        """The offering peer with the least to do; among equals, the next in turn. None when nobody offers it."""
+        offer = self._offers.get(operation)
+        if offer is None:
+            return None
+        peers = offer.peers
+        count = len(peers)
+        if count == 1:
+            return peers[0]
+        start = offer.turn % count
+        best, least = start, len(peers[start].legs)
+        for index in range(start + 1, start + min(count, MAX_SCANNED)):
+            if not least:
+                break
+            if (load := len(peers[index % count].legs)) < least:
+                best, least = index % count, load
+        offer.turn = best + 1
+        return peers[best]
+
+    def all(self, operation: str) -> list[P]:
+        offer = self._offers.get(operation)
+        return list(offer.peers) if offer is not None else []
+
+    def rows(self, first: str = "") -> Iterator[OperationRow]:
+        """Sorted by operation id, from ``first`` on. They are read before anything changes."""
+        for id in sorted(id for id in self._offers if id >= first):
+            peers = self._offers[id].peers
+            yield OperationRow(peers[0].operations[id], [(peer.node_id, peer.name) for peer in peers])
+
+
+class _Offer(Generic[P]):
+    """The peers that offer one operation: never none."""
+
+    __slots__ = ("peers", "turn")
+
+    def __init__(self) -> None:
+        self.peers: list[P] = []
+        self.turn = 0

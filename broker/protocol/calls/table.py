@@ -25,31 +25,22 @@ Rules:
 Keys of ours in ``call.requested``: ``timeoutMs``, ``all``, ``credit``, ``again``, and ``stream`` (true: items until
 call.completed, also from a query; false: the first answer only, also from a subscription; absent: by the kind).
 
-Not here: the limits, effects and records that it works with (records.py; those a user of the table needs can be
-had from here), what the hub's own operations do (it is the peer ``HUB`` like any other), access policy, a spoke's side.
+Not here: what the hub's own operations do (it is the peer ``HUB`` like any other), access policy, a spoke's side.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias
 
 from broker.errors import FrameError
-from broker.protocol.calls.answering import (
-    CODES,
-    Refused,
-    again_of,
-    credit_of,
-    error_detail,
-    flag_of,
-    operation_of,
-    timeout_of,
-)
-from broker.protocol.calls.choosing import spokes_for
-from broker.protocol.calls.records import HUB, Call, CallLimits, Complain, Effect, Ended, Leg, Peer, Send, Spoke
+from broker.protocol.calls.answering import CODES, Refused, credit_of, error_detail, question_of, timeout_of
+from broker.protocol.calls.caller import MAX_WINDOW
+from broker.protocol.calls.choosing import Offerer, Offers, OperationRow
 from broker.protocol.codec import request_id_of
 from broker.protocol.deadlines import Deadlines
-from broker.protocol.registration import MAX_OPERATION_ID, Offers, Operation, OperationRow, Registration
+from broker.protocol.registration import MAX_OPERATION_ID, Kind, Operation, Registration
 from broker.protocol.wire import CloseCode
 
 __all__ = ["HUB", "CallLimits", "CallTable", "Complain", "Effect", "Ended", "OperationRow", "Peer", "Send"]
@@ -60,6 +51,165 @@ MAX_CODE = 64
 """Characters of an error code that is passed on; a longer one becomes UNKNOWN_ERROR."""
 MAX_REASON = 1_024
 """Characters of a reason that is passed on."""
+MAX_SHOWN = 80
+"""Characters of a peer's own text in a message of ours."""
+
+Peer: TypeAlias = int
+HUB: Final[Peer] = 0
+"""The hub itself, as a caller and as the spoke that offers ``hub.*``."""
+
+_RETRYABLE: Final = {"retryable": True}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallLimits:
+    """Bounds of one table. Times are seconds, windows count responses."""
+
+    in_flight_per_peer: int = 1_024
+    """Calls of one caller, and legs of one spoke; the hub itself is bounded by ``in_flight`` alone."""
+    in_flight: int = 100_000
+    """Legs in all: about 1 kB each."""
+    default_timeout: float = 30.0
+    max_timeout: float = 3_600.0
+    window: int = 256
+    max_window: int = MAX_WINDOW
+    slack: int = 256
+    """Responses beyond the window before a stream is ended: room for a spoke that knows no credit and little to say."""
+
+    def check_room(self, caller: Spoke, spokes: list[Spoke], legs: int) -> None:
+        """Refused, retryable, when a call to ``spokes`` is one too many beside the ``legs`` that there are."""
+        most = self.in_flight_per_peer
+        if len(caller.calls) >= most and caller.peer != HUB:
+            raise Refused("EXECUTION_ERROR", f"{most} calls of yours are in flight, which is the limit", _RETRYABLE)
+        if legs + len(spokes) > self.in_flight:
+            raise Refused("EXECUTION_ERROR", "the hub has as many calls in flight as it may", _RETRYABLE)
+        # A roll-call asks everyone whatever they have to do, and is bounded by the sum above.
+        if len(spokes) == 1 and len(spokes[0].legs) >= most and spokes[0].peer != HUB:
+            raise Refused(
+                "EXECUTION_ERROR", "every spoke that offers it has as many calls in flight as it may", _RETRYABLE
+            )
+
+
+@dataclass(slots=True)
+class Send:
+    """A message for a peer; for ``HUB`` it is the hub's own business."""
+
+    peer: Peer
+    type: str
+    detail: dict[str, Any]
+
+
+@dataclass(slots=True)
+class Ended:
+    """A call ended. ``code`` is ``OK`` or a code of the wire's table; refused calls are told too, with no answerer."""
+
+    operation: str
+    kind: Kind | None
+    code: str
+    seconds: float
+    caller: Peer
+    answerer: Peer | None
+    request_id: str = field(default="", compare=False)
+    """The caller's own."""
+
+
+@dataclass(slots=True)
+class Complain:
+    """A ``hub.error`` for a peer: it did something wrong that does not end its connection."""
+
+    peer: Peer
+    code: str
+    message: str
+    about: str | None
+
+
+Effect: TypeAlias = Send | Ended | Complain
+
+
+class Spoke(Offerer):
+    """A connected peer: beside what it offers and the legs it was asked, the calls it made and their legs' number."""
+
+    __slots__ = ("asked", "calls", "live", "peer")
+
+    def __init__(self, peer: Peer, node_id: str, name: str | None):
+        super().__init__(node_id, name)
+        self.peer = peer
+        self.live = True
+        self.asked = 0
+        self.calls: dict[str, Call] = {}
+        self.legs: dict[str, Leg] = {}
+
+    def who(self) -> dict[str, Any]:
+        """As a roll-call names it."""
+        return {"id": self.node_id, "name": self.name}
+
+
+class Call:
+    """What a caller asked, under its own request id."""
+
+    __slots__ = (
+        *("auto", "caller", "items", "kind", "legs", "live"),
+        *("missing", "operation", "parent", "request_id", "started", "streaming"),
+    )
+
+    def __init__(
+        self,
+        caller: Spoke,
+        request_id: str,
+        operation: str,
+        kind: Kind,
+        started: float,
+        roll: bool,
+        stream: bool | None,
+    ):
+        self.caller, self.request_id = caller, request_id
+        self.operation, self.kind = operation, kind
+        self.started = started
+        self.live = True
+        self.legs: dict[str, Leg] = {}
+        self.parent: Leg | None = None
+        self.missing: list[Spoke] | None = [] if roll else None
+        """Of a roll-call, those that will not answer any more. None for a call to one."""
+        self.streaming = not roll and (kind == "subscription" if stream is None else stream)
+        """Ends with call.completed."""
+        self.items = self.streaming and kind == "subscription"
+        """Streaming, from a subscription: any number of responses, under a window."""
+        self.auto = 0
+        """The window that the hub itself keeps open, for a caller that knows no credit."""
+
+    def absent(self) -> list[dict[str, Any]]:
+        """Of a roll-call, who has not answered: those that left, then those that are late."""
+        late = [leg.spoke for leg in self.legs.values()]
+        return [spoke.who() for spoke in (*(self.missing or ()), *late)]
+
+    def drop(self, leg: Leg) -> None:
+        """One leg less; the others go on."""
+        del self.legs[leg.id], leg.spoke.legs[leg.id]
+        self.caller.asked -= 1
+
+
+class Leg:
+    """What one spoke was asked for a call, under an id of the hub's."""
+
+    __slots__ = ("allowance", "call", "children", "id", "spoke")
+
+    def __init__(self, id: str, call: Call, spoke: Spoke, allowance: int):
+        self.id, self.call, self.spoke = id, call, spoke
+        self.allowance = allowance
+        self.children: dict[Call, None] | None = None
+        """Calls that were made under it, oldest first."""
+
+    def adopt(self, child: Call) -> None:
+        child.parent = self
+        if self.children is None:
+            self.children = {}
+        self.children[child] = None
+
+    def grant(self, more: int, effects: list[Effect]) -> None:
+        """Lets the spoke send that many responses more, and tells it."""
+        if more > 0:
+            self.allowance += more
+            effects.append(Send(self.spoke.peer, "call.credit", {"requestId": self.id, "n": more}))
 
 
 class CallTable:
@@ -78,7 +228,8 @@ class CallTable:
         self._deadlines: Deadlines[Call] = Deadlines()
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
-        self._legs = 0
+        self.legs = 0
+        """Of all calls together."""
         self._calls = 0
 
     def __len__(self) -> int:
@@ -306,28 +457,56 @@ class CallTable:
         now: float,
         now_ms: float,
     ) -> list[Effect]:
-        operation = operation_of(detail)
-        roll, stream = flag_of(detail, "all"), flag_of(detail, "stream")
-        again = again_of(detail)
-        spokes = spokes_for(self._offers, operation, roll is True, again)
+        operation, roll, stream, again = question_of(detail)
+        picked = None if roll or again else self._offers.pick(operation)
+        spokes = self._offering(operation, again) if picked is None else [picked]
         kind = spokes[0].operations[operation].kind
-        call = Call(caller, request_id, operation, kind, now, roll=roll is True, stream=stream)
-        window = self._window(call, detail) if call.kind == "subscription" else None
+        call = Call(caller, request_id, operation, kind, now, roll, stream)
+        asked = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
+        window = 0
+        if kind == "subscription":
+            window = asked["credit"] = self._window(call, detail)
+        if again is not None:
+            asked["again"] = again
         timeout = timeout_of(detail, now_ms, self.limits.max_timeout)
         if timeout is None and not call.streaming:
             timeout = self.limits.default_timeout
-        parent = self._parent(caller, detail.get("parentRequestId"))
-        self.limits.check_room(caller, spokes, self._legs)
-        self._open(call, parent, timeout)
-        shared = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
+        parent = self._parent(caller, detail["parentRequestId"]) if "parentRequestId" in detail else None
+        self.limits.check_room(caller, spokes, self.legs)
+
+        # Nothing refuses it from here on.
+        caller.calls[request_id] = call
+        self._calls += 1
+        if parent is not None:
+            parent.adopt(call)
         if timeout is not None:
-            shared["timeoutMs"] = int(timeout * 1000) or 1
-            shared["deadline"] = int(now_ms + timeout * 1000)
-        if window is not None:
-            shared["credit"] = window
+            self._deadlines.add(now + timeout, call, self._calls)
+            asked["timeoutMs"] = int(timeout * 1000) or 1
+            asked["deadline"] = int(now_ms + timeout * 1000)
+        effects: list[Effect] = []
+        for spoke in spokes:
+            self._legs_made += 1
+            self.legs += 1
+            caller.asked += 1
+            id = asked["requestId"] = f"{self._prefix}{self._legs_made}"
+            call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
+            effects.append(Send(spoke.peer, "call.requested", asked.copy() if roll else asked))
+        return effects
+
+    def _offering(self, operation: str, again: dict[str, Any] | None) -> list[Spoke]:
+        """Whom a roll-call asks; Refused says why there is nobody. ``again``: it was asked over a direct connection
+        before, and nobody but that spoke knows whether it has run."""
+        offering = self._offers.all(operation)
         if again is not None:
-            shared["again"] = again
-        return [self._ask(call, spoke, shared, window or 0) for spoke in spokes]
+            if asked := [one for one in offering if one.node_id == again["id"]]:
+                return asked[-1:]
+            message = f"the spoke that was asked for {operation[:MAX_SHOWN]} is not here; it may have done it"
+            raise Refused("EXECUTION_ERROR", message, _RETRYABLE)
+        if not offering:
+            raise Refused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_SHOWN]}")
+        if spokes := [spoke for spoke in offering if spoke.operations[operation].kind != "subscription"]:
+            return spokes
+        raise Refused("VALIDATION_ERROR", f"{operation} is a subscription: it has no one answer for a roll-call")
 
     def _window(self, call: Call, detail: dict[str, Any]) -> int:
         """How many responses the spoke may send before it needs credit; notes who will give it."""
@@ -347,22 +526,6 @@ class CallTable:
         if id in self._aborted:
             raise Refused("ABORTED", "the parent call was aborted")
         return caller.legs.get(id)
-
-    def _open(self, call: Call, parent: Leg | None, timeout: float | None) -> None:
-        call.caller.calls[call.request_id] = call
-        self._calls += 1
-        if parent is not None:
-            parent.adopt(call)
-        if timeout is not None:
-            self._deadlines.add(call.started + timeout, call, self._calls)
-
-    def _ask(self, call: Call, spoke: Spoke, shared: dict[str, Any], allowance: int) -> Send:
-        self._legs_made += 1
-        self._legs += 1
-        id = f"{self._prefix}{self._legs_made}"
-        call.ask(id, spoke, allowance)
-        shared["requestId"] = id
-        return Send(spoke.peer, "call.requested", shared if call.missing is None else shared.copy())
 
     # How a call goes on and ends
 
@@ -411,7 +574,7 @@ class CallTable:
         """Takes one leg out of its roll-call, which ends with the last."""
         call = leg.call
         call.drop(leg)
-        self._legs -= 1
+        self.legs -= 1
         if not call.legs:
             self._roll_end(call, "OK", now, effects)
 
@@ -423,11 +586,20 @@ class CallTable:
     def _remove(self, call: Call, code: str, now: float, effects: list[Effect]) -> dict[str, Leg]:
         """Takes a call out of everything and says Ended. Returns its legs, to be aborted unless they had the last word:
         then calls made under them go on."""
-        legs = call.detach()
-        self._calls, self._legs = self._calls - 1, self._legs - len(legs)
-        answerer = next(iter(legs.values())).spoke.peer if call.missing is None else None
-        peer, request_id = call.caller.peer, call.request_id
-        effects.append(Ended(call.operation, call.kind, code, now - call.started, peer, answerer, request_id))
+        caller, request_id, answerer = call.caller, call.request_id, None
+        call.live = False
+        del caller.calls[request_id]
+        self._calls -= 1
+        if (parent := call.parent) is not None and parent.children is not None:
+            del parent.children[call]
+            call.parent = None
+        legs, call.legs = call.legs, {}  # so that neither waits for the garbage collector
+        for leg in legs.values():
+            del leg.spoke.legs[leg.id]
+            self.legs -= 1
+            caller.asked -= 1
+            answerer = leg.spoke.peer if call.missing is None else None
+        effects.append(Ended(call.operation, call.kind, code, now - call.started, caller.peer, answerer, request_id))
         return legs
 
     def _abort(self, legs: dict[str, Leg], reason: str, now: float, effects: list[Effect]) -> None:

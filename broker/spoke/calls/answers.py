@@ -120,11 +120,21 @@ class Answers(Part):
 
     def requested(self, detail: Any) -> None:
         """call.requested."""
-        effect = self._answering.requested(detail)
-        if isinstance(effect, answering.Start):
-            self._start(effect)
-        elif effect is not None:
-            self._end(effect.detail)
+        start = self._answering.requested(detail)
+        if not isinstance(start, answering.Start):
+            if start is not None:
+                self._end(start.detail)
+            return
+        request_id, operation = start.request_id, start.operation
+        offer = self._offers.get(operation) if start.again is None else self._resume(start)
+        if offer is None:
+            why = f"this spoke does not offer {operation}"
+            self._apply(self._answering.fail(request_id, "OPERATION_NOT_FOUND", why))
+            return
+        call = self._new_call(request_id, operation, start.identity or {})
+        if offer.direct is None or not self._call(offer.direct, call, start):
+            made = cast("Any", offer.handler(start.input, call))
+            self._spawn(self._stream(made, call) if offer.streams else self._respond(made, call), call, start.timeout)
 
     def receive(self, type: str, detail: Any) -> None:
         """call.aborted or call.credit."""
@@ -211,20 +221,6 @@ class Answers(Part):
             error = answering.error_detail(error["requestId"], error["code"], error["message"][: self._max_error // 16])
         self._control("call.error", error)
 
-    def _start(self, start: answering.Start) -> None:
-        offer = self._offers.get(start.operation) if start.again is None else self._resume(start)
-        if offer is None:
-            self._apply(
-                self._answering.fail(
-                    start.request_id, "OPERATION_NOT_FOUND", f"this spoke does not offer {start.operation}"
-                )
-            )
-            return
-        call = self._new_call(start.request_id, start.operation, start.identity or {})
-        if offer.direct is None or not self._call(offer.direct, call, start):
-            made = cast("Any", offer.handler(start.input, call))
-            self._spawn(self._stream(made, call) if offer.streams else self._respond(made, call), call, start.timeout)
-
     # Handlers that cannot wait.
 
     def _call(self, direct: Direct, call: Call, start: answering.Start) -> bool:
@@ -241,7 +237,8 @@ class Answers(Part):
 
     def _called(self, direct: Direct, call: Call, start: answering.Start) -> None:
         current_call.set(call)
-        _current.set(None)  # it is over before anybody can make a call for it
+        if _current.get() is not None:
+            _current.set(None)  # it is over before anybody can make a call for it
         began, code = self._clock.monotonic(), "OK"
         try:
             output = direct(start.input, call)

@@ -27,6 +27,7 @@ from broker.errors import (
     ValidationFailed,
     call_error,
 )
+from broker.loop import push
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import fit
@@ -38,6 +39,10 @@ __all__ = ["Answer", "Calls", "Missing", "RollCall", "Way"]
 MOVED_BYTES: Final = 4_194_304
 """Of items on their way at a time, of all streams that go on by way of the hub: half of what a hub queues for one
 connection. A direct connection makes a stream wait when it is full, a hub ends it."""
+
+BURST: Final = 32
+"""Calls that are sent without waiting for the loop's turn to end. Else all that a program has in flight travel as one
+batch, and of caller, hub and answering spoke only one works at a time."""
 
 QUESTION: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
 """For who wants to know whether the hub answers. Any answer will do, a refusal too: a hub that knows only the
@@ -118,6 +123,8 @@ class Calls(Part):
         """Of calls that did not go to the hub."""
         self._prefix = link.chance.randbytes(4).hex()
         self._count = 0
+        self._burst = 0
+        """Calls since the last answer or push."""
         self._alarm = Alarm(link.clock, self._tick)
         """For local deadlines. They are late by design: the hub's TIMEOUT normally comes first."""
         self.rolls = True
@@ -147,10 +154,10 @@ class Calls(Part):
         """``result``: the type that its answer is read as."""
         request_id = self._next_id()
         self._start(request_id, operation, input, timeout, parent=parent, way=way)
-        future: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         self._results[request_id] = future
         try:
-            return _read(operation, await future, result)
+            return await future if result is None else _read(operation, await future, result)
         finally:
             self._results.pop(request_id, None)
             if future.cancelled() or not future.done():
@@ -258,6 +265,7 @@ class Calls(Part):
 
     def receive(self, type: str, detail: Any) -> None:
         """call.responded, call.completed or call.error."""
+        self._burst = 0
         if effects := self._caller.on(type, detail, self._clock.monotonic()):
             self._apply(effects)
         else:
@@ -355,7 +363,12 @@ class Calls(Part):
                 why = f"there is no connection to the hub: {failure}"
                 raise HubAway(f"{operation} was not asked, {why}", retryable=failure.retryable)
             raise ExecutionFailed(f"{operation} was not asked: the queue to the hub is full", retryable=True)
-        self._alarm.set(self._caller.next_deadline())
+        if self._caller.last_deadline < self._alarm.due:
+            self._alarm.set(self._caller.next_deadline())
+        self._burst += 1
+        if self._burst == BURST:
+            self._burst = 0
+            push()
 
     def _give_up(self, request_id: str) -> None:
         self._apply(self._caller.give_up(request_id, "the caller stopped waiting"))
@@ -367,22 +380,19 @@ class Calls(Part):
 
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
         for effect in effects:
-            match effect:
-                case caller.Resolved(request_id, output):
-                    self._resolve(request_id, output)
-                case caller.Item():
-                    if (stream := self._streams.get(effect.request_id)) is not None:
-                        stream.items.append(effect)
-                        stream.wake()
-                case caller.Finished():
-                    if (stream := self._streams.get(effect.request_id)) is not None:
-                        stream.done = effect
-                        stream.wake()
-                case caller.Failed(request_id, code, message, details):
-                    self._fail(request_id, call_error(code, message, details))
-                case caller.Send():
-                    way = self._ways.get(effect.detail["requestId"])
-                    (self._control if way is None else way.control)(effect.type, effect.detail)
+            if type(effect) is caller.Resolved:  # no `match`: a class pattern costs as much as four functions
+                self._resolve(effect.request_id, effect.output)
+            elif type(effect) is caller.Item and (stream := self._streams.get(effect.request_id)) is not None:
+                stream.items.append(effect)
+                stream.wake()
+            elif type(effect) is caller.Finished and (stream := self._streams.get(effect.request_id)) is not None:
+                stream.done = effect
+                stream.wake()
+            elif type(effect) is caller.Failed:
+                self._fail(effect.request_id, call_error(effect.code, effect.message, effect.details))
+            elif type(effect) is caller.Send:
+                way = self._ways.get(effect.detail["requestId"])
+                (self._control if way is None else way.control)(effect.type, effect.detail)
 
     def _resolve(self, request_id: str, output: Any) -> None:
         future = self._results.get(request_id)

@@ -237,7 +237,8 @@ class Link:
                 size=len(frame),
                 limit=limit,
             )
-        self._pay()
+        if self._owed is not None:
+            self._pay()
         # Before the hub has registered nobody would be told that the connection went, and with it the call.
         return self._registered and self.send_calls([frame])
 
