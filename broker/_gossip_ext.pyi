@@ -13,7 +13,7 @@ __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
     "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Endpoint", "Frames", "Group", "Overview", "Relay",
     "Swarm", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id", "open_batch",
-    "runtime_stats", "sign", "start_thread", "topic_id", "verify",
+    "run_parts", "runtime_stats", "sign", "start_thread", "topic_id", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -60,6 +60,12 @@ def topic_id(realm_secret: bytes, topic: str, generation: int) -> bytes:
 
 def event_hash(message: bytes) -> bytes:
     """BLAKE3 of an event as it travels, 32 bytes."""
+
+def run_parts(
+    frames: list[bytes], start: int, stop: int, sequence: tuple[str, str, str], first: int
+) -> tuple[int, bytes]:
+    """How many of ``frames[start:stop]`` are the events of ``sequence`` (topic, author, epoch) from ``first`` on, in
+    the shape that orjson gives them and of at most 16 KiB, and their parts as a swarm gives those of a batch."""
 
 def open_batch(
     topic: str, data: bytes, hubs: Sequence[str] = ...

@@ -13,7 +13,7 @@ mod wire;
 #[pyo3::pymodule]
 mod _gossip_ext {
     #[pymodule_export]
-    use crate::python::batch::{event_hash, open_batch, topic_id};
+    use crate::python::batch::{event_hash, open_batch, run_parts, topic_id};
     #[pymodule_export]
     use crate::python::endpoint::{Endpoint, arrived};
     #[pymodule_export]

@@ -128,3 +128,45 @@ pub fn open_batch<'py>(
     let epoch = batch::epoch_text(header.epoch);
     Ok((header.author.to_string(), epoch, header.first, frames))
 }
+
+/// Bytes of a frame above which reading it alone costs no more than looking into it here.
+const RUN_FRAME_BYTES: usize = 16_384;
+
+/// What [`parts`] gives of a batch, of frames that came by stream: of as many of `frames[start:stop]` as are this
+/// sequence's events from `first` on.
+#[pyfunction]
+#[pyo3(signature = (frames, start, stop, sequence, first))]
+pub fn run_parts<'py>(
+    frames: &Bound<'py, PyList>,
+    start: usize,
+    stop: usize,
+    sequence: (String, String, String),
+    first: u64,
+) -> PyResult<(usize, Bound<'py, PyBytes>)> {
+    let (topic, author, epoch) = sequence;
+    let template = Template::new(&topic, author, epoch);
+    let (mut count, mut text) = (0, vec![b'[']);
+    for (at, seq) in (start..stop.min(frames.len())).zip(first..u64::MAX) {
+        let item = frames.get_item(at)?;
+        let frame: &[u8] = item.extract()?;
+        if frame.len() > RUN_FRAME_BYTES {
+            break;
+        }
+        let Some((detail, tail)) = template.split(frame, seq) else {
+            break;
+        };
+        let (detail, tail) = (&frame[detail], &frame[tail]);
+        if !event::parts(detail, tail) {
+            break;
+        }
+        if count > 0 {
+            text.push(b',');
+        }
+        for part in [detail, b",{", event::added(tail), b"}"] {
+            text.extend_from_slice(part);
+        }
+        count += 1;
+    }
+    text.push(b']');
+    Ok((count, PyBytes::new(frames.py(), &text)))
+}
