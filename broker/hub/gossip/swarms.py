@@ -35,6 +35,7 @@ from broker.protocol.gossip.references import Frame
 from broker.protocol.registration import GossipPlace
 from broker.protocol.topics.names import matches
 from broker.protocol.topics.sequence import Sequences
+from broker.protocol.wire import HUB_TOPICS
 from broker.transport import Transport
 
 __all__ = ["Swarms"]
@@ -123,7 +124,7 @@ class Swarms(Part):
 
     def choice(self, topic: str) -> Choice:
         """What the config says of a topic; of several patterns the longest."""
-        if topic in self._given_up:
+        if topic in self._given_up or topic.startswith(HUB_TOPICS):
             return "stream"
         found = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
         return self._config.carriers[max(found, key=len)] if found else self._config.carrier
@@ -137,6 +138,8 @@ class Swarms(Part):
     def open(self, channel: Channel, *, shared: bool = False) -> TopicSwarm | None:
         """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
         ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream."""
+        if channel.topic.startswith(HUB_TOPICS):
+            return None
         swarm, choice = self.by_topic.get(channel.topic), self.choice(channel.topic)
         if swarm is not None and shared and swarm.handle is None:
             swarm.begin(self._clock.monotonic())  # it ended a moment ago

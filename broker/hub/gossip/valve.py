@@ -25,7 +25,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel, Intake
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS
-from broker.protocol.gossip.line import AHEAD, PROOF, Line, Reading
+from broker.protocol.gossip.line import AHEAD, PROOF, QUICK, Line, Reading
 from broker.transport import Transport
 
 __all__ = ["Valve"]
@@ -36,7 +36,7 @@ MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 """Of all topics: the full windows of eight authors. A topic that brings more is let in."""
 UNWATCHED: Final = 4 * 1024 * 1024
 """Bytes until the next look where the line is not what is short: who is slow is a reader of the ring by then."""
-POLL: Final = 0.002
+POLL: Final = 0.004
 POLL_SWARM: Final = 0.02
 """Seconds between looks while something waits for streams, and for a swarm."""
 JOIN: Final = 3.0
@@ -179,7 +179,7 @@ class Valve(Part, Intake):
         channel = backlog.channel
         line, full = self._look(backlog, now)
         if not full and self._swarm(channel.topic) is None:
-            return line.room
+            return line.room if line.rate < QUICK else UNWATCHED
         if (swarm := self._swarms.open(channel)) is None:
             return UNWATCHED
         backlog.swarm, backlog.full_at, backlog.until = swarm, now, now + JOIN

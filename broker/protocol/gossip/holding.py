@@ -11,7 +11,7 @@ Rules:
    acknowledged. A message that is full has no reason to wait (its author looks at that).
 
 Not here: how much an author may have under way at all (pacing.py), and the few ms in which a flood makes a batch
-(gossip_ext/src/pace.rs).
+(gossip_ext/src/wire/pace.rs).
 """
 
 from __future__ import annotations

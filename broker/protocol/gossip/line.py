@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-__all__ = ["AHEAD", "PROOF", "Line", "Reading"]
+__all__ = ["AHEAD", "PROOF", "QUICK", "Line", "Reading"]
 
 AHEAD: Final = 16_384
 """Bytes for each subscriber: about what QUIC sends before it knows anything of a path."""
@@ -64,7 +64,7 @@ class Line:
     @property
     def room(self) -> int:
         """Bytes that the streams may be given now."""
-        return AHEAD + int(max((one.carried - one.unsent for one in self._probes.values()), default=0))
+        return AHEAD + round(max((one.carried - one.unsent for one in self._probes.values()), default=0))
 
     @property
     def rate(self) -> float:
