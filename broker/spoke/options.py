@@ -52,6 +52,8 @@ class SpokeOptions:
     """URLs of relays to be reachable through, beside those of the ticket, which are used by themselves."""
     relay_ca: Path | str | None = None
     """PEM file of the authorities that sign the relays' certificates. None: those that browsers believe."""
+    hub_ca: Path | str | None = None
+    """The same for a hub that is dialled by a ``wss://`` URL. None: those of the system, or of ``SSL_CERT_FILE``."""
     subscription_events: int = 4_096
     """A subscription's queue: from here on its policy applies."""
 

@@ -28,7 +28,7 @@ from broker.spoke.direct.directs import Neighbour
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.life import Life
 from broker.spoke.link.draining import LEAVE_TIMEOUT
-from broker.spoke.link.network import Network, iroh
+from broker.spoke.link.network import Network, by_ticket
 from broker.spoke.names.presence import Will
 from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
@@ -58,7 +58,7 @@ class Spoke(Offering):
         options: SpokeOptions | None = None,
         presence: bool = False,
         will: Will | None = None,
-        network: Network = iroh,
+        network: Network = by_ticket,
         clock: Clock | None = None,
         chance: Random | None = None,
     ) -> None:
@@ -168,9 +168,10 @@ class Spoke(Offering):
         Does nothing if it has begun already. Inside a running loop.
 
         ``ticket`` may be ``"@FILE"``, here and in :meth:`run` and :func:`connect`, which wait for the file. When a hub
-        is gone and another one has written its ticket there, this spoke goes to that one."""
+        is gone and another one has written its ticket there, this spoke goes to that one. It may also be a hub's
+        ``wss://`` URL."""
         file = TicketFile.named(ticket)
-        parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.decode(ticket)
+        parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(ticket)
         self._live()
         hub = self._link.hubs.own
         if hub is None:
@@ -449,7 +450,7 @@ async def connect(
     direct: bool | None = None,
     presence: bool = False,
     will: Will | None = None,
-    network: Network = iroh,
+    network: Network = by_ticket,
 ) -> AsyncIterator[Spoke]:
     """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
     the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).

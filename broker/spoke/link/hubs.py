@@ -13,7 +13,7 @@ from typing import Any, Final
 from broker.address_book import AddressBook
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import ANYBODY, Ticket
 from broker.ticket_file import TicketFile
 
 __all__ = ["KnownHubs"]
@@ -57,11 +57,13 @@ class KnownHubs:
             ticket = self._file.read()
             if ticket.node_id != self.own:
                 log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
+            if ticket.node_id != self.own or ticket.url:
                 self.given(ticket, self._file)
 
     def invite_for(self, node_id: str) -> str | None:
         """The secret of the ticket, for the hub that it names."""
-        return self._hubs[node_id].secret if node_id == self.own else None
+        own = self.own
+        return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
 
     def nth(self, turn: int) -> Ticket:
         """One after the other, each with all addresses that it may have."""
@@ -73,7 +75,9 @@ class KnownHubs:
         return Ticket(given.node_id, addrs, relays)
 
     def realm(self, detail: Any) -> None:
-        """The hub tells where the realm's other hubs are."""
+        """The hub tells where the realm's other hubs are. Who came by a URL cannot go there."""
+        if self.own == ANYBODY:
+            return
         places = detail.get("hubs") if isinstance(detail, dict) else None
         for place in (places if isinstance(places, list) else [])[:MAX_HUBS]:
             with contextlib.suppress(TicketError):  # another version's idea of a place

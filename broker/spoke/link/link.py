@@ -282,8 +282,8 @@ class Link:
 
     def send_datagram(self, payload: bytes) -> bool:
         """False: there is no hub, or no room. EventTooLarge names what the path takes."""
-        conn, endpoint = self._conn, self.endpoint
-        return self._registered and conn is not None and endpoint is not None and endpoint.send_datagram(conn, payload)
+        conn, way = self._conn, self.transport
+        return self._registered and conn is not None and way is not None and way.send_datagram(conn, payload)
 
     def fail(self, error: FrameError) -> None:
         """Ends the connection: the peer broke the rules."""

@@ -7,12 +7,14 @@ from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.border import Handler, SwarmHandler, attach
+from broker.clock import SystemClock
 from broker.protocol.ticket import Ticket
 from broker.relays import read_authorities, way
 from broker.spoke.options import SpokeOptions
 from broker.transport import Transport
+from broker.transport.base import Bounds
 
-__all__ = ["Bound", "Network", "iroh"]
+__all__ = ["Bound", "Network", "by_ticket", "iroh"]
 
 INBOX_BYTES: Final = 131_072
 """Read ahead of the program. Some hundred events: more leave the processor's cache before they are read (measured: 2.9
@@ -28,11 +30,23 @@ class Bound(NamedTuple):
     close: Callable[[float], None]
     """Ends it, with so many seconds for goodbyes. It may be called twice."""
     endpoint: ext.Endpoint | None = None
-    """Without one there is no gossip, no direct connection, no datagram and no relay."""
+    """Without one there is no gossip, no direct connection and no relay."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], Bound]
 """Binds an identity's secret, for the way to a ticket's hubs (None: it waits to be dialled)."""
+
+
+def by_ticket(
+    secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
+) -> Bound:
+    """WebSocket for a URL, else iroh."""
+    if ticket is None or ticket.url is None:
+        return iroh(secret, options, ticket, handler, swarms)
+    from broker.transport.websocket.client import WebSocketClient  # who never dials a URL does not load picows
+
+    client = WebSocketClient(secret, SystemClock(), Bounds(options.max_frame_bytes), ca=options.hub_ca)
+    return Bound(client, client.attach(handler), client.close)
 
 
 def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler) -> Bound:
