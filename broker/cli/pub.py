@@ -28,6 +28,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
+from broker.protocol.topics.keeping import event_options
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -57,6 +58,10 @@ def pub(
         float | None, typer.Option("--rate", metavar="N", min=0.001, help="Events a second.", show_default=False)
     ] = None,
     carrier: CarrierOption = "auto",
+    event_key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="A named subscription handles events of one key in order.")
+    ] = None,
+    ttl: Annotated[float | None, typer.Option(metavar="S", help="Seconds after which the hub has it no more.")] = None,
     timeout: Annotated[
         float, typer.Option("--timeout", metavar="S", min=0.001, help="Seconds to wait for the hub's acknowledgement.")
     ] = 60.0,
@@ -73,6 +78,10 @@ def pub(
     --carrier datagram each is sent once, and nobody acknowledges it."""
     if data is not None and file is not None:
         raise UsageError("give the event as DATA or a --file of them, not both")
+    try:
+        options = event_options(event_key, ttl, carrier)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     common = Common.start(
         json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
     )
@@ -82,7 +91,7 @@ def pub(
         events = json_lines(file, Progress.on_terminal(file, quiet=json))
     else:
         events = _one(read_json(data, "DATA"))
-    publishing = _Publishing(topic, carrier, rate, timeout)
+    publishing = _Publishing(topic, carrier, rate, timeout, options)
     return run(_pub(common, ticket, events, publishing, drain_timeout))
 
 
@@ -98,6 +107,7 @@ class _Publishing:
     carrier: Carrier
     rate: float | None
     timeout: float
+    options: dict[str, Any]
     count: int = 0
     first: int = 0
     last: int = 0
@@ -121,7 +131,9 @@ class _Publishing:
         self.dropped = spoke.counts()["datagrams_unsent"]
 
     async def _one(self, spoke: Spoke, detail: Any) -> None:
-        self.epoch, seq = await spoke.publish(self.topic, detail, carrier=self.carrier, timeout=self.timeout)
+        self.epoch, seq = await spoke.publish(
+            self.topic, detail, carrier=self.carrier, timeout=self.timeout, **self.options
+        )
         self.count += 1
         self.first, self.last = self.first or seq, seq
         if self.carrier == "datagram" and self.count % DATAGRAMS_A_TURN == 0:

@@ -68,7 +68,10 @@ def sub(
     since: Annotated[
         str | None,
         typer.Option(
-            "--since", metavar="SEQ|start", help="From this seq of each author on. \\[default: now]", show_default=False
+            "--since",
+            metavar="SEQ|start|last",
+            help="From this seq of each author on; last: from each topic's newest event. \\[default: now]",
+            show_default=False,
         ),
     ] = None,
     carrier: CarrierOption = "auto",
@@ -109,13 +112,15 @@ def sub(
     return run(main())
 
 
-def _since(text: str | None) -> Literal["start"] | int | None:
+def _since(text: str | None) -> Literal["start", "last"] | int | None:
     if text is None:
         return None
     if text == "start":
         return "start"
+    if text == "last":
+        return "last"
     if not text.isascii() or not text.isdigit() or int(text) < 1:
-        raise UsageError(f"--since {text}: give a seq from 1, or start")
+        raise UsageError(f"--since {text}: give a seq from 1, or start, or last")
     return int(text)
 
 

@@ -134,6 +134,7 @@ async def test_who_hears_a_swarm_gets_its_mark_also_when_nothing_more_comes() ->
         spokes(hub.ticket, "sub") as (sub,),
         sub.subscribe("a") as events,
     ):
+        await until(lambda: events.placed)
         await pub.publish("a", 0)
         await pub.flush()
         assert len(await take(events, 1)) == 1

@@ -279,7 +279,7 @@ async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_whe
 
 @pytest.mark.parametrize("wrong", [{"policy": "foo"}, {"since": "begin"}])
 def test_what_a_subscription_cannot_be_told(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=r"block, drop_oldest, disconnect; since a seq, 'start', positions or None"):
+    with pytest.raises(ValueError, match=r"block, drop_oldest, disconnect; since a seq, 'start', 'last', positions"):
         Spoke().subscribe(T, **wrong)
 
 

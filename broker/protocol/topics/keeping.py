@@ -67,11 +67,13 @@ def ttl_of(meta: Mapping[str, Any]) -> float | None:
     return ttl if isinstance(ttl, int | float) and not isinstance(ttl, bool) and 0 <= ttl <= MAX_TTL else None
 
 
-def event_options(key: object, ttl: object) -> dict[str, Any]:
+def event_options(key: object, ttl: object, carrier: str) -> dict[str, Any]:
     """What an author adds to an event's meta; None is left out. ValueError says what is wrong."""
     meta = {name: value for name, value in (("key", key), ("ttl", ttl)) if value is not None}
     if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY):
         raise ValueError(f"key {key!r:.60}: a string of 1 to {MAX_KEY} characters")
     if ttl is not None and ttl_of(meta) is None:
         raise ValueError(f"ttl {ttl!r:.60}: seconds from 0 to {MAX_TTL}")
+    if meta and carrier == "datagram":
+        raise ValueError("a datagram is not kept, so it has neither key nor ttl")
     return meta

@@ -131,9 +131,15 @@ class Publication:
         )
 
     def publish(
-        self, detail: Any, ts_ms: int | None = None, id: str | None = None, *, traceparent: str | None = None
+        self,
+        detail: Any,
+        ts_ms: int | None = None,
+        id: str | None = None,
+        *,
+        traceparent: str | None = None,
+        more: dict[str, Any] | None = None,
     ) -> bytes:
-        """Number an event and keep it; returns the message to send (no length header).
+        """Number an event and keep it; returns the message to send (no length header). ``more``: for its meta.
 
         ValueError for what JSON cannot carry, and EventTooLarge: neither takes a number. RuntimeError when `full`.
         """
@@ -147,6 +153,8 @@ class Publication:
             meta["ts"] = ts_ms
         if traceparent is not None:
             meta["traceparent"] = traceparent
+        if more:
+            meta |= more
         frame = encode(self.topic, detail, meta)
         size = len(frame)
         if size > self._max_event_bytes:

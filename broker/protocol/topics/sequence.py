@@ -109,7 +109,7 @@ class Sequences(Generic[T]):
             self._base = 0
         elif isinstance(since, int):
             self._base = max(0, since - 1)
-        elif since is not None:
+        elif isinstance(since, Mapping):
             self._base = 0
             for topic, authors in since.items():
                 if topic == MARKS:

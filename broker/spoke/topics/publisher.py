@@ -20,10 +20,10 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, FrameError
+from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, FrameError, TopicError
 from broker.protocol.topics.names import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import LASTING, CloseCode
 from broker.spoke.link.link import Link
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.outbox import Outbox, Outboxes, wake
@@ -83,6 +83,8 @@ class Publisher(Part):
         self._connected = False
         self.acknowledges = True
         """Whether the hub does."""
+        self._lasting = True
+        self._store_fails: Complaint | None = None
         self._pump_due = False
         self._sending: dict[str, Outbox] = {}
         """Publications that have something to send."""
@@ -93,9 +95,18 @@ class Publisher(Part):
         self.published = self.given_up = self.gone = 0
 
     async def publish(
-        self, topic: str, detail: Any, *, timeout: float | None, stream_only: bool = False, id: str | None = None
+        self,
+        topic: str,
+        detail: Any,
+        *,
+        timeout: float | None,
+        stream_only: bool = False,
+        id: str | None = None,
+        more: dict[str, Any] | None = None,
     ) -> Published:
-        """Waits while the topic's buffer is full (the hub is away, or holds publishers back)."""
+        """Waits while the topic's buffer is full (the hub is away, or holds publishers back). ``more``: its meta."""
+        if more and "ttl" in more and not self._lasting:
+            raise TopicError(f"{topic}: this hub knows no ttl; it takes a newer one", code="NOT_KEPT")
         while True:
             box = self._boxes.get(topic) or await self._open(topic, timeout)
             if self._leaving:
@@ -110,7 +121,7 @@ class Publisher(Part):
             await self._wait(box.waiters, box.takes, f"event on {topic}", timeout)
         publication = box.publication
         seq = publication.next_seq
-        frame = publication.publish(detail, int(self._clock.time() * 1000), id)
+        frame = publication.publish(detail, int(self._clock.time() * 1000), id, more=more)
         if box not in self._boxes.open:
             self._boxes.look(box)
         if not box.by_swarm:
@@ -126,10 +137,9 @@ class Publisher(Part):
         try:
             settled = await self._boxes.settled(timeout)
         except TimeoutError:
-            raise CallTimeout(
+            raise self._late(
                 f"the hub has not acknowledged {self.unacknowledged} events within {timeout} s; "
-                "they are kept and go on being sent while this spoke runs",
-                details={"unacknowledged": self.unacknowledged},
+                "they are kept and go on being sent while this spoke runs"
             ) from None
         self._raise_refused()
         if not settled:
@@ -141,6 +151,11 @@ class Publisher(Part):
         self._leaving = True
         if not self._closed:
             await self._boxes.settled(None)
+
+    def _late(self, message: str) -> CallTimeout:
+        if self._store_fails is not None:
+            message += f"\nthe hub's store fails: {self._store_fails.message}"
+        return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
     def _raise_too_large(self) -> None:
         if self._too_large is not None:
@@ -164,6 +179,7 @@ class Publisher(Part):
         acknowledge is sent everything once, from the first event not yet sent."""
         acknowledges, max_frame_bytes = "topic.ack" in hub.said.capabilities, hub.max_frame_bytes
         self._connected, self.acknowledges = True, acknowledges
+        self._lasting, self._store_fails = LASTING in hub.said.capabilities, None
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
         for box in self._boxes.values():
             self._limit(box, max_frame_bytes)
@@ -205,6 +221,8 @@ class Publisher(Part):
         box.holding.acknowledged(seq, self._clock.monotonic())
         if box.publication.ack(seq) or window == 0:  # 0: it has heard all that it let go, and others have not
             box.acked_at = self._clock.monotonic()
+            if self._store_fails is not None and self._store_fails.about == topic:
+                self._store_fails = None
         self._room_made(box)
         if box.by_swarm or box.held_from is not None:
             self._schedule(box)
@@ -282,6 +300,8 @@ class Publisher(Part):
     def complained(self, complaint: Complaint) -> None:
         """The hub takes no events on this topic. They are not kept: that would fill the buffer and wait for ever."""
         code, message, topic, action = complaint
+        if code == "STORE_FAILS":
+            self._store_fails = complaint
         if code in REFUSALS and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
             box.refused = f"{code}: {message}"
             box.unsent.clear()
@@ -362,10 +382,9 @@ class Publisher(Part):
                     waiters.append(waiter := asyncio.get_running_loop().create_future())
                     await waiter
         except TimeoutError:
-            raise CallTimeout(
+            raise self._late(
                 f"no room for another {what} within {timeout} s: {self.unacknowledged} wait for the "
-                "hub's acknowledgement; it is away, or a slow subscriber holds publishers back",
-                details={"unacknowledged": self.unacknowledged},
+                "hub's acknowledgement; it is away, or a slow subscriber holds publishers back"
             ) from None
 
     def _room_made(self, box: Outbox) -> None:

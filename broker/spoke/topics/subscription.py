@@ -44,7 +44,7 @@ __all__ = ["Policy", "Since", "Subscription"]
 log = logging.getLogger("broker.spoke")
 
 Policy = Literal["block", "drop_oldest", "disconnect"]
-Since = Literal["start"] | int | Positions | None
+Since = Literal["start", "last"] | int | Positions | None
 
 UNDER_WAY = 65_536
 """Events that a full queue still takes after the hub was asked to pause: more small ones than the hub's lane, QUIC's
@@ -120,8 +120,8 @@ class Subscription:
     ) -> None:
         """``gap_patience``: seconds, by topic, before a gap there is asked for. ``gossip``: it begins when the swarms
         of its topics are heard. ``only_datagrams``: events of sequences are nothing to it."""
-        if policy not in get_args(Policy) or not (since in (None, "start") or isinstance(since, int | Mapping)):
-            allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', positions or None"
+        if policy not in get_args(Policy) or not (since in (None, "start", "last") or isinstance(since, int | Mapping)):
+            allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', 'last', positions or None"
             raise ValueError(f"policy {policy!r} since {since!r}: a subscription has {allowed}")
         self.patterns = tuple(dict.fromkeys(patterns))
         self.since, self.policy, self.patience = since, policy, patience
@@ -169,6 +169,8 @@ class Subscription:
         """Lost events that the log has heard of."""
         self._fell_behind = False
         """Since then."""
+        self._removed_for = ""
+        """The hub's word for the last loss, if it had one."""
         self.why = ""
         """Why the verdict is ``unknown`` for good, in words; empty if it is not."""
         self.dropped = 0
@@ -496,9 +498,10 @@ class Subscription:
             key = topic, author, epoch
             self._early[key] = max(seq, self._early.get(key, 0))
 
-    def lost(self, topic: str, author: str, epoch: str, first: int, last: int, now: float) -> None:
+    def lost(self, topic: str, author: str, epoch: str, first: int, last: int, now: float, why: str = "") -> None:
         """Nobody has this range any more."""
         if self.placed:
+            self._removed_for = why
             self._release(self._sequences.lost(topic, author, epoch, first, last, now))
             self._mind_losses()
 
@@ -581,6 +584,7 @@ class Subscription:
         lost = self.summary.lost
         if lost > self._told:
             why = "its reader was too slow for them" if self._fell_behind else "the hub has them no more"
+            why += f" ({self._removed_for})" if self._removed_for else ""
             log.warning("%d events of %s are lost: %s", lost - self._told, ", ".join(self.patterns[:5]), why)
             self._told, self._fell_behind = lost, False
 

@@ -17,7 +17,7 @@ from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.sequence import Repair
-from broker.protocol.wire import BEGIN, CloseCode
+from broker.protocol.wire import BEGIN, LASTING, CloseCode
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.subscription import Mark, Policy, Subscription
 
@@ -35,6 +35,9 @@ ROUTES = 10_000
 
 RUN_EVENTS = 1_024
 """Events handled as one: enough that what is done once does not count, few beside a subscription's queue."""
+
+MAX_WHY = 16
+"""Characters of the hub's word for a loss."""
 
 REFUSALS = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
@@ -72,7 +75,7 @@ class Subscriptions(Part):
         self._datagram_routes: dict[str, list[Subscription]] = {}
         self._woken: dict[Subscription, None] = {}
         self._alarm = Alarm(clock, self._ask_repairs)
-        self._connected = self._begins = False
+        self._connected = self._begins = self._lasting = False
         self._hub = ""
         self._asked = 0
         self._questions: dict[str, Subscription] = {}
@@ -203,12 +206,12 @@ class Subscriptions(Part):
     def hub_up(self, hub: Welcome) -> None:
         """Subscribes again, from where each subscription is."""
         self._connected, self._hub, self._begins = True, hub.node_id, BEGIN in hub.said.capabilities
-        self.frame_bytes = hub.max_frame_bytes
+        self.frame_bytes, self._lasting = hub.max_frame_bytes, LASTING in hub.said.capabilities
         self._paused.clear()
         self._questions.clear()
         self._named.clear()
         now = self.clock.monotonic()
-        for subscription in self._all:
+        for subscription in list(self._all):
             subscription.questions.clear()
             if subscription.placed:
                 subscription.resumed(now, anew=True)
@@ -345,7 +348,7 @@ class Subscriptions(Part):
             raise FrameError("topic.lost needs an integer 'to'", close_code=CloseCode.BAD_MESSAGE)
         now = self.clock.monotonic()
         for subscription in self._route(topic):
-            subscription.lost(topic, author, epoch, first, last, now)
+            subscription.lost(topic, author, epoch, first, last, now, str(detail.get("why", ""))[:MAX_WHY])
             self._woken[subscription] = None
 
     def on_batch(self) -> None:
@@ -362,6 +365,10 @@ class Subscriptions(Part):
 
     def _go_on(self, subscription: Subscription, some: Iterable[str] | None = None, *, exact: bool = False) -> None:
         """Subscribes from where it is, or where it is to begin. ``some``: of its patterns; all of them if not given."""
+        if subscription.since == "last" and not self._lasting and not (self._begins and subscription.placed):
+            self.end(subscription)
+            subscription.finish(TopicError("this hub knows no last values; it takes a newer one", code="NOT_KEPT"))
+            return
         if self._begins:
             since, again = subscription.asks(exact=exact)
             self._subscribe(subscription, {"since": since, "again": again}, some)
