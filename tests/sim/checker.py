@@ -148,6 +148,9 @@ class Checker:
         """When a hub first had them."""
         self.taken_by: dict[str, int] = {}
         """Events, by the hub's process."""
+        self.stored: dict[Key, set[int]] = {}
+        self.stores_all = False
+        """Every topic is kept, and none ended for room."""
         self.acked: dict[Key, int] = {}
         self.gone: dict[Key, set[int]] = {}
         """What was lost before any hub had it: it went into a swarm while no hub was there, and its author threw it
@@ -196,6 +199,9 @@ class Checker:
         missing -= self.waiting.get(key, set())
         if missing:
             raise Failure(f"{_name(key)}: acknowledged up to {seq}, and no hub ever had {sorted(missing)[:5]}")
+        unstored = set(range(before + 1, seq + 1)) - self.stored.get(key, set()) - self.gone.get(key, set())
+        if self.stores_all and unstored:
+            raise Failure(f"{_name(key)}: acknowledged up to {seq}, and no disk has {sorted(unstored)[:5]}")
         self.acked[key] = max(seq, self.acked.get(key, 0))
 
     def waits(self, key: Key, numbers: Iterable[int]) -> None:

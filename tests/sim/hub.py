@@ -27,6 +27,7 @@ from broker.hub.realm.realm import Realm
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.marks import Marks
 from broker.hub.wiring import HubRouter, Machines
+from broker.keys import HubState
 from broker.protocol.calls.table import CallTable, Effect, Ended
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.wire import CloseCode
@@ -37,6 +38,7 @@ from tests.sim.gossip import Gossip, open_batch
 from tests.sim.network import Wire
 from tests.sim.recorders import RecordedRing, recorders
 from tests.sim.scenario import Rings
+from tests.sim.store import Disk
 from tests.sim.world import Failure, Process
 
 __all__ = ["SimHub"]
@@ -55,6 +57,7 @@ def config(rings: Rings, scopes: Mapping[str, ScopeConfig], nodes: Mapping[str, 
             "carrier": rings.carrier,
             "uplink_bytes": rings.uplink,
             "most_topics": rings.topics,
+            "keep": TopicsConfig(keep=dict(rings.disk.keep if rings.disk else ())).keep,
         }
     )
     return HubConfig.model_construct(
@@ -90,11 +93,13 @@ class SimHub(Process):
         checker: Checker,
         dial: Callable[[SimHub, int, str], None],
         realm: Mapping[str, Any] | None = None,
+        disk: Disk | None = None,
     ) -> None:
         super().__init__(gossip.world, name, offset=1_000.0 if kept is None else kept._offset + 1_000.0)
         self.node_id, self._asks, self._checker = node_id, asks, checker
         self.last_mark: tuple[str, int] | None = None
         """What it kept when it ended in order."""
+        self.disk = disk if kept is None else kept.disk
         self.repairs = 0
         """Questions that came."""
         self.endpoint = SimEndpoint(self, node_id, gossip)
@@ -124,11 +129,12 @@ class SimHub(Process):
             ticket=lambda _secret: self.place,
             admissions=None if kept is None else kept.admission._state,
             machines=machines,
+            store=self.disk and self.disk.opened_by(self),
+            last=HubState(port=7, mark=kept.last_mark, life=kept.router.topics.marks.life) if kept else HubState(),
         )
         self.admission = router.admission
         if kept is not None:
             router.topics.reservations.expect(config.topics.patience)
-            router.topics.marks.restarted(kept.last_mark)
         self._record(router.topics.marks)
         self.endpoint.of_swarms = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
@@ -138,6 +144,8 @@ class SimHub(Process):
         """The judge is told what each mark stands for, and with which one a subscribe is answered."""
         whole, now, answer = self._checker.whole, marks.now, marks.answer
         whole.begins(self.name, marks.life)
+        if self.disk is not None:
+            whole.of_hub[self.name].restored(self.disk.ever, self.router.topics.kept.keep_of)
 
         def marked() -> int:
             number = now()
@@ -223,6 +231,8 @@ class SimHub(Process):
             return f"{self.name}: is without the hubs {away}"
         if over := [conn for conn, wire in self.endpoint.wires.items() if wire.over]:
             return f"{self.name}: has not heard that {over} ended"
+        if router.topics.kept.waiting:
+            return f"{self.name}: {router.topics.kept.waiting} bytes wait for its store"
         for topic, channel in router.topics.channels.items():
             if channel.ring.readers or channel.pending or channel.unacked:
                 return f"{self.name}: {topic} has {channel.ring.readers} readers, {channel.unacked} unacknowledged"
@@ -246,7 +256,9 @@ class SimHub(Process):
             raise Failure(f"{self.name} counts {published} published, and took {taken}")
         if delivered != self.endpoint.handed:
             raise Failure(f"{self.name} counts {delivered} delivered, and handed over {self.endpoint.handed}")
-        if lost < self.endpoint.handed_lost:
+        # A reader behind what a store has removed is named all of that, and counted what it missed.
+        removed = self.disk is not None and any(self.router.topics.kept.rules.values())
+        if lost < self.endpoint.handed_lost and not removed:
             raise Failure(f"{self.name} counts {lost} lost, and named {self.endpoint.handed_lost}")
         if not totals.repairs_served <= self.repairs:
             raise Failure(f"{self.name} counts {totals.repairs_served} repairs, and was asked {self.repairs} times")

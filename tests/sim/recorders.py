@@ -194,6 +194,6 @@ class RecordedRing(Ring):
 
     def check(self) -> None:
         events, size = 2 * self._capacity_events, 2 * self._capacity_bytes
-        if len(self) > max(1, events) or (self.bytes > size and len(self) > 1):
+        if self.first_index < self.stored and (len(self) > max(1, events) or (self.bytes > size and len(self) > 1)):
             held = f"{len(self)} events, {self.bytes} B"
             raise Failure(f"the ring of {self.topic} holds {held}; its bounds are {events}, {size}")

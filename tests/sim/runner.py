@@ -21,6 +21,7 @@ from tests.sim.network import Network
 from tests.sim.scenario import TOPICS, Action, Rings, Scenario, SpokeSpec, SubSpec, draw
 from tests.sim.spoke import SimSpoke
 from tests.sim.stage import stage
+from tests.sim.store import Disk
 from tests.sim.world import Failure, World
 
 __all__ = ["Run", "run"]
@@ -53,6 +54,8 @@ class Run:
         self.checker, self.asks = Checker(self.world, self.gossip.given), Asks(self.world)
         stands = {"freeze", "split"} & scenario.disturbed()
         self.checker.excused = self.asks.excused = bool(stands) or scenario.weather.loss > 0.1
+        disk = scenario.rings.disk
+        self.checker.stores_all = bool(disk) and all(rule for _, rule in disk.keep) and self.topics_stay()
         self.specs = {one.name: one for one in scenario.spokes}
         self.node_ids = {one.name: f"{int(one.name[1:]):064x}" for one in scenario.spokes}
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
@@ -85,6 +88,7 @@ class Run:
             checker=self.checker,
             dial=self._hub_dials,
             realm=realm,
+            disk=(spec := self.scenario.rings.disk) and Disk(spec, self.world.chance("disk", name), self.checker),
         )
 
     def _start_spoke(self, spec: SpokeSpec, before: SimSpoke | None = None, *, memory: bool = False) -> None:
@@ -390,6 +394,8 @@ class Run:
         for hub in self.hubs.values():
             hub.counted(self.checker.taken_by.get(hub.name, 0))
         self._agreed()
+        if (disk := self.scenario.rings.disk) and not disk.keep and len(self.hubs) == 1 and self.remembers():
+            self._kept()
         broke = self.scenario.disturbed() or any(spoke.breaks for spoke in self.spokes.values())
         self.asks.judge(callers_saw=not broke and "not sent" not in self.asks.counts)
         splits = [one for one in self.scenario.actions if one.kind == "split"]
@@ -397,6 +403,16 @@ class Run:
         # Hubs may be apart for longer than a hole is asked for: what is on the other side alone is lost, by name.
         if self.scenario.gentle and not apart and not self.scenario.disturbed() & {"crash", "restart", "ban"}:
             self._whole()
+
+    def _kept(self) -> None:
+        """A hub that keeps everything has no gap, and to a spoke that waits for all names nothing lost that it has."""
+        hasty = {one.host for one in self.checker.readings if one.policy != "block"}
+        for one in self.checker.readings:
+            if one.sub.why:
+                raise Failure(f"{one.name}: all is kept, and it says that {one.sub.why}")
+            for key, numbers in one.told_lost.items() if one.host not in hasty else ():
+                if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):
+                    raise Failure(f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored")
 
     def _agreed(self) -> None:
         """Hubs of one realm know equally far of every sequence: they have it up to there, or know what is lost."""

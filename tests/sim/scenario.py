@@ -24,6 +24,8 @@ LARGE = 0.004
 """The part of all runs that has many spokes."""
 REALM = 0.25
 """The part of those with gossip and few spokes that has two hubs."""
+WITH_DISKS = 1_000_000
+"""From this seed on hubs keep their topics."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -70,6 +72,15 @@ class Action:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskSpec:
+    seconds: float
+    """Half of what a commit or a read takes at most."""
+    fails: float
+    keep: tuple[tuple[str, Any], ...]
+    """``topics.keep``."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Rings:
     """A hub's config, as far as it differs from run to run."""
 
@@ -80,6 +91,7 @@ class Rings:
     uplink: float = 1e6
     """Bytes a second of one topic, above which ``auto`` is gossip."""
     gossips: bool = False
+    disk: DiskSpec | None = None
     topics: int = 100_000
     authors: tuple[int, int, int] = (1_024, 4_096, 64)
     """MAX_AUTHORS, MAX_SILENT and AT_ONCE of protocol/topics/authors.py."""
@@ -132,7 +144,25 @@ def draw(seed: int) -> Scenario:
     one = _with_more(random.Random(f"more/{seed}"), _of_one_hub(seed))
     rng = random.Random(f"realm/{seed}")
     several = one.rings.gossips and len(one.spokes) < 100 and rng.random() < REALM
-    return _of_two_hubs(rng, one) if several else one
+    one = _of_two_hubs(rng, one) if several else one
+    return _with_disks(random.Random(f"disks/{seed}"), one) if seed >= WITH_DISKS else one
+
+
+def _with_disks(rng: random.Random, one: Scenario) -> Scenario:
+    """The same with kept topics, and kills while a commit is under way."""
+    rules = ((), (), (), (("t.>", False),), ((">", {"events": 5}),), (("t", {"age": 2}), ("u", {"bytes": 900})))
+    disk = DiskSpec(
+        seconds=rng.choice((0.001, 0.01, 0.05) if len(one.spokes) < 100 else (0.0001,)),
+        fails=0.0 if one.gentle else rng.choice((0.0, 0.0, 0.1)),
+        keep=() if one.gentle else rng.choice(rules),
+    )
+    published = [it.at for it in one.actions if it.kind == "publish"]
+    kills = [
+        Action(at + one.weather.latency + rng.uniform(0.0, 3 * disk.seconds), "crash", "h1", (0.1, 0.1, False))
+        for at in rng.sample(published, min(len(published), 0 if one.gentle else rng.choice((0, 1, 3))))
+    ]
+    actions = tuple(sorted((*one.actions, *kills), key=lambda it: it.at))
+    return replace(one, rings=replace(one.rings, disk=disk), actions=actions)
 
 
 def _with_more(rng: random.Random, one: Scenario) -> Scenario:

@@ -2,13 +2,13 @@
 
 Its record is what each hub took, in order, and how much of that each mark stands for. Who was told a mark and says
 ``complete`` has had all that was due to it up to there. A hub that was restarted in order goes on with its marks, and
-so does the record; one that was killed has a new life, of which the subscription says that it does not know. Not here:
-single sequences (checker.py).
+so does the record; one that was killed without a disk has a new life, of which the subscription says that it does not
+know. Not here: single sequences (checker.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.protocol.topics.positions import MARKS
@@ -46,6 +46,8 @@ class Life:
         self.marks: dict[int, Span] = {}
         self.again: set[tuple[Key, int]] = set()
         """What was new to it twice: it had forgotten it."""
+        self.void: set[int] = set()
+        """Places of the log that a kill took before they were stored, and so before they were acknowledged."""
         self._sent = 0
         self.known = 0
         """From where on the present process knows it."""
@@ -53,9 +55,12 @@ class Life:
     def took(self, key: Key, seq: int) -> None:
         if (key, seq) in self.place:
             self.again.add((key, seq))
-        else:
+        if (key, seq) not in self.place or self.place[key, seq] in self.void:
             self.place[key, seq] = len(self.log)
             self.log.append((key, seq))
+
+    def restored(self, stored: set[tuple[Key, int]], is_kept: Callable[[str], object]) -> None:
+        self.void |= {at for at, event in enumerate(self.log) if is_kept(event[0][0]) and event not in stored}
 
     def marked(self, number: int, *, waiting: bool) -> Span:
         """``waiting``: some of what came has yet to be sent."""
@@ -89,7 +94,7 @@ class Whole:
     def due(self, one: Reading, life: Life, at: int) -> bool:
         """Whether entry ``at`` of a hub's log is due to a subscription that began at this hub."""
         key, seq = life.log[at]
-        if not one.covers(key[0]) or one.answer is None:
+        if not one.covers(key[0]) or one.answer is None or at in life.void:
             return False
         if one.before is not None:
             clean = bool(one.before.sub.why) and at < self._marked(one, life)

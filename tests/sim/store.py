@@ -1,0 +1,54 @@
+"""A simulated disk under a hub's store: slow, failing before or after a commit, and there for the hub's next process.
+
+What a kill takes is what was not committed: a process's timers end with it. Not here: the judge (checker.py).
+"""
+
+from broker.hub.store import StoreError
+from broker.hub.store.kept import Opened
+from broker.hub.store.memory import MemoryStore
+
+__all__ = ["Disk"]
+
+
+class Disk(MemoryStore):
+    """Engine and worker in one. ``spec``: scenario.DiskSpec."""
+
+    def __init__(self, spec, chance, checker):
+        super().__init__(lasting=True)
+        self._spec, self._chance, self._checker = spec, chance, checker
+        self.ever = set()
+        """(key, seq) of all that was committed."""
+
+    def opened_by(self, process):
+        self._process, self._free_at, self._steps = process, 0.0, []
+        return Opened(self, self, self.load())
+
+    def write(self, batch):
+        super().write(batch)
+        for run in batch.runs:
+            key, numbers = (run.topic, run.author, run.epoch), range(run.first, run.last + 1)
+            self.ever.update((key, seq) for seq in numbers)
+            self._checker.stored.setdefault(key, set()).update(numbers)
+            self._checker.count("stored", run.events)
+
+    def read(self, topic, place, most):
+        self._checker.count("store reads")
+        return super().read(topic, place, min(most, 500))
+
+    def find(self, topic, author, epoch, first, most):
+        self._checker.count("store finds")
+        return super().find(topic, author, epoch, first, min(most, 500))
+
+    def submit(self, job, then):
+        chance, process = self._chance, self._process
+        fails, outcome = chance.random() < self._spec.fails, []
+        runs = not fails or chance.random() < 0.5
+        done = max(self._free_at, process.now) + chance.uniform(0.1, 1.0) * self._spec.seconds
+        self._free_at = done + chance.uniform(0.1, 1.0) * self._spec.seconds
+        steps = self._steps
+        steps += [
+            lambda: outcome.append(job() if runs else None),
+            lambda: then(StoreError("simulated") if fails else outcome[0]),
+        ]
+        for at in (done, self._free_at):  # in order, also when a frozen process wakes
+            process.later(at - process.now, lambda: steps.pop(0)())
