@@ -14,7 +14,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import line
+from benchmarks import line, transports
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
@@ -23,7 +23,7 @@ from benchmarks.report import goals, machine, markdown
 from benchmarks.servers import OURS, certificates
 
 RESULTS = Path(__file__).parent / "results"
-FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "instructions")
+FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "transports", "instructions")
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
 LINE = "line"
@@ -72,13 +72,16 @@ def main(
     print(orjson.dumps(lines[0]).decode(), flush=True)
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as directory:
         (Path(directory) / "log").touch()
-        bench = Bench(certificates(Path(directory)), Path(directory), rounds, scale, tell)
+        files = certificates(Path(directory))
+        bench = Bench(files, Path(directory), rounds, scale, tell)
         gossip = GossipBench(Path(directory) / "log", rounds, scale, tell)
         try:
             if bare is not None:
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
             if LINE in chosen:
                 asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
+            if "transports" in chosen:
+                asyncio.run(transports.measure(files, Path(directory) / "log", rounds, tell))
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
             for figure in count_instructions(Path(directory)) if "instructions" in chosen else ():
                 tell(figure)

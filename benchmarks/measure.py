@@ -16,7 +16,7 @@ from benchmarks.processes import Cpu, Worker
 from benchmarks.scrape import scrapes
 from benchmarks.servers import OURS, Server, start_server
 
-__all__ = ["Bench"]
+__all__ = ["Bench", "fan_out"]
 
 SETTLE_SECONDS = 1.0
 EVENT_BYTES = 256
@@ -86,7 +86,7 @@ class Bench:
             turns: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
             for _ in range(self._rounds):
                 for system, (server, publisher, readers) in parts.items():
-                    turns[system].append(await _fan_out(server, publisher, readers, events))
+                    turns[system].append(await fan_out(server, publisher, readers, events))
         for system, results in turns.items():
             self._figure(
                 "fanout-native" if native else "fanout",
@@ -210,7 +210,7 @@ class Bench:
         )
 
 
-async def _fan_out(server: Server, publisher: Worker, readers: Sequence[Worker], events: int) -> dict[str, Any]:
+async def fan_out(server: Server, publisher: Worker, readers: Sequence[Worker], events: int) -> dict[str, Any]:
     for reader in readers:
         await reader.ask({"do": "begin"})
     cpu = Cpu(server.process.pid)

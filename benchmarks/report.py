@@ -17,6 +17,7 @@ import psutil
 from benchmarks.gossip_goals import READERS, gossip_rows
 from benchmarks.instructions import instruction_rows
 from benchmarks.line import goals as line_goals
+from benchmarks.transports import goals as transport_goals
 
 __all__ = ["goals", "machine", "markdown"]
 
@@ -144,6 +145,7 @@ def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     rows += instruction_rows(figures)
     rows += _cost_rows(figures)
     rows += gossip_rows(figures)
+    rows += transport_goals(figures)
     for system in OURS:
         if (one := _find(figures, "memory", system)) is not None:
             kib = one["kib_per_spoke"]

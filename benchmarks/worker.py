@@ -20,6 +20,7 @@ SYSTEMS = {
     "before": ("ours", "driven"),
     "bare": ("bare", "driven"),
     "gossip": ("gossip_peer", "driven"),
+    "websocket": ("websocket_peer", "driven"),
     "nats": ("nats_peer", "uvloop"),
     "nats-asyncio": ("nats_peer", "asyncio"),
     "redis": ("redis_peer", "uvloop"),

@@ -1,0 +1,170 @@
+"""The participants of transports.py that ours.py has not: our hub with TLS, bare hubs, and clients that only count.
+
+A bare hub reads a message's type and passes it on. It greets like ours, so the same clients run against all of them,
+and it checks, stamps and keeps nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+import time
+from typing import Any
+
+import orjson
+import picows
+from aiohttp import WSMsgType, web
+from websockets.asyncio.server import ServerConnection, broadcast, serve
+
+from benchmarks.load import Counter, event_value
+from benchmarks.processes import WorkerIO
+from broker import Hub, HubConfig, connect
+from broker import _gossip_ext as ext
+from broker.config import TopicsConfig, WebConfig
+from broker.protocol.codec import encode
+from broker.targets import Event, create_websocket_client_event_target
+
+TEXT = picows.WSMsgType.TEXT
+BURST = 32
+CHALLENGE = encode("hub.challenge", {"nonce": "1" * 64, "hub": ext.node_id(bytes(32))})
+
+
+async def _nothing(order: dict[str, Any]) -> dict[str, Any]:
+    return {}
+
+
+async def hub(job: dict[str, Any], io: WorkerIO) -> None:
+    tls = WebConfig(cert=job["cert"], key=job["key"])
+    async with Hub(HubConfig(open=True, http="127.0.0.1:0", web=tls, topics=TopicsConfig(carrier="stream"))) as hub:
+        await io.serve(_nothing, iroh=hub.ticket, websocket=hub.url)
+
+
+class _Bare:
+    def __init__(self, job: dict[str, Any]) -> None:
+        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.tls.load_cert_chain(job["cert"], job["key"])
+        self._answers: list[Any] = []
+        self._subscribers: list[Any] = []
+        self._callers: dict[str, Any] = {}
+
+    def route(self, peer: Any, data: bytes) -> list[tuple[list[Any], bytes]]:
+        """Who gets what."""
+        message = orjson.loads(data)
+        match message["type"]:
+            case "call.requested":
+                self._callers[message["detail"]["requestId"]] = peer
+                return [(self._answers, data)]
+            case "call.responded":
+                return [([self._callers.pop(message["detail"]["requestId"])], data)]
+            case "bench.events":
+                return [(self._subscribers, data)]
+            case "hub.register":
+                self._answers += [peer] if message["detail"]["operations"] else []
+                return [([peer], encode(type, {"operations": []})) for type in ("hub.welcome", "hub.register")]
+            case "hub.ping":
+                return [([peer], encode("hub.pong", {}))]
+            case "__subscribe":
+                self._subscribers.append(peer)
+        return []
+
+
+async def bare_aiohttp(job: dict[str, Any], io: WorkerIO) -> None:
+    bare = _Bare(job)
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        socket = web.WebSocketResponse(compress=False, decode_text=False, protocols=["alkhub.1"])
+        await socket.prepare(request)
+        await socket.send_frame(CHALLENGE, WSMsgType.TEXT)
+        async for message in socket:
+            for peers, data in bare.route(socket, message.data):
+                for peer in peers:
+                    await peer.send_frame(data, WSMsgType.TEXT)
+        return socket
+
+    await _serve(io, await asyncio.get_running_loop().create_server(web.Server(handle), "127.0.0.1", 0, ssl=bare.tls))
+
+
+async def bare_websockets(job: dict[str, Any], io: WorkerIO) -> None:
+    bare = _Bare(job)
+
+    async def handle(socket: ServerConnection) -> None:
+        await socket.send(CHALLENGE, text=True)
+        while True:
+            for peers, data in bare.route(socket, await socket.recv(decode=False)):
+                broadcast(peers, data.decode())
+
+    await _serve(io, await serve(handle, "127.0.0.1", 0, ssl=bare.tls, compression=None))
+
+
+async def bare_picows(job: dict[str, Any], io: WorkerIO) -> None:
+    bare = _Bare(job)
+
+    class Listener(picows.WSListener):
+        def on_ws_connected(self, transport: picows.WSTransport) -> None:
+            transport.send(TEXT, CHALLENGE)
+
+        def on_ws_frame(self, transport: picows.WSTransport, frame: picows.WSFrame) -> None:
+            for peers, data in bare.route(transport, frame.get_payload_as_bytes()) if frame.msg_type is TEXT else ():
+                for peer in peers:
+                    peer.send(TEXT, data)
+
+    await _serve(io, await picows.ws_create_server(lambda _: Listener(), "127.0.0.1", 0, ssl=bare.tls))
+
+
+async def _serve(io: WorkerIO, server: Any) -> None:
+    await io.serve(_nothing, websocket=f"wss://127.0.0.1:{server.sockets[0].getsockname()[1]}/ws")
+
+
+async def count(job: dict[str, Any], io: WorkerIO) -> None:
+    """Subscribers that decode nothing."""
+    counter, subscribed, tls = Counter(), asyncio.Semaphore(0), ssl.create_default_context()
+
+    class Listener(picows.WSListener):
+        def on_ws_frame(self, transport: picows.WSTransport, frame: picows.WSFrame) -> None:
+            if (data := frame.get_payload_as_bytes()).startswith(b'{"type":"bench.events"'):
+                counter.got(1)
+            elif data.startswith(b'{"type":"hub.pong"'):
+                subscribed.release()
+
+    for _ in range(job["subscribers"]):
+        socket, _listener = await picows.ws_connect(Listener, job["ticket"], ssl_context=tls)
+        socket.send(TEXT, encode("hub.register", {"operations": [], "login": {"token": f"tok_{secrets.token_hex()}"}}))
+        socket.send(TEXT, encode("__subscribe", {"topics": ["bench.events"]}))
+        socket.send(TEXT, encode("hub.ping", {"n": 1}))
+        await subscribed.acquire()
+
+    async def do(order: dict[str, Any]) -> dict[str, Any]:
+        if order["do"] != "begin":
+            return await counter.result()
+        counter.begin(job["events"] * job["subscribers"])
+        return {}
+
+    await io.serve(do)
+
+
+async def dispatch(job: dict[str, Any], io: WorkerIO) -> None:
+    """Flat out, and waits for no acknowledgement: a bare hub gives none."""
+    async with await create_websocket_client_event_target(job["ticket"]) as target:
+
+        async def do(order: dict[str, Any]) -> dict[str, Any]:
+            began = time.perf_counter()
+            for number in range(order["events"]):
+                target.dispatch_event(Event("bench.events", event_value(number, order["size"])))
+                if number % BURST == BURST - 1:
+                    await asyncio.sleep(0)
+            return {"began": began}
+
+        await io.serve(do)
+
+
+async def first(job: dict[str, Any], io: WorkerIO) -> None:
+    """From no socket to the first answer."""
+
+    async def do(order: dict[str, Any]) -> dict[str, Any]:
+        began = time.perf_counter()
+        async with connect(order["ticket"]) as spoke:
+            await spoke.call("hub.topics")
+            return {"ms": (time.perf_counter() - began) * 1e3}
+
+    await io.serve(do)
