@@ -33,7 +33,7 @@ FOLDERS: Final = {
         "patience publication sequence tracker verdict place:positions"
     ),
     ("broker.protocol", "broker.protocol.gossip"): (
-        "membership overlay carrier pacing holding announcing beats:heartbeat named:references"
+        "membership overlay carrier pacing holding announcing:heartbeat beats:heartbeat named:references"
     ),
     ("broker.protocol", "broker.protocol.access"): "bans grants",
     ("broker.protocol", "broker.protocol"): "parts:chunks",
@@ -43,7 +43,8 @@ FOLDERS: Final = {
     ("broker.spoke", "broker.spoke.topics"): (
         "publisher outbox subscription subscriptions unread listeners datagrams ways:publisher"
     ),
-    ("broker.spoke", "broker.spoke.gossip"): "swarms swarm members swarm_messages:messages repairs",
+    ("broker.spoke", "broker.spoke.gossip"): "swarms swarm members repairs",
+    ("broker.spoke", "broker.protocol"): "swarm_messages:messages",
     ("broker.spoke", "broker.spoke.direct"): "directs peers:introduced introductions resuming",
 }
 """From where, and to where: the names that moved, with their present ones if these are others."""
@@ -53,6 +54,8 @@ MOVED: Final = {
     for name in names.split()
 }
 RENAMED: Final = {
+    "broker.protocol.announcing": {"Announcing": "HeadSchedule"},
+    "broker.protocol.beats": {"Beats": "Heartbeat"},
     "broker.hub.holes": {"Holes": "Repairs"},
     "broker.hub.places": {"Places": "Reservations"},
 }

@@ -18,6 +18,7 @@ from broker.errors import FrameError
 from broker.protocol.codec import encode
 from broker.protocol.topics.positions import MAX_NAME
 from broker.protocol.topics.tracker import MAX_SEQ
+from broker.protocol.topics.verdict import Repair
 from broker.protocol.values import adapter, misfit
 from broker.protocol.wire import CloseCode
 
@@ -196,6 +197,10 @@ class _Range(Shape):
     def __post_init__(self) -> None:
         if self.a > self.b:
             raise ValueError("from is above to")
+
+    @property
+    def range(self) -> Repair:
+        return Repair(self.topic, self.author, self.epoch, self.a, self.b)
 
 
 class Question(_Range):

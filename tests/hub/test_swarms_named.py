@@ -23,7 +23,7 @@ async def named(x: GossipPeer, first: int = 1) -> None:
 async def test_a_hub_takes_the_event_that_was_named_and_no_other() -> None:
     async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
         await named(x)
-        await until(lambda: hub.router.swarms.by_topic["a"].named.known)
+        await until(lambda: hub.router.swarms.by_topic["a"].references.known)
         x.raw(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
         complaint = await x.hears("hub.error", code="VALIDATION_ERROR")
         assert complaint["message"] == "event 1 is not the one that its author's batch names by its hash"

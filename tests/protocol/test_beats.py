@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.gossip.heartbeat import BEAT, LEAST, Beats
+from broker.protocol.gossip.heartbeat import BEAT, LEAST, Heartbeat
 
 ROUNDING = 1e-6
 
 
 def test_it_beats_often_while_somebody_settles_and_rarely_after() -> None:
-    beats = Beats()
+    beats = Heartbeat()
     assert beats.tick(100.0, 3, settling=False)
     assert beats.due == 100.0 + BEAT
     beats.told(100.5, 3)
@@ -27,7 +27,7 @@ def test_it_beats_often_while_somebody_settles_and_rarely_after() -> None:
 
 @pytest.mark.parametrize(("members", "least"), [(2, LEAST), (10, 0.1), (25, 0.25), (50, 0.3), (200, 0.6), (5_000, 1.9)])
 def test_the_more_members_the_longer_a_heartbeat_has_to_be_everywhere(members: int, least: float) -> None:
-    beats = Beats()
+    beats = Heartbeat()
     beats.tick(7.0, members, settling=True)
     assert least <= beats.due - 7.0 + ROUNDING <= least + 0.1 + LEAST
 
@@ -35,7 +35,7 @@ def test_the_more_members_the_longer_a_heartbeat_has_to_be_everywhere(members: i
 def test_swarms_that_settle_at_once_beat_at_once() -> None:
     dues = set()
     for number in range(200):
-        beats = Beats()
+        beats = Heartbeat()
         beats.tick(50.0, 3, settling=False)
         beats.told(50.001 + number / 5_000, 3)
         dues.add(beats.due)
@@ -44,7 +44,7 @@ def test_swarms_that_settle_at_once_beat_at_once() -> None:
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans(), st.integers(0, 5_000)), max_size=50))
 def test_however_many_join_it_beats_in_time_and_not_faster_than_it_may(steps: list[tuple[float, bool, int]]) -> None:
-    beats, now, last = Beats(), 0.0, float("-inf")
+    beats, now, last = Heartbeat(), 0.0, float("-inf")
     for seconds, tells, members in steps:
         end = now + seconds
         while beats.due <= end:

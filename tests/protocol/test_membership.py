@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from broker.protocol.gossip.announcing import Announcing
+from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import (
     ALONE,
     ASK_EVERY,
@@ -249,7 +249,7 @@ def test_a_hub_that_comes_back_to_a_lonely_spoke_is_asked() -> None:
 
 
 def test_heads_come_soon_and_then_rarely() -> None:
-    schedule, told_at, now = Announcing(), list[float](), 0.0
+    schedule, told_at, now = HeadSchedule(), list[float](), 0.0
     assert not schedule.tick(1e9)
     schedule.published(100.0)
     while now < 140.0:

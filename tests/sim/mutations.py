@@ -16,7 +16,7 @@ from broker.hub.gossip.messages import SwarmMessages
 from broker.protocol.calls.answering import Answering
 from broker.protocol.calls.caller import Caller
 from broker.protocol.calls.table import CallTable
-from broker.protocol.gossip.announcing import Announcing
+from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.topics.cursor import Head, Outcome, Span
 from broker.protocol.topics.publication import Publication, Resume
 from broker.protocol.topics.ring import Ring
@@ -184,7 +184,7 @@ def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
 
 def nobody_tells_the_end_of_a_sequence(patch: pytest.MonkeyPatch) -> None:
     """A last event that gossip lost is seen by nothing else."""
-    patch.setattr(Announcing, "published", lambda self, now: None)
+    patch.setattr(HeadSchedule, "published", lambda self, now: None)
     patch.setattr(Heads, "moved", lambda self, key, seq, now, *, gossips: None)
 
 

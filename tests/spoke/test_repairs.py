@@ -11,9 +11,7 @@ import pytest
 
 from broker import Spoke
 from broker import _gossip_ext as ext
-from broker.errors import FrameError
 from broker.spoke.gossip import repairs as repairs_module
-from broker.spoke.gossip.messages import batch_data, invitation, peer_list, range_of
 from tests.rig import PATIENCE, until
 from tests.spoke.swarming import TOPIC, publish, reading, swarm_of
 
@@ -71,7 +69,7 @@ async def test_a_member_answers_with_signed_batches_that_hold_and_names_what_it_
         have: set[int] = set()
         for message in said.messages():
             assert message["type"] == "topic.batch"
-            topic, data = batch_data(message["detail"])
+            topic, data = message["detail"]["topic"], message["detail"]["data"]
             author, of_epoch, first, frames = ext.open_batch(topic, b64decode(data))
             assert (author, of_epoch) == (a.node_id, epoch)
             have |= {seq for seq, frame in enumerate(frames, first) if isinstance(frame, bytes)}
@@ -158,47 +156,3 @@ async def test_the_numbers_of_a_spoke_in_a_swarm() -> None:
         await rb.has(range(50))
         async with asyncio.timeout(PATIENCE):
             await a.flush()
-
-
-GOOD = {"topic": "t", "generation": 1, "id": NODE, "bootstrap": [], "hubs": [NODE], "authors": None, "max": 4096}
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"topic": None},
-        {"generation": "1"},
-        {"id": "short"},
-        {"id": "Z" * 64},
-        {"id": 7},
-        {"bootstrap": {"id": NODE}},
-        {"bootstrap": [{}]},
-        {"bootstrap": [{"id": NODE, "addrs": "127.0.0.1:1"}]},
-        {"bootstrap": [{"id": NODE, "addrs": [1]}]},
-        {"bootstrap": [{"id": NODE}] * 65},
-        {"hubs": ["x"]},
-        {"hubs": NODE},
-        {"authors": [1]},
-    ],
-)
-def test_an_invitation_is_wholly_right_or_refused(change: dict[str, Any]) -> None:
-    assert invitation(GOOD).id == NODE
-    assert invitation({"topic": "t", "generation": 0, "id": None}).id is None
-    with pytest.raises(FrameError) as error:
-        invitation({**GOOD, **change})
-    assert error.value.close_code == 24
-
-
-@pytest.mark.parametrize("detail", [None, 7, {"add": [1]}, {"remove": "x"}, {"add": ["A" * 64]}])
-def test_a_list_of_peers_is_wholly_right_or_refused(detail: Any) -> None:
-    assert peer_list({"add": [NODE], "full": True}) == ((NODE,), (), True)
-    with pytest.raises(FrameError):
-        peer_list(detail)
-
-
-@pytest.mark.parametrize("change", [{"from": 0}, {"from": 5}, {"to": 2**53}, {"author": 1}, {"epoch": "e" * 200}])
-def test_a_range_is_wholly_right_or_refused(change: dict[str, Any]) -> None:
-    good = ask(NODE, "0" * 16, 1, 4)
-    assert range_of(good)[3:] == (1, 4)
-    with pytest.raises(FrameError):
-        range_of(good | change)

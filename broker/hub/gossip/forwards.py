@@ -88,14 +88,15 @@ class Forwards:
 class Heads:
     """When the end of each author's sequence is told."""
 
-    def __init__(self) -> None:
+    def __init__(self, most: int = MAX_AUTHORS) -> None:
+        self._most = most
         self._known: dict[Key, _Head] = {}
 
     def moved(self, key: Key, seq: int, now: float, *, gossips: bool) -> None:
         """An event. ``gossips``: its author is in the swarm itself."""
         head = self._known.get(key)
         if head is None:
-            if len(self._known) >= MAX_AUTHORS:
+            if len(self._known) >= self._most:
                 del self._known[next(iter(self._known))]
             head = self._known[key] = _Head()
         head.seq, head.told, head.delays = seq, 0, GOSSIP_HEADS if gossips else STREAM_HEADS

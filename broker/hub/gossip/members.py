@@ -158,11 +158,11 @@ class SwarmMembers(Part):
             swarm.lists_changed(now)
         self.admit(swarm, peer, reads=False, now=now)
 
-    def authors_elsewhere(self, swarm: TopicSwarm, authors: object, now: float) -> None:
+    def authors_elsewhere(self, swarm: TopicSwarm, authors: Sequence[str] | None, now: float) -> None:
         """Who publishes at another hub of the realm, of those who may do so here."""
-        if swarm.authors is None or not isinstance(authors, list):
+        if swarm.authors is None or authors is None:
             return
-        new = [one for one in authors if type(one) is str and one not in swarm.authors]
+        new = [one for one in authors if one not in swarm.authors]
         new = [one for one in new if self.may_publish(one, swarm.topic)]
         if len(swarm.authors) + len(new) > self.most_authors:
             self._swarms.give_up(swarm, f"more than {self.most_authors} authors publish to it", now)
@@ -222,15 +222,15 @@ class SwarmMembers(Part):
             "topic": swarm.topic,
             "id": swarms.realm.id(swarm.topic, generation).hex(),
             "generation": generation,
-            "bootstrap": [place for node_id in bootstrap if (place := self._place(node_id)) is not None],
+            "bootstrap": [one for node_id in bootstrap if (one := self._contact(node_id)) is not None],
             "hubs": list(swarms.realm.hubs),
             "authors": None if swarm.authors is None else list(swarm.authors),
             "max": swarms.message_bytes,
         }
 
-    def _place(self, node_id: str) -> dict[str, Any] | None:
+    def _contact(self, node_id: str) -> dict[str, Any] | None:
         if node_id != self._swarms.node_id:
-            return self.peers.place(node_id)
+            return self.peers.contact(node_id)
         place = self._swarms.place()
         return None if place is None else {"id": node_id, "addrs": list(place.addrs), "relays": list(place.relays)}
 

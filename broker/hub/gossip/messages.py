@@ -26,8 +26,8 @@ from broker.hub.sessions import Sessions
 from broker.protocol.codec import Message
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.references import Frame
+from broker.protocol.messages import Invitation, Lost, PeerList, SignedBatch, SwarmState
 from broker.protocol.topics.positions import origin
-from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
 __all__ = ["OpenBatch", "SwarmMessages"]
@@ -38,7 +38,6 @@ OpenBatch = Callable[[str, bytes, Sequence[str]], tuple[str, str, int, list[Fram
 """``ext.open_batch``."""
 
 MAX_BOOTSTRAP: Final = 16
-MAX_GENERATION: Final = 2**53
 MAX_BATCH: Final = 90_000
 """Characters of a batch, whose parts are held until the last is there: the largest gossip message is 64 KiB."""
 
@@ -70,22 +69,12 @@ class SwarmMessages(Part):
     def swarm(self, session: Session, detail: Any) -> None:
         """A spoke hears a swarm, or does not, or wants one."""
         if session.hub and isinstance(detail, dict) and "id" in detail:
-            self._invited(session, detail)
+            self._invited(session, Invitation.read(detail))
             return
-        match detail:
-            case {"topic": str(topic), "generation": int(generation), "joined": bool(joined)} if (
-                0 <= generation <= MAX_GENERATION
-            ):
-                want, lagged = detail.get("want") is True, detail.get("lagged") is True
-                # Also one that is refused: what it knows of peers may be from another connection, and out of date.
-                self._swarms.members.peers.tell(session.peer)
-                self._swarm(session, topic, generation, joined=joined, want=want, lagged=lagged)
-            case _:
-                raise FrameError("topic.swarm needs topic, generation and joined", close_code=CloseCode.BAD_MESSAGE)
-
-    def _swarm(
-        self, session: Session, topic: str, generation: int, *, joined: bool, want: bool, lagged: bool = False
-    ) -> None:
+        said = SwarmState.read(detail)
+        topic, generation, joined, want = said.topic, said.generation, said.joined, said.want
+        # Also one that is refused: what it knows of peers may be from another connection, and out of date.
+        self._swarms.members.peers.tell(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
         if not joined and not want:
@@ -104,7 +93,7 @@ class SwarmMessages(Part):
             return
         reads = session.peer in swarms.topics.subscriptions.match(topic)
         swarms.members.admit(swarm, session.peer, reads=reads, now=now)
-        if lagged and session.peer in swarm.overlay:
+        if said.lagged and session.peer in swarm.overlay:
             swarm.pacing.overrun(now)
         if joined:
             swarm.step(overlay.Joined(session.peer, generation), now)
@@ -144,15 +133,11 @@ class SwarmMessages(Part):
 
     def batch(self, session: Session, detail: Any) -> None:
         """Signed events that a member was asked for."""
-        match detail:
-            case {"topic": str(topic), "data": str(data)}:
-                pass
-            case _:
-                raise FrameError("topic.batch needs topic and data", close_code=CloseCode.BAD_MESSAGE)
-        data, session.batch = session.batch + data, ""
+        said = SignedBatch.read(detail)
+        topic, data, session.batch = said.topic, session.batch + said.data, ""
         if len(data) > MAX_BATCH:
             raise FrameError(f"topic.batch: more than {MAX_BATCH} characters", close_code=CloseCode.BAD_MESSAGE)
-        if detail.get("more") is True:
+        if said.more:
             session.batch = data
             return
         swarms = self._swarms
@@ -170,17 +155,7 @@ class SwarmMessages(Part):
 
     def lost(self, session: Session, detail: Any) -> None:
         """Who was asked does not have a range (any more). Of its own events an author's word is the last."""
-        match detail:
-            case {
-                "topic": str(topic),
-                "author": str(author),
-                "epoch": str(epoch),
-                "from": int(first),
-                "to": int(last),
-            } if 0 < first <= last <= MAX_SEQ:
-                pass
-            case _:
-                raise FrameError("topic.lost needs topic, author, epoch, from, to", close_code=CloseCode.BAD_MESSAGE)
+        topic, author, epoch, first, last = Lost.read(detail).range
         swarm, key, now = self._swarms.by_topic.get(topic), (author, epoch), self._clock.monotonic()
         if swarm is None or not swarm.repairs.was_asked(key):
             return
@@ -232,30 +207,21 @@ class SwarmMessages(Part):
     # -- what other hubs say
 
     def _peers(self, session: Session, detail: Any) -> None:
-        match detail:
-            case {"add": list(add), "remove": list(remove), "full": bool(full)} if session.hub and all(
-                type(one) is str and len(one) == 64 for one in (*add, *remove)
-            ):
-                peers = self._swarms.members.peers
-                if left_out := peers.heard(session.node_id, add, remove, full, self._clock.monotonic()):
-                    self._metrics.limited("remote_peers")
-                    log.warning("%d peers of %s are left out: too many", left_out, session.name)
-            case _:
-                raise FrameError("hub.peers needs add, remove and full, from a hub", close_code=CloseCode.BAD_MESSAGE)
+        if not session.hub:
+            raise FrameError("hub.peers is for hubs of this realm to say", close_code=CloseCode.BAD_MESSAGE)
+        said, peers = PeerList.read(detail), self._swarms.members.peers
+        if left_out := peers.heard(session.node_id, said.add, said.remove, said.full, self._clock.monotonic()):
+            self._metrics.limited("remote_peers")
+            log.warning("%d peers of %s are left out: too many", left_out, session.name)
 
-    def _invited(self, session: Session, detail: Any) -> None:
+    def _invited(self, session: Session, said: Invitation) -> None:
         """Another hub has a topic and invites this one into its swarm."""
-        match detail:
-            case {"topic": str(topic), "id": str(), "generation": int(generation), "bootstrap": list(bootstrap)}:
-                pass
-            case {"topic": str(), "id": None}:
-                return  # it ends there; here it ends when nobody wants it
-            case _:
-                raise FrameError("topic.swarm needs topic, id and bootstrap", close_code=CloseCode.BAD_MESSAGE)
-        swarms = self._swarms
+        if said.id is None:
+            return  # it ends there; here it ends when nobody wants it
+        swarms, topic = self._swarms, said.topic
         known: list[str] = []
-        for place in bootstrap[:MAX_BOOTSTRAP]:
-            one = ticket_at(place)
+        for contact in said.bootstrap[:MAX_BOOTSTRAP]:
+            one = ticket_at({"id": contact.id, "addrs": list(contact.addrs), "relays": list(contact.relays)})
             if one is not None and one.node_id != swarms.realm.hub:
                 swarms.endpoint.learn(one.node_id, list(one.addrs), list(one.relays))
                 known.append(one.node_id)
@@ -268,10 +234,9 @@ class SwarmMessages(Part):
             self._sessions.complain(session.peer, "NO_SWARM", "this hub has too many swarms, or does not gossip", topic)
             return
         swarm.handle.join_peers(known)
-        swarms.members.authors_elsewhere(swarm, detail.get("authors"), self._clock.monotonic())
+        swarms.members.authors_elsewhere(swarm, said.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm)
-        answer = {"topic": topic, "generation": generation, "joined": True, "neighbours": 1}
-        self._sessions.send(session.peer, "topic.swarm", answer)
+        self._sessions.queue(session.peer, SwarmState(topic, said.generation, joined=True, neighbours=1).frame())
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
         """An event that was asked of another hub: what it had in its ring."""

@@ -54,7 +54,7 @@ class Peers:
         """Connections of spokes that can gossip."""
         self._told: dict[int, Session] = {}
         """Those of them that have been told who else can, and hear of every change."""
-        self._places: dict[str, dict[str, Any]] = {}
+        self._contacts: dict[str, dict[str, Any]] = {}
         self._away: dict[str, float] = {}
         self._added: dict[str, None] = {}
         self._removed: dict[str, None] = {}
@@ -65,16 +65,16 @@ class Peers:
         self._due = None
 
     def __contains__(self, node_id: object) -> bool:
-        return node_id in self._places
+        return node_id in self._contacts
 
     def node_ids(self) -> list[str]:
-        return list(dict.fromkeys((*self._places, *self._elsewhere())))
+        return list(dict.fromkeys((*self._contacts, *self._elsewhere())))
 
     def _elsewhere(self) -> Iterator[str]:
         for known in self._remote.values():
             yield from known
 
-    def heard(self, hub: str, add: list[str], remove: list[str], full: bool, now: float) -> int:
+    def heard(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Another hub tells of its peers; they are this hub's spokes' peers too. Returns for how many is no room."""
         before = set(self.node_ids())
         known = self._remote.setdefault(hub, {})
@@ -111,9 +111,9 @@ class Peers:
         self._added.pop(node_id, None)
         self._removed[node_id] = None
 
-    def place(self, node_id: str) -> dict[str, Any] | None:
+    def contact(self, node_id: str) -> dict[str, Any] | None:
         """Where a peer can be dialled, as ``topic.swarm`` has it."""
-        return self._places.get(node_id)
+        return self._contacts.get(node_id)
 
     @property
     def changed(self) -> bool:
@@ -140,10 +140,10 @@ class Peers:
         self._endpoint.learn(node_id, addrs, list(place.relays))
         self.sessions[session.peer] = session
         self._away.pop(node_id, None)
-        if node_id not in self._places:
+        if node_id not in self._contacts:
             self._endpoint.admit_peers([node_id])
             self._add(node_id, now)
-        self._places[node_id] = {"id": node_id, "addrs": addrs, "relays": list(place.relays)}
+        self._contacts[node_id] = {"id": node_id, "addrs": addrs, "relays": list(place.relays)}
         if session.hub:
             self.tell(session.peer)
 
@@ -166,7 +166,7 @@ class Peers:
         if not gone:
             return
         for node_id in gone:
-            self._places.pop(node_id, None)
+            self._contacts.pop(node_id, None)
             self._away.pop(node_id, None)
             for remote in self._remote.values():
                 remote.pop(node_id, None)
@@ -188,7 +188,7 @@ class Peers:
             return
         frames = self._frames(add, remove, full=False)
         # Hubs tell each other of their own peers alone, or a NodeId would never be forgotten.
-        own = self._frames([one for one in add if one in self._places], remove, full=False)
+        own = self._frames([one for one in add if one in self._contacts], remove, full=False)
         for peer, session in self._told.items():
             for frame in own if session.hub else frames:
                 self._queue(peer, frame)
@@ -198,7 +198,7 @@ class Peers:
         gone = [node_id for node_id, until in self._away.items() if until <= now]
         elsewhere = set(self._elsewhere()) if gone else set()
         for node_id in elsewhere.intersection(gone):
-            del self._away[node_id], self._places[node_id]
+            del self._away[node_id], self._contacts[node_id]
         self.remove([node_id for node_id in gone if node_id not in elsewhere])
 
     def next_due(self) -> float | None:
@@ -214,7 +214,7 @@ class Peers:
         if session is None or peer in self._told:
             return
         self._told[peer] = session
-        ids = list(self._places) if session.hub else [*self._hubs, *self.node_ids()]
+        ids = list(self._contacts) if session.hub else [*self._hubs, *self.node_ids()]
         for frame in self._frames(ids, [], full=True):
             self._queue(peer, frame)
 

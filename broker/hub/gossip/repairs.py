@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from broker.protocol.messages import Question
 from broker.protocol.topics.authors import MAX_AUTHORS
 
 __all__ = ["Repairs"]
@@ -56,10 +57,10 @@ class _Refill:
 
 
 class Repairs:
-    """One topic's. ``ask(peer, detail)`` sends ``topic.repair``."""
+    """One topic's, of ``most`` sequences. ``ask(peer, detail)`` sends ``topic.repair``."""
 
-    def __init__(self, topic: str, ask: Ask) -> None:
-        self._topic, self._ask = topic, ask
+    def __init__(self, topic: str, ask: Ask, most: int = MAX_AUTHORS) -> None:
+        self._topic, self._ask, self._most = topic, ask, most
         self._turns: dict[Key, int] = {}
         self._asked: dict[Key, None] = {}
         """Sequences of which a member was asked: only their batches are taken from members."""
@@ -82,7 +83,7 @@ class Repairs:
         if not members and not hubs:
             return False
         turn = self._turns.get(key, 0)
-        _bounded(self._turns)[key] = turn + 1
+        self._bounded(self._turns)[key] = turn + 1
         if hubs:  # most likely it is in their rings
             self._question(hubs[turn % len(hubs)], key, first, last)
         if members and (turn % 2 or not hubs):
@@ -104,7 +105,7 @@ class Repairs:
         if enough(peers):
             self._denied.pop(key, None)
             return a, b
-        _bounded(self._denied)[key] = (a, b, peers)
+        self._bounded(self._denied)[key] = (a, b, peers)
         return None
 
     # What members report after a restart of the hub.
@@ -114,7 +115,7 @@ class Repairs:
         if seq <= top:
             return
         if (one := self._refills.get(key)) is None:
-            _bounded(self._refills)[key] = _Refill(peer, seq, now - REFILL_PAUSE)
+            self._bounded(self._refills)[key] = _Refill(peer, seq, now - REFILL_PAUSE)
         elif peer in one.said or len(one.said) < REFILL_PEERS:
             most = one.to
             one.said[peer] = seq
@@ -171,13 +172,11 @@ class Repairs:
             one.choose()
 
     def _question(self, peer: int, key: Key, first: int, last: int) -> None:
-        _bounded(self._asked)[key] = None
-        author, epoch = key
-        self._ask(peer, {"topic": self._topic, "author": author, "epoch": epoch, "from": first, "to": last})
+        self._bounded(self._asked)[key] = None
+        self._ask(peer, Question(self._topic, *key, first, last).to_json())
 
-
-def _bounded(known: dict[Key, T]) -> dict[Key, T]:
-    """Room for one more: the oldest goes."""
-    if len(known) >= MAX_AUTHORS:
-        del known[next(iter(known))]
-    return known
+    def _bounded(self, known: dict[Key, T]) -> dict[Key, T]:
+        """Room for one more: the oldest goes."""
+        if len(known) >= self._most:
+            del known[next(iter(known))]
+        return known

@@ -23,11 +23,10 @@ from broker.hub.topics.channel import Channel, Found, Intake
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.carrier import Carrier
-from broker.protocol.gossip.heartbeat import Beats
+from broker.protocol.gossip.heartbeat import Heartbeat
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.pacing import Pacing
 from broker.protocol.gossip.references import Frame, Named, runs
-from broker.protocol.topics.authors import MAX_AUTHORS
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import Sequences
 
@@ -74,7 +73,7 @@ class TopicSwarm(Intake):
         self.handles: dict[int, ext.Swarm] = {}
         """By generation, the present one last."""
         self.sequences = make_sequences(since="start", patience={self.topic: REORDERED})
-        self.named = Named(ext.event_hash)
+        self.references = Named(ext.event_hash)
         self.pacing = Pacing()
         self.gathering = False
         """Authors wait until the subscribers hear the swarm (valve.py)."""
@@ -86,9 +85,10 @@ class TopicSwarm(Intake):
         """Up to which number authors have given all that they have, of what waits behind a hole."""
         self._again: dict[Key, None] = {}
         """Sequences whose authors are told again what the hub has, and their window."""
-        self._forwards, self._heads = Forwards(), Heads()
-        self.repairs = Repairs(self.topic, swarms.ask)
-        self._beats = Beats()
+        self._most_authors = channel.ring.authors.limits.current
+        self._forwards, self._heads = Forwards(), Heads(self._most_authors)
+        self.repairs = Repairs(self.topic, swarms.ask, self._most_authors)
+        self._heartbeat = Heartbeat()
         self._hold_until = 0.0
         """Nothing is put into the swarm before its members have the new lists."""
         self._over_at: float | None = None
@@ -155,7 +155,7 @@ class TopicSwarm(Intake):
                 case overlay.Tell(peer, bootstrap):
                     swarms.members.tell(self, peer, bootstrap)
                     if self.overlay.settles(now := self._clock.monotonic()):
-                        self._beats.told(now, len(self.overlay))
+                        self._heartbeat.told(now, len(self.overlay))
                 case overlay.Dismiss(peer):
                     if peer not in self.overlay:
                         channel.by_gossip.discard(peer)
@@ -258,7 +258,7 @@ class TopicSwarm(Intake):
             return
         _, acked, _ = self.channel.announced.get(key, (0, 0, 0))  # by another hub
         had = max(self.channel.ring.newest(*key), acked, self._spared.get(key, 0))
-        if len(self._spared) >= MAX_AUTHORS:
+        if len(self._spared) >= self._most_authors:
             del self._spared[next(iter(self._spared))]
         self._spared[key] = max(had, last) if first <= had + 1 else had
         self._spare_waiting(key)
@@ -283,7 +283,7 @@ class TopicSwarm(Intake):
         found = list(runs(first, frames))
         if not all(self._is_right(author, epoch, seq, run) for seq, run in found):
             return 0
-        self.named.batch(self.topic, author, epoch, first, frames)
+        self.references.batch(self.topic, author, epoch, first, frames)
         out: list[Item] = []
         for begin, run in found:
             if run:
@@ -304,15 +304,17 @@ class TopicSwarm(Intake):
             check_batch(run)
         except FrameError:
             return False
-        places = ((self.topic, author, epoch, seq) for seq in range(first, first + len(run)))
-        return not self.named.known or all(map(self._is_named, places, run))
+        origins = ((self.topic, author, epoch, seq) for seq in range(first, first + len(run)))
+        return not self.references.known or all(map(self._is_named, origins, run))
 
-    def _is_named(self, place: tuple[str, str, str, int], frame: bytes) -> bool:
+    def _is_named(self, origin: tuple[str, str, str, int], frame: bytes) -> bool:
         """Whether it is the event that a batch has named, if one has."""
-        if self.named.holds(place, frame):
+        if self.references.holds(origin, frame):
             return True
         self._swarms.totals.mismatched += 1
-        log.warning("%s: event %d of %s is not the one that was named; it is not taken", place[0], place[3], place[1])
+        log.warning(
+            "%s: event %d of %s is not the one that was named; it is not taken", origin[0], origin[3], origin[1]
+        )
         return False
 
     def head(self, author: str, epoch: str, seq: int) -> None:
@@ -371,7 +373,7 @@ class TopicSwarm(Intake):
 
     def _hear(self, key: Key, seq: int) -> None:
         known = self._heard.get(key)
-        if known is None and len(self._heard) >= MAX_AUTHORS:
+        if known is None and len(self._heard) >= self._most_authors:
             del self._heard[next(iter(self._heard))]
         if known is None or seq > known:
             self._heard[key] = seq
@@ -477,7 +479,7 @@ class TopicSwarm(Intake):
         for (author, epoch), seq in self._heads.due(now):
             handle.head(epoch, seq, author=author)
             self.coming((author, epoch), seq)
-        if self._beats.tick(now, len(self.overlay), settling=self.overlay.settles(now)):
+        if self._heartbeat.tick(now, len(self.overlay), settling=self.overlay.settles(now)):
             for one in self.handles.values():
                 one.head(self._swarms.epoch, 0)
             if (joined := self.overlay.joined()) and not handle.neighbours():
@@ -513,7 +515,7 @@ class TopicSwarm(Intake):
         dues = [self.overlay.next_due(), self.repairs.next_due(), self.pacing.next_due(), holes]
         dues.append(self._over_at if holes is None else None)
         if self.handles:
-            dues += [self._beats.due, self._heads.next_due()]
+            dues += [self._heartbeat.due, self._heads.next_due()]
         if self._forwards and not self.channel.withheld:
             dues.append(self._hold_until)
         return earliest(*dues)

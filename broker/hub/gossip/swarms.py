@@ -32,6 +32,7 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS, Budget, Carrier, Choice, Load, weigh
 from broker.protocol.gossip.references import Frame
+from broker.protocol.messages import Ack, Head
 from broker.protocol.registration import GossipPlace
 from broker.protocol.topics.names import matches
 from broker.protocol.topics.sequence import Sequences
@@ -263,7 +264,7 @@ class Swarms(Part):
 
     def ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
         """An author need not wait, or send again, up to a number."""
-        self._sessions.send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": seq})
+        self._sessions.queue(peer, Ack(topic, epoch, seq).frame())
 
     def ask(self, peer: int, detail: dict[str, Any]) -> None:
         self.totals.repairs_asked += 1
@@ -295,7 +296,7 @@ class Swarms(Part):
     def tell_hubs(self, topic: str, author: str, epoch: str, seq: int) -> None:
         """How far a sequence is: they need not have heard it in the swarm."""
         for hub in self._sessions.hubs():
-            self._sessions.send(hub.peer, "topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": seq})
+            self._sessions.queue(hub.peer, Head(topic, author, epoch, seq).frame())
 
     # -- broker.border.SwarmHandler
 

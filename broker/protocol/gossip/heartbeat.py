@@ -1,4 +1,4 @@
-"""When a hub sends its heartbeat into a swarm: now and then, and more often while spokes wait to hear it.
+"""When hub and authors say something into a swarm, so that silence is told from loss.
 
 A spoke counts heartbeats before it leaves the stream (membership.py), and they are what finds plumtree's tree: the
 first goes by all edges, and each member drops those that bring it twice. Not here: sending it.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-__all__ = ["BEAT", "LEAST", "Beats"]
+__all__ = ["BEAT", "LEAST", "HeadSchedule", "Heartbeat"]
 
 BEAT: Final = 2.0
 """Seconds: a spoke that hears nothing for five asks for fresh bootstrap."""
@@ -22,9 +22,13 @@ where it had to be asked for (overlay.rs). A handful of members are each other's
 MEMBER: Final = 0.002
 """Seconds more for each member: on one machine with all of them the first takes that long."""
 
+FIRST: Final = (1.0, 1.0, 2.0, 4.0)
+"""Seconds between an author's first heads: 1, 2, 4 and 8 s after the last event."""
+THEN: Final = 10.0
 
-class Beats:
-    """One swarm's schedule."""
+
+class Heartbeat:
+    """The hub's, in one swarm: now and then, and more often while spokes wait to hear it."""
 
     __slots__ = ("due",)
 
@@ -46,3 +50,27 @@ class Beats:
 def _settling(now: float, members: int) -> float:
     wait = min(max(LEAST, min(FEW * members, SETTLING)) + MEMBER * members, BEAT - LEAST)
     return math.ceil((now + wait) / LEAST) * LEAST
+
+
+class HeadSchedule:
+    """When an author tells its newest number, since a last event that was lost is seen by nothing else: soon, then
+    ever more rarely, for as long as it keeps the publication."""
+
+    __slots__ = ("_told", "due")
+
+    def __init__(self) -> None:
+        self.due: float | None = None
+        """None: nothing was published yet."""
+        self._told = 0
+
+    def published(self, now: float) -> None:
+        """The newest number is another one."""
+        self._told, self.due = 0, now + FIRST[0]
+
+    def tick(self, now: float) -> bool:
+        """Whether to tell it now."""
+        if self.due is None or now < self.due:
+            return False
+        self._told += 1
+        self.due = now + (FIRST[self._told] if self._told < len(FIRST) else THEN)
+        return True

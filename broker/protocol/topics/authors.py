@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.protocol.topics.cursor import Source
 from broker.protocol.topics.positions import RingSince, already_had
 
-__all__ = ["MAX_AUTHORS", "MAX_SILENT", "Authors"]
+__all__ = ["MAX_AUTHORS", "MAX_SILENT", "AuthorLimits", "Authors"]
 
 MAX_AUTHORS: Final = 1_024
 """About 1 KB each. Those without an event in the ring go first."""
@@ -27,15 +27,22 @@ AT_ONCE: Final = 64
 Key = tuple[str, str]
 
 
+class AuthorLimits(NamedTuple):
+    current: int
+    silent: int
+    at_once: int
+
+
 class Authors:
     """``current``, by author and epoch, is in the order in which they were first heard.
 
     ``begun`` are those that begin above 1 and ``gone`` those that were forgotten: subscribers have to be told of both,
     and whoever does so empties them. ``forgot`` is the place of the newest event of all that were forgotten."""
 
-    __slots__ = ("_others", "_silent", "begun", "current", "forgot", "forgotten", "gone")
+    __slots__ = ("_others", "_silent", "begun", "current", "forgot", "forgotten", "gone", "limits")
 
-    def __init__(self) -> None:
+    def __init__(self, limits: AuthorLimits | None = None) -> None:
+        self.limits = limits or AuthorLimits(MAX_AUTHORS, MAX_SILENT, AT_ONCE)
         self.current: dict[Key, Source] = {}
         self._others: dict[Key, Source] = {}
         """With events in the ring."""
@@ -51,7 +58,7 @@ class Authors:
 
     def admit(self, author: str, epoch: str, seq: int) -> Source:
         """Of one that is not current comes an event, or the first one, ``seq``."""
-        if len(self.current) >= MAX_AUTHORS:
+        if len(self.current) >= self.limits.current:
             key = next((key for key, one in self.current.items() if not one.indexes), next(iter(self.current)))
             self._put_away(key, self.current.pop(key))
         key = author, epoch
@@ -74,13 +81,13 @@ class Authors:
             self._others[key] = source
             return
         self._silent[key] = source
-        if len(self._silent) < MAX_SILENT + AT_ONCE:
+        if len(self._silent) < self.limits.silent + self.limits.at_once:
             return
-        for oldest in list(islice(self._silent, AT_ONCE)):
+        for oldest in list(islice(self._silent, self.limits.at_once)):
             gone = self._silent.pop(oldest)
             self.gone.append(gone)
             self.forgot = max(self.forgot, gone.last)
-        self.forgotten += AT_ONCE
+        self.forgotten += self.limits.at_once
 
     def all(self) -> list[Source]:
         return [*self._silent.values(), *self._others.values(), *self.current.values()]

@@ -34,7 +34,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from broker.protocol.topics.authors import Authors
+from broker.protocol.topics.authors import AuthorLimits, Authors
 from broker.protocol.topics.cursor import Batch, Cursor, Demoted, Disconnect, Head, Lost, Outcome, Source, Span
 from broker.protocol.topics.entries import Entries
 from broker.protocol.topics.names import Peer, SubscribeOptions
@@ -64,7 +64,12 @@ class Ring:
     """See the module. ``first_index`` and ``next_index`` are the places of the oldest and of the next entry, counted
     from the ring's beginning; ``held``: over capacity, acknowledgements are withheld."""
 
-    def __init__(self, capacity_events: int = CAPACITY_EVENTS, capacity_bytes: int = CAPACITY_BYTES) -> None:
+    def __init__(
+        self,
+        capacity_events: int = CAPACITY_EVENTS,
+        capacity_bytes: int = CAPACITY_BYTES,
+        authors: AuthorLimits | None = None,
+    ) -> None:
         self._capacity_events, self._capacity_bytes = capacity_events, capacity_bytes
         self._entries = Entries()
         self.first_index = self.next_index = 0
@@ -72,7 +77,7 @@ class Ring:
         self.held = self.kept = False
         self.stored = _NEVER
         """What is before this place may be given up."""
-        self.authors = Authors()
+        self.authors = Authors(authors)
         self._dirty: list[Source] = []
         self._readers: dict[Peer, Cursor] = {}
         self._read: list[Cursor] = []

@@ -21,9 +21,9 @@ from broker import _gossip_ext as ext
 from broker.clock import Timer
 from broker.errors import Closed, FrameError
 from broker.protocol.codec import decode, encode
+from broker.protocol.messages import Lost, PeerList, Question
 from broker.protocol.topics.sequence import Repair
 from broker.protocol.wire import CloseCode
-from broker.spoke.gossip.messages import Range, peer_list, range_of
 from broker.spoke.gossip.repairs import Asker, Repairs
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.incoming import Take
@@ -66,7 +66,7 @@ class _Member:
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
         self.conn: int | None = None
-        self.questions: deque[Range] = deque(maxlen=MAX_QUESTIONS)
+        self.questions: deque[Repair] = deque(maxlen=MAX_QUESTIONS)
         self.quiet: Timer | None = None
 
 
@@ -100,9 +100,8 @@ class Members(Part):
 
     # Asking.
 
-    def ask(self, hole: Repair) -> bool:
+    def ask(self, wanted: Repair) -> bool:
         """False: nobody can be asked for this now."""
-        wanted = Range(hole.topic, hole.author, hole.epoch, hole.a, hole.b)
         whom = self._whom(wanted)
         if whom is None:
             return False
@@ -120,7 +119,7 @@ class Members(Part):
             self._question(member, wanted)
         return True
 
-    def _whom(self, wanted: Range) -> str | None:
+    def _whom(self, wanted: Repair) -> str | None:
         """Whoever answered last; else the author first, then neighbours that were not asked yet. When all were asked it
         begins anew."""
         key = wanted[:3]
@@ -163,15 +162,15 @@ class Members(Part):
         for wanted in questions:
             self._elsewhere(wanted, member.node_id)
 
-    def _elsewhere(self, wanted: Range, node_id: str) -> None:
+    def _elsewhere(self, wanted: Repair, node_id: str) -> None:
         """``node_id`` has not got it. When everybody has been asked it waits until it is due again."""
         tried = self._tried.get(wanted[:3])
         if tried is not None and not self._link.up:
             tried.members.add(node_id)
             if self._swarms.members(wanted.topic) - tried.members:
-                self.ask(Repair(*wanted))
+                self.ask(wanted)
 
-    def _question(self, member: _Member, wanted: Range) -> None:
+    def _question(self, member: _Member, wanted: Repair) -> None:
         assert member.conn is not None
         detail = wanted.to_json() | self._claim(wanted.topic, member)
         if not self._connections.send(member.conn, [encode("topic.repair", detail)]):
@@ -224,7 +223,7 @@ class Members(Part):
 
     def _answer(self, conn: int, node_id: str, detail: Any) -> None:
         """A question of one that was let in, perhaps for another topic: proved each time, since members change."""
-        wanted = range_of(detail)
+        wanted = Question.read(detail).range
         if not self._proved(node_id, detail):
             self._counts["members_unproved"] += 1
             self._connections.close(conn, CloseCode.NOT_ADMITTED, f"no member of the swarm of {wanted.topic}")
@@ -244,7 +243,7 @@ class Members(Part):
         """Who must not gossip with us any more must not ask either."""
         if not self._asking and not self._asked:
             return
-        said = peer_list(detail)
+        said = PeerList.read(detail)
         add, remove = set(said.add), set(said.remove)
         live = [(conn, node_id) for conn, (node_id, _) in self._asking.items()]
         live += [(conn, member.node_id) for conn, member in self._asked.items()]
@@ -283,7 +282,7 @@ class Members(Part):
                     self._batch(member, detail)
                 elif type == "topic.lost" and member is not None:
                     self._counts["members_lacked"] += 1
-                    self._elsewhere(range_of(detail), member.node_id)
+                    self._elsewhere(Lost.read(detail).range, member.node_id)
         except FrameError as error:
             self._connections.close(conn, error.close_code, str(error))
 

@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple
 from broker import _gossip_ext as ext
 from broker.protocol.chunks import MORE, parts
 from broker.protocol.codec import MAX_FRAME_BYTES, encode
+from broker.protocol.messages import Question, SignedBatch
 from broker.protocol.topics.publication import Publication
-from broker.spoke.gossip.messages import Range, batch_data, range_of
+from broker.protocol.topics.verdict import Repair
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.link import Link
 from broker.spoke.part import Part
@@ -58,14 +59,14 @@ class Repairs(Part):
 
     def asked(self, detail: Any) -> None:
         """``topic.repair`` of the hub."""
-        wanted, hub = range_of(detail), Asker(self._send, self._control, self._link.max_frame_bytes)
+        wanted, hub = Question.read(detail).range, Asker(self._send, self._control, self._link.max_frame_bytes)
         publication = self._publisher.held(wanted.topic, wanted.epoch)
         if publication is None or publication.author != wanted.author:
             self.asked_by(hub, wanted)
         elif self._counted():
             self._own(hub, wanted, publication)
 
-    def asked_by(self, asker: Asker, wanted: Range) -> None:
+    def asked_by(self, asker: Asker, wanted: Repair) -> None:
         """Answers with signed batches alone, and with ``topic.lost`` for what is in none that is kept here."""
         if self._counted():
             self._batches(asker, wanted)
@@ -81,7 +82,7 @@ class Repairs(Part):
         self._at = now
         return self._left > 0
 
-    def _own(self, asker: Asker, wanted: Range, publication: Publication) -> None:
+    def _own(self, asker: Asker, wanted: Repair, publication: Publication) -> None:
         """What is between the runs was given up, or is here no more."""
         last = min(wanted.b, publication.next_seq - 1)
         runs = publication.runs(wanted.a, last, ANSWER_BYTES)
@@ -94,7 +95,7 @@ class Repairs(Part):
         if not runs or not publication.runs(at, last):  # else the rest did not fit
             self._lose(asker, wanted, at, last)
 
-    def _batches(self, asker: Asker, wanted: Range) -> None:
+    def _batches(self, asker: Asker, wanted: Repair) -> None:
         batches = self._swarms.batches(*wanted, ANSWER_BYTES)
         at, size = wanted.a, 0
         for data in batches:
@@ -110,7 +111,7 @@ class Repairs(Part):
         if size <= ANSWER_BYTES // 2:  # else there may be more that did not fit
             self._lose(asker, wanted, at, wanted.b)
 
-    def _holds(self, wanted: Range, data: bytes) -> list[tuple[int, int]]:
+    def _holds(self, wanted: Repair, data: bytes) -> list[tuple[int, int]]:
         """The ranges of whole events in a batch, cut to what is wanted."""
         _, _, first, frames = self._open_batch(wanted.topic, data, self._swarms.hubs(wanted.topic))
         found: list[tuple[int, int]] = []
@@ -130,7 +131,7 @@ class Repairs(Part):
         self.counts["repairs_answered"] += len(frames)
         return True
 
-    def _lose(self, asker: Asker, wanted: Range, a: int, b: int) -> None:
+    def _lose(self, asker: Asker, wanted: Repair, a: int, b: int) -> None:
         if a > b:
             return
         lost = wanted._replace(a=a, b=b).to_json()
@@ -145,7 +146,8 @@ class Repairs(Part):
 
     def taken(self, detail: Any) -> tuple[str, str, str] | None:
         """The same. Topic, author and epoch of a batch that holds."""
-        topic, data = batch_data(detail)
+        said = SignedBatch.read(detail)
+        topic, data = said.topic, said.data
         try:
             opened = self._open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
         except (ValueError, binascii.Error) as error:

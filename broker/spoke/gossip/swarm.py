@@ -12,7 +12,7 @@ from collections import Counter
 from typing import Final
 
 from broker import _gossip_ext as ext
-from broker.protocol.gossip.announcing import Announcing
+from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import Membership
 
 __all__ = ["MAX_SOURCES", "Source", "SwarmTopic"]
@@ -41,7 +41,7 @@ class SwarmTopic:
         self.authors: frozenset[str] | None = None
         self.sources: dict[tuple[str, str], Source] = {}
         self.waiters: list[asyncio.Future[None]] = []
-        self.announcing = Announcing()
+        self.heads = HeadSchedule()
         self.was_heard = False
 
     def heard(self, author: str, epoch: str, newest: int) -> Source:
@@ -56,5 +56,5 @@ class SwarmTopic:
 
     def next_due(self) -> float | None:
         """When its machine has something to do, or its author's heartbeat is due."""
-        due, head = self.machine.next_due(), self.announcing.due
+        due, head = self.machine.next_due(), self.heads.due
         return head if due is None else due if head is None else min(due, head)

@@ -22,9 +22,9 @@ from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
 from broker.protocol.gossip import membership as m
 from broker.protocol.gossip.pacing import REPORT
 from broker.protocol.gossip.references import Frame, runs
+from broker.protocol.messages import Contact, Invitation, PeerList
 from broker.protocol.topics.names import check_topic, matches
 from broker.protocol.wire import CloseCode
-from broker.spoke.gossip.messages import Peer, invitation, peer_list
 from broker.spoke.gossip.swarm import Source, SwarmTopic
 from broker.spoke.link.link import Link
 from broker.spoke.part import Complaint, Part, Welcome
@@ -122,7 +122,7 @@ class Swarms(Part):
 
     def told(self, detail: Any) -> None:
         """``topic.swarm``."""
-        said = invitation(detail)
+        said = Invitation.read(detail)
         topic, entry = said.topic, self._topics.get(said.topic)
         if said.id is None and entry is not None:
             self._handle(entry, m.ToldToLeave())
@@ -130,9 +130,9 @@ class Swarms(Part):
             self._say(topic, m.TellHub(said.generation, False, 0))
         else:
             entry = self._open(topic)
-            entry.hubs, entry.authors = said.hubs, said.authors
+            entry.hubs, entry.authors = said.hubs, None if said.authors is None else frozenset(said.authors)
             for swarm in entry.swarms.values():
-                swarm.allow(hubs=said.hubs, authors=_sorted(said.authors))
+                swarm.allow(hubs=said.hubs, authors=_sorted(entry.authors))
             self._handle(entry, m.Told(said.id, said.generation, self._learn(said.bootstrap), said.hubs))
             self._publisher().look(topic)
 
@@ -143,21 +143,21 @@ class Swarms(Part):
         self._counts["declined"] += not room
         return room
 
-    def _learn(self, bootstrap: tuple[Peer, ...]) -> tuple[str, ...]:
+    def _learn(self, bootstrap: tuple[Contact, ...]) -> tuple[str, ...]:
         """The NodeIds of others; where they are is learnt."""
         endpoint = self._link.endpoint
         assert endpoint is not None
-        others = [peer for peer in bootstrap if peer.node_id != endpoint.node_id]
+        others = [peer for peer in bootstrap if peer.id != endpoint.node_id]
         for peer in others:
             try:
-                endpoint.learn(*peer)
+                endpoint.learn(peer.id, peer.addrs, peer.relays)
             except ValueError as error:
                 raise FrameError(f"topic.swarm: bootstrap: {error}", close_code=CloseCode.BAD_MESSAGE) from None
-        return tuple(peer.node_id for peer in others)
+        return tuple(peer.id for peer in others)
 
     def peers(self, detail: Any) -> None:
         """``hub.peers``: who may gossip with this spoke."""
-        said = peer_list(detail)
+        said = PeerList.read(detail)
         if self._link.endpoint is not None and self._link.options.gossip:
             try:
                 self._link.endpoint.admit_peers(said.add, said.remove, full=said.full, framed=True)
@@ -280,7 +280,7 @@ class Swarms(Part):
             if not entry.swarms[id].publish(epoch, first_seq, frames) and not index:
                 return False  # of the generation to come, what finds no room is a hole there
         now = self._clock.monotonic()
-        entry.announcing.published(now)
+        entry.heads.published(now)
         self._mind(entry)
         entry.heard(self._me(), epoch, first_seq + len(frames) - 1)
         if self._subscriptions.wants(topic):  # nobody else brings us our own
@@ -421,7 +421,7 @@ class Swarms(Part):
         now = self._clock.monotonic()
         # Closed: the hub was heard until then, and what it said last has set this timer once more.
         for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
-            if entry.announcing.tick(now):
+            if entry.heads.tick(now):
                 self._announce(entry)
             if (due := entry.machine.next_due()) is not None and due <= now:
                 self._handle(entry, m.Tick())
