@@ -19,6 +19,7 @@ from broker.protocol.codec import encode
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
+from broker.protocol.topics.keeping import event_options
 from broker.protocol.topics.names import check_pattern
 from broker.spoke.calls.answers import Ended, parent
 from broker.spoke.calls.calls import Answer, RollCall
@@ -300,20 +301,26 @@ class Spoke(Offering):
         carrier: str = "auto",
         timeout: float | None = None,
         id: str | None = None,
+        key: str | None = None,
+        ttl: float | None = None,
     ) -> Published:
         """The event's place in this author's sequence. Waits, at most ``timeout`` s, while the buffer is full.
-        ``id`` is for its ``meta``, unless it is a datagram.
+        ``id`` is for its ``meta``, unless it is a datagram. A named subscription handles events of one ``key`` in
+        order. After ``ttl`` seconds the hub has the event no more.
 
         ``carrier``: ``auto`` goes the way that the hub has chosen for the topic. ``stream`` goes to the hub alone.
         ``gossip`` asks for a swarm and begins when it is heard (TopicError when the hub will have none). ``datagram``
         sends it once, without a place (``("", 0)``), and never waits; EventTooLarge names the limit of the path."""
         self._alive()
         check_carrier(carrier)
+        more = None if key is None and ttl is None else event_options(key, ttl, carrier)
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail)
         if carrier == "gossip" and not self._swarms.was_heard(topic):
             await self._swarms.joined(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
-        return await self._publisher.publish(topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id)
+        return await self._publisher.publish(
+            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, more=more
+        )
 
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
         """Returns when the hub has acknowledged everything published. CallTimeout names what is still open."""
@@ -348,7 +355,8 @@ class Spoke(Offering):
         at_once: int = 1,
         in_order: bool = False,
     ) -> Subscription | NamedSubscription:
-        """Events whose topic matches, from now on, from ``"start"``, from a seq, or from `Subscription.positions`.
+        """Events whose topic matches, from now on, from ``"start"``, from each topic's ``"last"``, from a seq, or
+        from `Subscription.positions`.
 
         ``carrier``: ``auto`` is the hub's choice. ``gossip`` asks for a swarm of each topic and begins when it is
         heard; it takes names, no patterns. ``stream`` keeps this spoke out of them for as long as it lives.
