@@ -412,7 +412,7 @@ class Publisher(Part):
     def _pump_one(self, box: Outbox) -> bool:
         """False when the path is full; ``hub_drained`` comes when it has room."""
         if box.held_from is not None:
-            if box.publication.acked + 1 >= box.held_from:
+            if box.publication.acked + 1 >= box.held_from or box.window == 0:  # 0: the hub holds the rest back
                 self._to_swarm(box, box.publication.acked + 1)
             elif not self._pump_stream(box, len(box.unsent) - (box.publication.next_seq - box.held_from)):
                 return False
