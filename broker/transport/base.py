@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from broker.clock import Clock
 from broker.errors import EventTooLarge
@@ -70,7 +71,7 @@ class Connection:
         self.over = False
         self.paused = False
         """The way out is full: what is sent waits in the lanes."""
-        self.groups: set[Members] = set()
+        self.groups: WeakSet[Members] = WeakSet()
         self._lanes: tuple[list[Packed], list[Packed]] = ([], [])
         self._sizes = [0, 0]
         self._refused = False
@@ -150,7 +151,7 @@ class Connection:
 class Members:
     """A :class:`~broker.transport.Group`."""
 
-    __slots__ = ("_members", "_owner")
+    __slots__ = ("__weakref__", "_members", "_owner")
 
     def __init__(self, owner: BaseTransport) -> None:
         self._owner = owner

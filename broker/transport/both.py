@@ -11,14 +11,17 @@ from broker.transport.websocket.connection import FIRST_NUMBER
 __all__ = ["Both"]
 
 
-class _Packs(dict[Transport, Any]):
+class _Packs:
     """Frames as each transport packs them, when it first needs them."""
 
     def __init__(self, frames: Sequence[bytes]) -> None:
         self._frames = tuple(frames)
+        self._packed: dict[Transport, Any] = {}
 
-    def __missing__(self, transport: Transport) -> Any:
-        return self.setdefault(transport, transport.pack(self._frames))
+    def by(self, transport: Transport) -> Any:
+        if transport not in self._packed:
+            self._packed[transport] = transport.pack(self._frames)
+        return self._packed[transport]
 
 
 class _Groups:
@@ -66,7 +69,7 @@ class Both:
 
     def send(self, conn: int, frames: Any, lane: int = CALLS) -> bool:
         one = self._iroh if conn < FIRST_NUMBER else self._web
-        return one.send(conn, frames[one] if type(frames) is _Packs else frames, lane)
+        return one.send(conn, frames.by(one) if type(frames) is _Packs else frames, lane)
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
         return self._of(conn).send_datagram(conn, payload)

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import sys
 from collections import defaultdict
 from contextlib import AsyncExitStack
 
@@ -130,7 +131,9 @@ def numbered(number):
 async def test_frames_arrive_as_they_were_and_in_order_both_ways(hub, spoke, lane):
     frames = [b"x" * size for size in (1, 125, 126, 127, 65_535, 65_536, LIMIT)] + ["naïve ☃ \0".encode()]
     assert spoke.transport.send(spoke.near, frames, lane)
-    assert hub.transport.send(spoke.far, hub.transport.pack(frames), lane)
+    packed = hub.transport.pack(frames)
+    assert packed, "as a list of frames is"
+    assert hub.transport.send(spoke.far, packed, lane)
     assert [await hub.hears(spoke.far) for _ in frames] == frames
     assert [await spoke.hears(spoke.near) for _ in frames] == frames
     assert hub.transport.stats(spoke.far).frames_received == len(frames) + 1
@@ -173,6 +176,12 @@ async def test_a_group_reaches_its_members_and_loses_who_ends(hub):
     assert (group.send([b"one"]), group.add(ends.far), group.members()) == ([], False, [stays.far])
     hub.transport.send(leaves.far, [b"own"], TOPICS)
     assert (await stays.hears(stays.near), await leaves.hears(leaves.near)) == (b"one", b"own")
+
+
+async def test_a_group_that_is_dropped_is_not_held_by_its_members(hub, spoke):
+    empty, used = hub.transport.group(), hub.transport.group()
+    used.add(spoke.far)
+    assert sys.getrefcount(used) == sys.getrefcount(empty)
 
 
 async def test_a_member_whose_lane_is_full_gets_nothing_and_has_left(hub, spoke):

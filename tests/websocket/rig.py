@@ -21,7 +21,7 @@ async def a_server(node_id=None, **limits):
     """Open to all, with its URL."""
     web = Web(HubConfig(limits=limits), node_id or ext.node_id(ext.generate_secret()), HubMetrics(), SystemClock())
     web.transport.admit(open=True, allow=[], deny=[])
-    async with a_port(web.routes()) as address:
+    async with a_port(web.routes(str)) as address:
         try:
             yield web.transport, f"ws://{address}/ws"
         finally:

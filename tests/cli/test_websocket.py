@@ -1,0 +1,23 @@
+"""Commands with a URL in place of a ticket, a token in place of a key, and a link in place of an invite."""
+
+import json
+
+import pytest
+
+from tests.cli.processes import broker
+
+
+@pytest.mark.timeout(120)
+def test_a_token_comes_in_by_a_link(start, tmp_path):
+    ready = start("hub", "--http", "127.0.0.1:0", "--data", tmp_path / "data", "--json").row()
+    url, page, key = ready["url"], f"http://{ready['http']}", tmp_path / "token"
+    token, node_id = broker("key", "token").stdout.split()
+    key.touch(0o600)
+    key.write_text(f"{token}\r\n")
+    assert broker("ls", url, "--key", key).returncode == 3
+    link = broker("invite", url, "--web", page, "--key", tmp_path / "data/admin.key").stdout.strip()
+    assert link.startswith(f"{page}/#invite=")
+    (row,) = json.loads(broker("call", link, "hub.spokes", "--key", key).stdout)
+    assert (row["node_id"], row["transport"]) == (node_id, "websocket")
+    wrong = broker("invite", url, "--web", "nowhere")
+    assert (wrong.returncode, "--web" in wrong.stderr) == (2, True)

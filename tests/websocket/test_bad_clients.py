@@ -1,0 +1,250 @@
+"""A real hub, and clients on loopback that get it wrong. The client is `websockets`, which shares no code with ours."""
+
+import asyncio
+import json
+import struct
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import aiohttp
+import pytest
+import websockets
+
+from broker import _gossip_ext as ext
+from broker.keys import secret_of
+from broker.transport.websocket import framing, server
+from tests.rig import PATIENCE, Numbers, a_hub, spokes, until
+
+SECRET = bytes(range(32))
+TOKEN = "tok_" + "ab" * 32
+LIMIT = 65_536
+
+
+@asynccontextmanager
+async def a_web_hub(**web):
+    """Which nobody has harmed in the end, and which has forgotten them all."""
+    async with a_hub(http="127.0.0.1:0", web=web, limits={"max_frame_bytes": LIMIT}) as hub:
+        yield hub
+        await until(lambda: not hub.web.transport.sockets and not hub.router.sessions)
+        assert (hub.web.transport.households, hub.web.transport.strangers) == ({}, set())
+        async with spokes(hub.url, "good") as (good,):
+            assert [row["name"] for row in await good.call("hub.spokes")] == ["good"]
+
+
+@pytest.fixture
+async def hub(caplog):
+    async with a_web_hub(origins=["https://App.example.org:443/"]) as hub:
+        yield hub
+    assert [record.message for record in caplog.get_records("call") if record.levelname == "ERROR"] == []
+
+
+def dial(hub, forwarded=None, **options):
+    headers = {"X-Forwarded-For": forwarded} if forwarded else {}
+    options = {"subprotocols": ["alkhub.1"], "close_timeout": 0.1, **options}
+    return websockets.connect(hub.url, proxy=None, additional_headers=headers, **options)
+
+
+async def say(client, type, detail):
+    await client.send(json.dumps({"type": type, "detail": detail}))
+
+
+async def hears(client, type):
+    async with asyncio.timeout(PATIENCE):
+        while (message := json.loads(await client.recv()))["type"] != type:
+            pass
+    return message["detail"]
+
+
+async def log_in(client, login=None):
+    await say(client, "hub.register", {"operations": [], "login": login or {"token": TOKEN}})
+    welcome = await hears(client, "hub.welcome")
+    await hears(client, "hub.register")
+    return welcome["id"]
+
+
+def signed(nonce, host):
+    signature = ext.sign(SECRET, b"iroh-broker websocket v1\0" + nonce.encode() + host.encode())
+    return {"id": ext.node_id(SECRET), "host": host, "signature": signature.hex()}
+
+
+async def end(client):
+    with pytest.raises(websockets.ConnectionClosed):
+        await hears(client, None)
+    return client.close_code
+
+
+async def status(hub, *args, **options):
+    try:
+        async with dial(hub, *args, **options):
+            return 101
+    except websockets.InvalidStatus as error:
+        return error.response.status_code
+
+
+def frame(first, payload=b""):
+    return bytes([first, 0x80 | len(payload), 0, 0, 0, 0]) + payload
+
+
+async def test_a_token_is_its_node_id_and_a_ping_is_answered(hub):
+    async with dial(hub) as client:
+        assert (client.subprotocol, client.protocol.extensions) == ("alkhub.1", [])
+        assert [await log_in(client)] == [ext.node_id(secret_of(TOKEN))] == list(hub.router.sessions.by_node)
+        await client.send(['{"type":"hub.ping",', '"detail":{"n":7}}'])
+        assert await hears(client, "hub.pong") == {"n": 7}
+        await say(client, "hub.ping", {"n": "x" * 60_000})
+        assert await hears(client, "hub.pong") == {"n": None}
+
+
+async def test_a_login_cannot_be_replayed(hub):
+    async with dial(hub) as first, dial(hub) as second:
+        login = signed((await hears(first, "hub.challenge"))["nonce"], hub.http_address)
+        assert await log_in(first, login) == ext.node_id(SECRET)
+        with pytest.raises(websockets.ConnectionClosed, match=r"4032.*not of this challenge"):
+            await log_in(second, login)
+
+
+WRONG = {
+    "for another host": lambda nonce, good: signed(nonce, "other.example.org"),
+    "passed on by another host": lambda nonce, good: {**signed(nonce, "other.example.org"), "host": good["host"]},
+    "another's NodeId": lambda _, good: {**good, "id": ext.node_id(bytes(32))},
+    "another spelling": lambda _, good: {**good, "id": good["id"].upper()},
+    "a key that signs everything": lambda _, good: {**good, "id": "01" + "0" * 62, "signature": "01" + "0" * 126},
+    "a long host": lambda _, good: {**good, "host": "☃" * 1_000},
+    "a list as host": lambda _, good: {**good, "host": []},
+    "a short token": lambda *_: {"token": "tok_secret"},
+    "no object": lambda *_: 7,
+}
+
+
+@pytest.mark.parametrize("wrong", WRONG)
+async def test_a_wrong_login_is_refused_and_counted(hub, wrong):
+    async with dial(hub) as client:
+        nonce = (await hears(client, "hub.challenge"))["nonce"]
+        with pytest.raises(websockets.ConnectionClosed, match=r"4032.*bad login"):
+            await log_in(client, WRONG[wrong](nonce, signed(nonce, hub.http_address)))
+    await until(lambda: Numbers(hub)("refused_total", reason="not_admitted") == 1)
+    assert Numbers(hub)("connects_total") == 0
+
+
+async def test_nothing_counts_before_the_login_or_after_a_wrong_one(hub):
+    good = json.dumps({"type": "hub.register", "detail": {"login": {"token": TOKEN}}}, separators=(",", ":"))
+    async with dial(hub) as client:
+        client.transport.write(frame(0x81, b'{"type":"a.b","detail":1}') + frame(0x81, good.encode()))
+        assert await end(client) == 4032
+    assert Numbers(hub)("connects_total") == 0
+
+
+BAD = {
+    "binary": (frame(0x82, b"{}"), 4024),
+    "empty": (frame(0x81), 4016),
+    "no JSON": (frame(0x81, b"{"), 4020),
+    "no UTF-8": (frame(0x81, b"\xff"), 1007),
+    "compressed": (frame(0xC1, b"{}"), 1002),
+    "unmasked": (b"\x81\x02{}", 1002),
+    "1 GiB announced": (struct.pack("!BBQI", 0x81, 0xFF, 1 << 30, 0), 1009),
+    "endless fragments": (frame(0x01) + frame(0x00, b"x" * 100) * (LIMIT // 100 + 1), 1009),
+    "endless empty fragments": (frame(0x01) + frame(0x00) * 2_000, 1008),
+    "a flood of pings": (frame(0x89) * 2_000, 1008),
+}
+
+
+@pytest.mark.parametrize("logged_in", [False, True])
+@pytest.mark.parametrize("bad", BAD)
+async def test_bad_frames_end_their_connection_with_a_reason(hub, bad, logged_in):
+    async with dial(hub) as client:
+        if logged_in:
+            await log_in(client)
+        client.transport.write(BAD[bad][0])
+        assert await end(client) == BAD[bad][1]
+        assert client.close_reason
+
+
+async def test_only_listed_pages_and_the_hubs_own_may_connect(hub):
+    port = hub.http_address.rpartition(":")[2]
+    for origin in ("https://app.example.org", f"http://127.0.0.1:{port}", f"http://localhost:{port}"):
+        assert await status(hub, origin=origin) == 101
+    foreign = ("null", "http://app.example.org", "https://app.example.org.other.test", "http://localhost:1")
+    assert [await status(hub, origin=origin) for origin in foreign] == [403] * 4
+    rebound = {"Host": f"other.test:{port}", "Origin": f"http://other.test:{port}"}
+    async with aiohttp.ClientSession() as session:
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await session.ws_connect(hub.url, headers=rebound)
+    assert Numbers(hub)("refused_total", reason="origin") == 5
+
+
+async def test_what_is_no_websocket_of_ours_is_told_so_and_its_connection_can_become_one(hub):
+    assert await status(hub, subprotocols=["alkhub.2"]) == 400
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)) as session:
+        async with session.get(f"http://{hub.http_address}/ws") as response:
+            assert (response.status, await response.text()) == (426, "this is a WebSocket\n")
+        async with session.ws_connect(hub.url) as client:
+            assert (await client.receive_json())["type"] == "hub.challenge"
+
+
+async def test_without_tls_neither_another_machine_nor_an_unlisted_proxy_is_served(hub, monkeypatch):
+    assert await status(hub, "192.0.2.1") == 403
+    with monkeypatch.context() as patch:
+        patch.setattr("aiohttp.web.Request.remote", "192.0.2.1")
+        assert await status(hub) == 403
+    assert Numbers(hub)("refused_total", reason="no_tls") == 2
+
+
+async def test_an_address_has_its_share_whatever_it_says_of_itself():
+    web = {"proxies": ["127.0.0.0/8"], "connections_per_address": 1}
+    async with a_web_hub(**web) as hub, dial(hub, "192.0.2.1"), dial(hub, "2001:db8::1"):
+        for same in ("192.0.2.9, 192.0.2.1", "192.0.2.1, 127.0.0.5", "::ffff:192.0.2.1", "2001:db8::2"):
+            assert await status(hub, same) == 429
+        for other in ("192.0.2.1, 192.0.2.2", "2001:db8:0:1::1", "nonsense"):
+            assert await status(hub, other) == 101
+        assert await status(hub, "192.0.2.3", origin=f"http://{hub.http_address}") == 403
+
+
+async def test_those_who_have_not_logged_in_are_few(monkeypatch):
+    monkeypatch.setattr(server, "LOGIN_SECONDS", PATIENCE)
+    async with a_web_hub(proxies=["127.0.0.1"]) as hub, AsyncExitStack() as stack:
+        for address in range(4):
+            clients = [await stack.enter_async_context(dial(hub, f"192.0.2.{address}")) for _ in range(16)]
+            assert await status(hub, f"192.0.2.{address}") == 429
+        assert (await status(hub, "192.0.2.9"), Numbers(hub)("websocket_logins_pending")) == (429, 64)
+        await log_in(clients[0])
+        assert await status(hub, "192.0.2.9") == 101
+
+
+async def test_who_does_not_log_in_is_closed(hub, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(server, "LOGIN_SECONDS", 0.01)
+        async with dial(hub) as client:
+            assert await end(client) == 4037
+
+
+async def test_who_answers_pings_stays_and_who_does_not_is_dead(hub):
+    async with dial(hub) as client:
+        await log_in(client)
+        (socket,) = hub.web.transport.sockets
+        for _ in range(3):
+            socket._look()
+            await until(lambda: socket._lives)
+        await say(client, "hub.ping", {})
+        await hears(client, "hub.pong")
+        assert 0 < socket.reading.rtt < framing.PING_SECONDS
+        client.transport.pause_reading()
+        socket._look()
+        socket._look()
+        await until(lambda: Numbers(hub)("disconnects_total", reason="path_lost") == 1)
+
+
+async def test_who_never_reads_costs_a_bounded_queue_and_later_gets_all(hub):
+    async with dial(hub) as client, spokes(hub.ticket, "author") as (author,):
+        await log_in(client)
+        await say(client, "__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
+        await say(client, "hub.ping", {})
+        await hears(client, "hub.pong")
+        client.transport.pause_reading()
+        for number in range(600):
+            await author.publish("t", [number, "x" * 20_000])
+        await author.flush(PATIENCE)
+        assert 0 < Numbers(hub)("queue_bytes") < 1 << 20
+        assert Numbers(hub)("slow_consumers") == 1
+        pong = await client.ping()
+        client.transport.resume_reading()
+        assert [(await hears(client, "t"))[0] for _ in range(600)] == list(range(600))
+        await asyncio.wait_for(pong, PATIENCE)
