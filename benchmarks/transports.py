@@ -30,6 +30,11 @@ LOSSY = ", 1 % loss"
 GOALS = ((P50, "bare_aiohttp", "<=", 1.2), (CROWD, "bare_websockets", ">=", 3.0), (MEMORY, "", "<=", 48.0))
 
 
+def _hub(name: str) -> tuple[str, str]:
+    """System and role."""
+    return ("websocket", "hub") if name in WAYS else ("websocket-peer", name)
+
+
 class _Run:
     def __init__(self, job: dict[str, str], log: Path, rounds: int, tell: Callable[[dict[str, Any]], None]) -> None:
         self._job, self._log, self._rounds, self._tell = job, log, rounds, tell
@@ -50,11 +55,12 @@ class _Run:
         results = [{name: await turn() for name, turn in turns.items()} for _ in range(rounds or self._rounds)]
         if any(one.get("missing") or one.get("faults") for turn in results for one in turn.values()):
             raise RuntimeError(f"events are missing or out of order: {results}")
+        load = [round(one, 2) for one in os.getloadavg()]
         for key, what in whats.items():
             for name in turns:
                 values = [round(turn[name][key], 1) for turn in results]
                 line = {"figure": "transports", "system": name, "what": what + LOSSY * self._lossy}
-                self._tell({**line, "value": median(values), "value_turns": values, "load": os.getloadavg()})
+                self._tell({**line, "value": median(values), "value_turns": values, "load": load})
 
     async def calls(self, count: int, *bare: str) -> None:
         """Each way has a hub of its own, or it would share out the calls among both who answer."""
@@ -67,7 +73,7 @@ class _Run:
         async with self._workers() as start:
             turns, firsts, first = {}, {}, await start("websocket", "first")
             for name in (*WAYS, *bare):
-                hub = await start("websocket", name if name in bare else "hub")
+                hub = await start(*_hub(name))
                 ticket = hub.ready["websocket" if name in bare else name]
                 _, caller = await asyncio.gather(
                     *(start("driven", role, ticket=ticket, direct=False) for role in ("answer", "call"))
@@ -84,7 +90,7 @@ class _Run:
         async with self._workers() as start:
             turns = {}
             for name in names:
-                hub = await start("websocket", "hub" if name in WAYS else name)
+                hub = await start(*_hub(name))
                 ticket = hub.ready[name if name in WAYS else "websocket"]
                 author, readers = await asyncio.gather(*(start(system, role, ticket=ticket, **job) for role in roles))
                 turns[name] = partial(fan_out, Server(hub, {}), author, [readers], job["events"])
@@ -128,7 +134,7 @@ async def measure(files: dict[str, str], log: Path, rounds: int, tell: Callable[
     run = _Run(files, log, rounds, tell)
     await run.calls(1_000, "bare_aiohttp", "bare_picows")
     hubs = ("websocket", "bare_websockets")
-    await run.fanout(CROWD, hubs, "websocket", ("dispatch", "count"), subscribers=CLIENTS, events=128)
+    await run.fanout(CROWD, hubs, "websocket-peer", ("dispatch", "count"), subscribers=CLIENTS, events=128)
     await run.to_spokes(5_000)
     await run.memory()
     if os.geteuid() == 0:

@@ -10,11 +10,13 @@ import asyncio
 import secrets
 import ssl
 import time
+from contextlib import suppress
 from typing import Any
 
 import orjson
 import picows
 from aiohttp import WSMsgType, web
+from websockets import ConnectionClosed
 from websockets.asyncio.server import ServerConnection, broadcast, serve
 
 from benchmarks.load import Counter, event_value
@@ -90,11 +92,13 @@ async def bare_websockets(job: dict[str, Any], io: WorkerIO) -> None:
 
     async def handle(socket: ServerConnection) -> None:
         await socket.send(CHALLENGE, text=True)
-        while True:
-            for peers, data in bare.route(socket, await socket.recv(decode=False)):
-                broadcast(peers, data.decode())
+        with suppress(ConnectionClosed):
+            while True:
+                for peers, data in bare.route(socket, await socket.recv(decode=False)):
+                    broadcast(peers, data.decode())
 
-    await _serve(io, await serve(handle, "127.0.0.1", 0, ssl=bare.tls, compression=None))
+    async with serve(handle, "127.0.0.1", 0, ssl=bare.tls, compression=None) as server:
+        await _serve(io, server)
 
 
 async def bare_picows(job: dict[str, Any], io: WorkerIO) -> None:

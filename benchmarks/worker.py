@@ -21,6 +21,7 @@ SYSTEMS = {
     "bare": ("bare", "driven"),
     "gossip": ("gossip_peer", "driven"),
     "websocket": ("websocket_peer", "driven"),
+    "websocket-peer": ("websocket_peer", "uvloop"),
     "nats": ("nats_peer", "uvloop"),
     "nats-asyncio": ("nats_peer", "asyncio"),
     "redis": ("redis_peer", "uvloop"),
