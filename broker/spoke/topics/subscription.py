@@ -138,7 +138,7 @@ class Subscription:
         self._paused = False
         self._gaps = False
         self._settling: list[asyncio.Future[None]] = []
-        """Who waits until the verdict is not pending."""
+        """Who waits until nothing more is to come."""
         self._error: BrokerError | None = None
         self._entered = self._ended = False
         self._last_verdict = "complete"
@@ -198,8 +198,12 @@ class Subscription:
             return "unknown"
         if self._ended:
             return self._last_verdict
-        open = not self._owner.connected or bool(self.questions) or not self.placed or self._paused
-        return worst(self.verdicts, self._sequences.past, open=open, unsure=bool(self.why))
+        return worst(self.verdicts, self._sequences.past, open=self._open, unsure=bool(self.why))
+
+    @property
+    def _open(self) -> bool:
+        """There may be more than is known here."""
+        return not self._owner.connected or bool(self.questions) or not self.placed or self._paused
 
     async def settle(self, timeout: float = 5.0) -> str:
         """Asks the hub once more what there is, and returns the verdict when all of that has come or is known to be
@@ -557,7 +561,7 @@ class Subscription:
         waiter = self._waiter
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
-        if self._settling and self.verdict != "pending":
+        if self._settling and (self._ended or not (self._open or any(one.missing for one in self.verdicts))):
             settling, self._settling = self._settling, []
             for settled in settling:
                 if not settled.done():
