@@ -14,7 +14,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import line, transports
+from benchmarks import kept, line, transports
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
@@ -23,7 +23,7 @@ from benchmarks.report import goals, machine, markdown
 from benchmarks.servers import OURS, certificates
 
 RESULTS = Path(__file__).parent / "results"
-FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "transports", "instructions")
+FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "kept", "transports", "instructions")
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
 LINE = "line"
@@ -78,6 +78,8 @@ def main(
         try:
             if bare is not None:
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
+            if "kept" in chosen:
+                asyncio.run(kept.measure(files, Path(directory), rounds, scale, tell))
             if LINE in chosen:
                 asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
             if "transports" in chosen:

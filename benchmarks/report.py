@@ -16,6 +16,7 @@ import psutil
 
 from benchmarks.gossip_goals import READERS, gossip_rows
 from benchmarks.instructions import instruction_rows
+from benchmarks.kept import goals as kept_goals
 from benchmarks.line import goals as line_goals
 from benchmarks.transports import goals as transport_goals
 
@@ -107,7 +108,7 @@ NAMES = {
 
 def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     """(what, goal, reached, ratio) for each of the goals that the run has figures for."""
-    rows = list(line_goals(figures))
+    rows = [*line_goals(figures), *kept_goals(figures)]
 
     def compare(
         what: str, goal: str, key: str, least: bool, bound: float, peer: str, figure: str, **context: Any

@@ -22,6 +22,8 @@ SYSTEMS = {
     "gossip": ("gossip_peer", "driven"),
     "websocket": ("websocket_peer", "driven"),
     "websocket-peer": ("websocket_peer", "uvloop"),
+    "kept": ("kept", "driven"),
+    "kept-redis": ("kept", "uvloop"),
     "nats": ("nats_peer", "uvloop"),
     "nats-asyncio": ("nats_peer", "asyncio"),
     "redis": ("redis_peer", "uvloop"),

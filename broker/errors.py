@@ -21,6 +21,7 @@
     ├── EventTooLarge         an event over the limit of its carrier: names size and limit
     ├── SlowConsumer          a subscription with policy ``disconnect`` fell behind
     ├── Retry                 raised by a program: this event of a name is to come again, and when
+    ├── StoreError            a hub's store cannot be used (hub/store/)
     └── Closed                used after close
 
 ``code`` is the word on the wire (docs/protocol.md); ``retryable`` says whether the same request can succeed later

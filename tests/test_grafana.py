@@ -10,7 +10,12 @@ from typing import Any
 
 import pytest
 
+from broker.clock import SystemClock
+from broker.config import HubConfig
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.metrics.store import StoreMetrics
+from broker.hub.store.kept import Kept
+from broker.hub.store.opening import in_memory
 from grafana.boards import BOARDS
 from grafana.draw import FOLDER, dashboard
 from grafana.panel import Board
@@ -144,7 +149,9 @@ def test_every_alert_has_a_runbook_entry() -> None:
 def test_the_counters_of_the_alerts_tests_begin_as_a_hubs_do() -> None:
     """At 0 if a hub tells them from the start; else after it, with their first count. An alert that needs more than
     that fires in its test alone."""
-    hub = HubMetrics()
+    hub, clock = HubMetrics(), SystemClock()
+    kept = Kept(in_memory(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
+    hub.registry.register(StoreMetrics(kept, clock))
     hub.topic("t")  # it has had events
     told = [
         (sample.name, {*sample.labels.items(), ("job", "hub"), ("instance", "a")})

@@ -48,7 +48,8 @@ PROMETHEUS: Final = 9090
 RELAY: Final = 3340
 HOME, AWAY = "home", "away"
 """Routers: of the hub, and of everybody else."""
-SMALL_DISK: Final = "2m"
+SMALL_DISK: Final = 8 << 20
+"""Bytes beyond what a data directory has."""
 
 
 @dataclass(slots=True)
@@ -197,7 +198,8 @@ class Cluster:
         data = self.data(hub)
         kept = self.directory / "data" / f".{hub}"
         shutil.copytree(data, kept)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", "tmpfs", str(data)], check=True)
+        size = SMALL_DISK + sum(path.stat().st_size for path in data.iterdir())
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(data)], check=True)
         shutil.copytree(kept, data, dirs_exist_ok=True)
         shutil.rmtree(kept)
 

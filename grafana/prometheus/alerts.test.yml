@@ -17,6 +17,39 @@ tests:
             exp_annotations: {summary: "hub a does not answer", runbook: docs/runbook.md#hubdown}
       - {eval_time: 40s, alertname: SpokeDown, exp_alerts: []}
 
+  - name: a store in trouble
+    interval: 2s
+    input_series:
+      - {series: 'broker_store_errors_total{job="hub", instance="a"}', values: "0x10 2x20"}
+      - {series: 'broker_store_commit_age_seconds{job="hub", instance="a"}', values: "0x10 2x20"}
+      - {series: 'broker_store_removed_total{job="hub", instance="a", why="room"}', values: "0x10 2x20"}
+      - {series: 'broker_store_clock_jumped{job="hub", instance="a"}', values: "0x10 1x20"}
+    alert_rule_test:
+      - {eval_time: 14s, alertname: StoreFails, exp_alerts: []}
+      - eval_time: 40s
+        alertname: StoreFails
+        exp_alerts:
+          - exp_labels: {severity: page, job: hub, instance: a}
+            exp_annotations: {summary: "the store of a fails", runbook: docs/runbook.md#storefails}
+      - {eval_time: 14s, alertname: StoreSlow, exp_alerts: []}
+      - eval_time: 40s
+        alertname: StoreSlow
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a}
+            exp_annotations: {summary: "commits of a take over a second", runbook: docs/runbook.md#storeslow}
+      - {eval_time: 14s, alertname: StoreFull, exp_alerts: []}
+      - eval_time: 40s
+        alertname: StoreFull
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a}
+            exp_annotations: {summary: "a removes events early, for lack of room", runbook: docs/runbook.md#storefull}
+      - {eval_time: 14s, alertname: ClockJumped, exp_alerts: []}
+      - eval_time: 40s
+        alertname: ClockJumped
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a}
+            exp_annotations: {summary: "the clock of a has jumped", runbook: docs/runbook.md#clockjumped}
+
   - name: a hub whose target vanishes
     interval: 2s
     input_series:

@@ -124,6 +124,30 @@ groups:
         annotations:
           summary: "a peer of {{ $labels.instance }} broke the protocol: {{ $labels.code }}"
           runbook: docs/runbook.md#protocolerrors
+      - alert: StoreFails
+        expr: increase(broker_store_errors_total[3m]) > 0 or increase(broker_store_damaged_total[3m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "the store of {{ $labels.instance }} fails"
+          runbook: docs/runbook.md#storefails
+      - alert: StoreSlow
+        expr: histogram_quantile(0.99, rate(broker_store_commit_seconds_bucket[3m])) > 1 or broker_store_commit_age_seconds > 1
+        labels: {severity: warn}
+        annotations:
+          summary: "commits of {{ $labels.instance }} take over a second"
+          runbook: docs/runbook.md#storeslow
+      - alert: StoreFull
+        expr: sum without (why) (increase(broker_store_removed_total{why="room"}[3m])) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} removes events early, for lack of room"
+          runbook: docs/runbook.md#storefull
+      - alert: ClockJumped
+        expr: broker_store_clock_jumped > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "the clock of {{ $labels.instance }} has jumped"
+          runbook: docs/runbook.md#clockjumped
       - alert: HubMemory
         expr: process_resident_memory_bytes{job="hub"} > 2e9
         for: 30s

@@ -42,7 +42,15 @@ async def test_topics_by_pages_and_what_comes_and_goes_between_them() -> None:
         assert [len(rows) for rows in found] == [10, 10, 7]
         assert flat(found, "topic") == names
         assert {tuple(row.items()) for rows in found for row in rows if row["topic"] == "x"} == {
-            (("topic", "x"), ("subscribers", 1), ("carrier", "stream"), ("authors", 0), ("events", 0), ("kept", 0))
+            (
+                ("topic", "x"),
+                ("subscribers", 1),
+                ("carrier", "stream"),
+                ("authors", 0),
+                ("events", 0),
+                ("kept", 0),
+                ("stored", None),
+            )
         }
         exactly = await one.call("hub.topics", {"limit": len(names)})
         assert (len(exactly["rows"]), exactly["next"]) == (len(names), None)

@@ -168,7 +168,7 @@ class Listings:
         patterns = dict(topics.subscriptions.rows())
         for name in self._names.after(after, topics.channels, patterns):
             if (channel := topics.channels.get(name)) is None:
-                nothing = {"carrier": "stream", "authors": 0, "events": 0, "kept": 0}
+                nothing = {"carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
                 yield (
@@ -180,6 +180,7 @@ class Listings:
                         "authors": len({author for author, _, _ in channel.ring.heads()}),
                         "events": channel.published,
                         "kept": len(channel.ring),
+                        "stored": channel.kept and channel.kept.stored - channel.kept.first,
                     },
                 )
 

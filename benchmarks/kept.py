@@ -1,0 +1,191 @@
+"""Kept topics: acknowledged events beside Redis Streams that sync each write, what the disk costs fan-out and the loop,
+and a start with a full store. The files are in TMPDIR, so that is the disk that is measured."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Any
+
+import orjson
+
+from benchmarks.processes import Process, Worker, WorkerIO
+from benchmarks.redis_peer import KEY, _client
+from benchmarks.servers import start_server
+from broker import Hub, HubConfig, connect
+from broker.hub import store
+from broker.hub.store.sqlite import FILE, SqliteStore
+from broker.protocol.codec import encode
+
+__all__ = ["goals", "measure"]
+
+DETAIL = "x" * 254
+"""256 bytes of JSON."""
+UNDER_WAY = (50, 500)
+SECONDS, PINGS, STORED = 1.5, 300, 10_000_000
+TOPICS, RUN = 100, 100
+"""Of the full store."""
+Order = dict[str, Any]
+
+
+# The participants.
+
+
+async def hub(job: Order, io: WorkerIO) -> None:
+    """Asked, it watches for a turn how late its loop is."""
+
+    async def watch(order: Order) -> Order:
+        late, end = [], time.perf_counter() + order["seconds"]
+        while (before := time.perf_counter()) < end:
+            await asyncio.sleep(0.002)
+            late.append(time.perf_counter() - before - 0.002)
+        return {"value": quantiles(late, n=100, method="inclusive")[98] * 1e3}
+
+    config = {"open": True, "http": "", "data": job["data"], "topics": {"carrier": "stream"}}
+    async with Hub(HubConfig.model_validate(config)) as running:
+        await io.serve(watch, ticket=running.ticket)
+
+
+async def _rate(order: Order, batch: Callable[[int], Awaitable[None]]) -> Order:
+    count, began = 0, time.perf_counter()
+    while (took := time.perf_counter() - began) < order["seconds"]:
+        await batch(order["under_way"])
+        count += order["under_way"]
+    return {"value": count / took}
+
+
+async def author(job: Order, io: WorkerIO) -> None:
+    async with connect(job["ticket"]) as spoke, connect(job["ticket"]) as other, other.subscribe("ping") as pings:
+
+        async def batch(count: int) -> None:
+            for _ in range(count):
+                await spoke.publish(KEY, DETAIL)
+            await spoke.flush(60)
+
+        async def do(order: Order) -> Order:
+            if "under_way" in order:
+                return await _rate(order, batch)
+            took = []
+            for _ in range(order["pings"]):
+                await asyncio.sleep(0.005)
+                began = time.perf_counter()
+                await spoke.publish("ping", DETAIL)
+                await anext(pings)
+                took.append(time.perf_counter() - began)
+            return {"value": median(took) * 1e6}
+
+        await pings.settle()
+        await io.serve(do)
+
+
+async def redis_author(job: Order, io: WorkerIO) -> None:
+    client = _client(job)
+    await client.config_set("appendfsync", "always", "auto-aof-rewrite-percentage", "0", "appendonly", "yes")
+    while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110 - there is no event for it
+        await asyncio.sleep(0.05)
+
+    async def batch(count: int) -> None:
+        async with client.pipeline(transaction=False) as pipe:
+            for _ in range(count):
+                pipe.xadd(KEY, {"d": orjson.dumps(DETAIL)})
+            await pipe.execute()
+
+    await io.serve(lambda order: _rate(order, batch))
+
+
+# The run.
+
+
+async def measure(
+    files: dict[str, str], directory: Path, rounds: int, scale: float, tell: Callable[[Order], None]
+) -> None:
+    def note(what: str, system: str, result: Order) -> None:
+        tell({"figure": "kept", "what": what, "system": system, **result, "load": round(os.getloadavg()[0], 2)})
+
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def worker(role: str, system: str = "kept", **job: Any) -> Worker:
+            one = await Worker.of({"system": system, "role": role, **job}, directory / "log")
+            stack.push_async_callback(one.end)
+            return one
+
+        hubs = {"disk": await worker("hub", data=str(directory / "kept")), "memory": await worker("hub", data=None)}
+        authors = {name: await worker("author", ticket=one.ready["ticket"]) for name, one in hubs.items()}
+        server = await start_server("redis", files, directory, stack)
+        authors["redis"] = await worker("redis_author", "kept-redis", **server.reach)
+        orders = [{"under_way": count, "seconds": SECONDS} for count in UNDER_WAY]
+        for _ in range(rounds):
+            for order in orders:
+                for name in ("disk", "redis"):
+                    note(f"rate {order['under_way']}", name, await authors[name].ask(order))
+            for name, one in hubs.items():
+                one.tell(orders[-1])
+                await authors[name].ask(orders[-1])
+                note("late", name, await one.answer())
+            for name in (*hubs, *hubs, *hubs):
+                note("latency", name, await authors[name].ask({"pings": PINGS // 3}))
+    _fill(directory / "full", events := int(STORED * scale))
+    for name in ("full", "empty") * rounds:
+        note("start", name, {"value": await _start(directory / name), "events": events})
+
+
+def _fill(data: Path, events: int) -> None:
+    """Small events, to spare the disk: a start reads none of them."""
+    data.mkdir(0o700)
+    who, epoch, each = "a" * 64, "0" * 16, events // TOPICS // RUN * RUN
+    with contextlib.closing(SqliteStore(data / FILE)) as full:
+        for topic in (f"t.{number}" for number in range(TOPICS)):
+            frames = [encode(topic, 0)] * RUN
+            rest = RUN, RUN * len(frames[0]), 1, time.time(), 0.0, frames
+            batch = store.Batch(
+                topics={topic: store.Topic(next=each, size=each * len(frames[0]))},
+                runs=[store.Run(topic, place, who, epoch, place + 1, *rest) for place in range(0, each, RUN)],
+                sequences={(topic, who, epoch): store.Sequence(1, each, 0, each - 1, 1)},
+            )
+            full.write(batch)
+
+
+async def _start(data: Path) -> float:
+    """Seconds from the command to its word that it is ready. Then it is killed."""
+    command = sys.executable, "-m", "broker", "hub", "--data", str(data), "--http", "off", "--json"
+    began = time.perf_counter()
+    process = (await Process.start(*command, log=data.parent / "log", stdout=asyncio.subprocess.PIPE)).process
+    try:
+        assert process.stdout is not None
+        assert b'"ready"' in await asyncio.wait_for(process.stdout.readline(), 60)
+        return time.perf_counter() - began
+    finally:
+        process.kill()
+        await process.wait()
+
+
+def goals(lines: Sequence[Order]) -> Iterator[tuple[str, str, str, str]]:
+    """What, goal, reached, ratio."""
+    turns = [line for line in lines if line["figure"] == "kept"]
+    if not any(line["system"] == "empty" for line in turns):
+        return
+
+    def both(what: str, *systems: str) -> list[float]:
+        return [median(one["value"] for one in turns if (one["what"], one["system"]) == (what, of)) for of in systems]
+
+    def judged(ratio: float, reached: bool) -> str:
+        return f"{ratio:.2f}{'' if reached else '  MISSED'}"
+
+    for count in UNDER_WAY:
+        ours, other = both(f"rate {count}", "disk", "redis")
+        what = f"acknowledged events/s on disk, {count} under way"
+        yield what, ">= 1.5 × Redis", f"{ours:,.0f} beside {other:,.0f}", judged(ours / other, ours >= 1.5 * other)
+    ours, other = both("latency", "disk", "memory")
+    reached = f"{ours:.0f} µs beside {other:.0f}"
+    yield "fan-out of a kept topic, p50", "<= 1.1 × in memory", reached, judged(ours / other, ours <= 1.1 * other)
+    ours, other = both("late", "disk", "memory")
+    yield "loop late, p99", "<= 10 ms", f"{ours:.1f} ms; in memory {other:.1f}", judged(ours / 10, ours <= 10)
+    ours, other = both("start", "full", "empty")
+    what = f"ready with {turns[-1]['events']:,} kept events"
+    yield what, "<= 2 s", f"{ours:.2f} s; with none {other:.2f}", judged(ours / 2, ours <= 2)
