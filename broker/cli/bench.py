@@ -60,6 +60,7 @@ def bench(
     processes: Annotated[
         int, typer.Option("--processes", metavar="N", min=1, max=64, help="The subscribers are spread over so many.")
     ] = 1,
+    direct: Annotated[bool, typer.Option("--direct", help="Lets calls take a shortcut, past the hub.")] = False,
     json: Json = False,
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
@@ -73,7 +74,7 @@ def bench(
             "bench counts to the last event, and nobody acknowledges a datagram; auto, stream and gossip go"
         )
     common = Common.start(json, log_level, log_format, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca)
-    load = _Load(read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes)
+    load = _Load(read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes, direct)
     return run(load.run(common))
 
 
@@ -91,7 +92,9 @@ class _Load:
         carrier: Carrier,
         native: bool,
         processes: int,
+        direct: bool,
     ) -> None:
+        self._direct = direct
         self._ticket, self._calls, self._inflight = ticket, calls, inflight
         self._events, self._subscribers, self._size, self._carrier = events, subscribers, size, carrier
         self._native, self._processes = native, min(processes, subscribers)
@@ -127,7 +130,7 @@ class _Load:
     async def _measure_calls(self, spoke: Spoke, bar: Progress) -> dict[str, Any]:
         operation = f"bench.echo.{self._token}"
         shown = bar.add_task("calls", total=self._calls)
-        async with _workers([{"role": "answer", "operation": operation, **self._hub}]):
+        async with _workers([{"role": "answer", "operation": operation, "direct": self._direct, **self._hub}]):
             seconds: list[float] = []
             failures: dict[str, int] = {}
             left = iter(range(self._calls))
@@ -154,6 +157,7 @@ class _Load:
             "inflight": self._inflight,
             "seconds": round(total, 4),
             "per_second": round(self._calls / total),
+            **({"direct": spoke.direct_counts()["asked"]} if self._direct else {}),
             "failed": failures,
             **percentiles(seconds, "us", 1e6),
         }

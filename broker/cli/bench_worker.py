@@ -56,7 +56,9 @@ def _options(job: dict[str, Any]) -> SpokeOptions:
     from broker.spoke.options import SpokeOptions
 
     counts = job.get("native", False)
-    return SpokeOptions(relays=tuple(job["relays"]), relay_ca=job["relay_ca"], counts_gossip=counts)
+    return SpokeOptions(
+        relays=tuple(job["relays"]), relay_ca=job["relay_ca"], counts_gossip=counts, direct=job.get("direct")
+    )
 
 
 async def _answer(job: dict[str, Any]) -> None:

@@ -102,6 +102,14 @@ def serve(
             show_default=False,
         ),
     ] = None,
+    direct: Annotated[
+        bool | None,
+        typer.Option(
+            "--direct/--no-direct",
+            help="Frequent calls leave the hub out. \\[default: as the app says]",
+            show_default=False,
+        ),
+    ] = None,
     drain_timeout: DrainTimeout = 10.0,
     json: Json = False,
     log_level: LogLevelOption = None,
@@ -122,7 +130,7 @@ def serve(
     secret = keys.load(key) if key is not None else None
     spoke = _spoke(module)
     given: dict[str, Any] = {"bind": bind, "relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
-    given |= {"accept": listen, "address_book": address_book}
+    given |= {"accept": listen, "address_book": address_book, "direct": direct}
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)
     offer_commands(spoke, execs or [], exec_streams or [])

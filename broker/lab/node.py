@@ -47,7 +47,7 @@ def topic_of(name: str) -> str:
 
 def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None = None) -> Spoke:
     """A spoke that offers READINGS; connected by whoever runs it."""
-    spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca))
+    spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca, direct=False))  # the hub is under test
     for operation, reading in READINGS.items():
         spoke.offer(operation, _answer(reading), kind="query", description=reading.__doc__)
     return spoke

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from broker.errors import CallError, ConnectionLost
+from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
 
 __all__ = ["OPERATION", "Probe", "app"]
@@ -25,7 +26,7 @@ MOST: Final = 4_096
 """Calls that may be under way. What a rate asks beyond it is left out, and counted."""
 CALL_TIMEOUT: Final = 30.0
 
-app = Spoke("echo")
+app = Spoke("echo", options=SpokeOptions(direct=False))  # the way to the hub is what is measured
 
 
 @app.operation(OPERATION, kind="query")

@@ -20,6 +20,7 @@ from broker.spoke.calls.answers import Answers, Ended
 from broker.spoke.calls.calls import Calls
 from broker.spoke.calls.operations import Offer, fitted
 from broker.spoke.direct.directs import Directs
+from broker.spoke.direct.shortcuts import Shortcuts
 from broker.spoke.gossip.members import Members
 from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
@@ -68,6 +69,7 @@ class Life:
         link = self.link
         self.calls = Calls(link)
         self.directs = Directs(link, self.calls, offers, name, ended)
+        self.shortcuts = Shortcuts(link, self.directs)
         self.answers = Answers(offers, link.send, link.control, clock, ended, resume=self.directs.resuming.resume)
         # Topics and gossip need each other: the one that is built first looks the other up when it does.
         self.subscriptions: Subscriptions = Subscriptions(
@@ -94,6 +96,7 @@ class Life:
             self.swarms,
             self.repairs,
             self.directs,
+            self.shortcuts,
             self.members,
         )
         """In the order in which they are told; that the hub is gone, in the reverse one."""

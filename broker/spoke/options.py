@@ -39,8 +39,9 @@ class SpokeOptions:
     gossip: bool = True
     """Joins the swarms of its topics when the hub says so, and lets their members in; nobody else."""
     direct: bool | None = None
-    """Takes introductions: other spokes that may call something here then do so over a connection of their own. None:
-    if it accepts or gossips, which opens its door anyway. `Spoke.direct` asks for one whatever this says."""
+    """False: its calls stay at the hub, and so do those to it. Else it takes shortcuts to spokes that it keeps calling.
+    Others may connect here for theirs: with None only if it accepts or gossips, which lets connections in anyway.
+    `Spoke.direct` asks for a connection whatever this says."""
     gossip_message_bytes: int | None = None
     """The same in the whole realm. None: what the ticket says (4,096 if nothing); 32,768 for a spoke without a ticket,
     which a hub dials."""

@@ -254,7 +254,7 @@ class Spoke(Offering):
         """The output, as a ``result`` if that is given: a pydantic model, a dataclass, any type that JSON can be.
         Raises CallError with the remote's code, CallTimeout after ``timeout`` seconds, HubAway without a hub."""
         self._alive()
-        way = self._directs.way(operation)
+        way = self._life.shortcuts.way(operation)
         return await self._calls.call(operation, input, timeout=timeout, parent=parent(), way=way, result=result)
 
     def stream(
@@ -419,9 +419,11 @@ class Spoke(Offering):
     def direct_counts(self) -> dict[str, int]:
         """Of direct connections: ``connections`` now; calls ``asked`` and ``answered`` over them, ``again`` (asked once
         more by way of the hub), ``resumed`` (the same, here), ``forgotten`` (not asked again, and stopped), ``denied``;
-        ``by_hub``, calls asked of the hub; grants ``refused_...`` by their reason, connections ``cut`` by the hub."""
+        ``by_hub``, calls asked of the hub; grants ``refused_...`` by their reason, connections ``cut`` by the hub;
+        ``shortcuts`` that its calls take now."""
         calls, directs = self._calls, self._directs
         own = {"connections": len(directs.neighbours()), "asked": calls.direct, "again": calls.again}
+        own["shortcuts"] = len(self._life.shortcuts)
         return {**own, "by_hub": calls.asked - calls.direct, **directs.resuming.counts, **directs.counts}
 
     def verdict_counts(self) -> dict[str, int]:

@@ -71,6 +71,7 @@ class _Waiting:
 
     asker: str
     callee: Session
+    renewal: bool
     grant: dict[str, Any]
     answer: Future[Any]
     until: float
@@ -119,6 +120,15 @@ class Introductions(Part):
             self._metrics.grant_refused(no.reason)
             raise no.error from None
 
+    def for_shortcut(self, asker: Session, callee: Session, detail: dict[str, Any]) -> Future[Any]:
+        """The same, which no program has asked for. ``detail`` says where the asker is."""
+        try:
+            _, place = _input_of({**detail, "spoke": callee.node_id})
+            return self._ask(asker.node_id, callee, place, shortcut=True)
+        except _Refused as no:
+            self._metrics.grant_refused(no.reason)
+            raise no.error from None
+
     def _find(self, spoke: str, asker: str) -> Session:
         here = [one for one in self._sessions.values() if one.registered and not one.hub and not one.closing]
         found = [one for one in here if spoke in (one.node_id, one.registration.name)]
@@ -137,7 +147,7 @@ class Introductions(Part):
             raise _Refused("takes_none", AccessDenied(why))
         return callee
 
-    def _ask(self, asker: str, callee: Session, place: dict[str, Any]) -> Future[Any]:
+    def _ask(self, asker: str, callee: Session, place: dict[str, Any], **more: bool) -> Future[Any]:
         session = next(reversed(self._sessions.by_node[asker].values()))
         allowed = self._allowed(session, callee)
         if not allowed:
@@ -146,12 +156,13 @@ class Introductions(Part):
         if len(self._waiting) >= MAX_WAITING:
             why = f"{MAX_WAITING} introductions are under way, which is the limit"
             raise _Refused("limit", ExecutionFailed(why, retryable=True))
+        renewal = (asker, callee.node_id) in self._pairs
         grant = self._granted(session, callee, allowed)
         ref = self._chance.randbytes(8).hex()
         answer = Future[Any]()
         self._agenda.touch(self)
-        self._waiting[ref] = _Waiting(asker, callee, grant, answer, self._clock.monotonic() + ANSWER_SECONDS)
-        about = {"id": asker, "name": session.registration.name, **self._seen(session, place)}
+        self._waiting[ref] = _Waiting(asker, callee, renewal, grant, answer, self._clock.monotonic() + ANSWER_SECONDS)
+        about = {"id": asker, "name": session.registration.name, **self._seen(session, place), **more}
         self._sessions.send(callee.peer, "hub.introduce", {"ref": ref, **about, "grant": grant, "now": self._now_ms()})
         return answer
 
@@ -208,7 +219,8 @@ class Introductions(Part):
     ) -> None:
         waiting = self._waiting.pop(ref)
         if error is not None or place is None:
-            self._pairs.pop((waiting.asker, waiting.callee.node_id), None)
+            if not waiting.renewal:  # else the grant before it counts on, and may have to be taken back
+                self._pairs.pop((waiting.asker, waiting.callee.node_id), None)
             self._metrics.grant_refused(reason or "malformed")
             waiting.answer.set_exception(error or ExecutionFailed("the other spoke's answer cannot be read"))
             return

@@ -103,12 +103,12 @@ Effect: TypeAlias = Resolved | Item | Finished | Failed | Send
 
 
 class _Outgoing:
-    __slots__ = ("granted", "live", "many", "most", "operation", "request_id", "roll", "waiting", "window")
+    __slots__ = ("granted", "live", "many", "most", "operation", "request_id", "roll", "sharp", "waiting", "window")
 
-    def __init__(self, request_id: str, operation: str, window: int, many: bool, roll: bool):
+    def __init__(self, request_id: str, operation: str, window: int, many: bool, roll: bool, sharp: bool):
         self.request_id, self.operation = request_id, operation
         self.window, self.many, self.roll = window, many, roll
-        self.live = True
+        self.live, self.sharp = True, sharp
         self.waiting = 0
         """Items that came and were not consumed."""
         self.granted = self.most = window
@@ -154,11 +154,12 @@ class Caller:
         all: bool = False,
         stream: bool = False,
         window: int = DEFAULT_WINDOW,
+        sharp: bool = False,
     ) -> dict[str, Any]:
         """The detail of the call.requested to send. Without ``timeout`` a call has the default, and a stream none.
 
         ``parent`` is the id of the incoming call on whose behalf this one is made. ValueError for misuse, which changes
-        nothing; ExecutionFailed, retryable, when full.
+        nothing; ExecutionFailed, retryable, when full. ``sharp``: no hub watches its deadline, so there is no grace.
         """
         if not isinstance(operation, str):
             raise TypeError(f"which operation? Its id is a text, as in 'stock.get', and not {operation!r:.60}")
@@ -183,10 +184,10 @@ class Caller:
             window = detail["credit"] = min(window, MAX_WINDOW)
         if parent is not None:
             detail["parentRequestId"] = parent
-        call = _Outgoing(request_id, operation, window, stream or all, all)
+        call = _Outgoing(request_id, operation, window, stream or all, all, sharp)
         if timeout is not None:
             milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
-            self.last_deadline = now + milliseconds / 1000 + self._grace
+            self.last_deadline = now + milliseconds / 1000 + (0.0 if sharp else self._grace)
             self._deadlines.add(self.last_deadline, call, len(self._calls))
         self._calls[request_id] = call
         return detail
@@ -247,8 +248,9 @@ class Caller:
         """Fails what the hub has left without a word since its deadline."""
         effects: list[Effect] = []
         for call in self._deadlines.due(now):
-            message = f"{call.operation}: no answer, and no word from the hub about the deadline"
-            effects.append(self._fail(call, "TIMEOUT", message, {"retryable": True}))
+            why = "no answer in time" if call.sharp else "no answer, and no word from the hub about the deadline"
+            details = None if call.sharp else {"retryable": True}
+            effects.append(self._fail(call, "TIMEOUT", f"{call.operation}: {why}", details))
             effects.append(Send("call.aborted", {"requestId": call.request_id, "reason": "deadline"}))
         return effects
 

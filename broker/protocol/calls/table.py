@@ -265,6 +265,11 @@ class CallTable:
         spoke = self._peers.get(peer)
         return tuple(spoke.operations.values()) if spoke else ()
 
+    def only_offerer(self, operation: str) -> Peer | None:
+        """None when nobody offers it, or several do."""
+        spokes = self._offers.all(operation)
+        return spokes[0].peer if len(spokes) == 1 else None
+
     def operations(self) -> list[OperationRow]:
         """Everything on offer, by operation id."""
         return list(self._offers.rows())

@@ -26,7 +26,7 @@ from broker.protocol.registration import Operation
 from broker.spoke.calls.operations import Call, Direct, Offer, plain
 from broker.spoke.part import Complaint, Part, Welcome
 
-__all__ = ["Answers", "Ended", "current_call", "nobody_knows", "parent", "unknown"]
+__all__ = ["Answers", "Ended", "Running", "current_call", "nobody_knows", "parent", "unknown"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -41,10 +41,10 @@ Ended = Callable[[str, str, float], None]
 """Is told operation, code and seconds of each call that was answered."""
 
 
-class _Running:
+class Running:
     """A handler that runs as a task."""
 
-    __slots__ = ("call", "late", "live", "task")
+    __slots__ = ("call", "children", "late", "live", "task")
 
     def __init__(self, call: Call) -> None:
         self.call = call
@@ -52,18 +52,25 @@ class _Running:
         self.live = True
         self.late = False
         """Cancelled because its time was over."""
+        self.children: dict[str, Callable[[str], None]] = {}
+        """By requestId, what aborts those of its calls of which the hub cannot know: it or they came directly."""
+
+    @property
+    def at_hub(self) -> str | None:
+        """Its requestId there."""
+        return self.call.request_id if type(self.call) is Call else None
 
 
 current_call: ContextVar[Call | None] = ContextVar("broker_current_call", default=None)
 """The call whose handler this is, or was: work that it left behind has it too."""
-_current: ContextVar[_Running | None] = ContextVar("broker_running", default=None)
+_current: ContextVar[Running | None] = ContextVar("broker_running", default=None)
 
 
-def parent() -> str | None:
+def parent() -> Running | None:
     """The call for whose handler this is done: calls made for it are its children, and end with it. Work that it left
-    behind is nobody's child, and the hub knows none of those that came directly."""
+    behind is nobody's child."""
     running = _current.get()
-    return running.call.request_id if running is not None and running.live and type(running.call) is Call else None
+    return running if running is not None and running.live else None
 
 
 class Answers(Part):
@@ -94,7 +101,7 @@ class Answers(Part):
         self._answering = answering.Answering()
         self._max_error = MAX_ERROR
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._deadlines: Deadlines[_Running] = Deadlines()
+        self._deadlines: Deadlines[Running] = Deadlines()
         self._alarm = Alarm(clock, self._tick)
         self._loop: asyncio.AbstractEventLoop
         self._over: asyncio.Task[None]
@@ -264,14 +271,14 @@ class Answers(Part):
 
     def _spawn(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None) -> None:
         """``work`` gives the code that the call ends with."""
-        running = _Running(call)
+        running = Running(call)
         self._tasks[call.request_id] = running.task = self._loop.create_task(self._run(work, call, timeout, running))
         if timeout is not None:
             now = self._clock.monotonic()
             self._deadlines.add(now + timeout, running, len(self._tasks))
             self._alarm.set(self._deadlines.next())
 
-    async def _run(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None, running: _Running) -> None:
+    async def _run(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None, running: Running) -> None:
         """What the task of a call does, from its start to its end."""
         current_call.set(call)
         _current.set(running)  # a task has a context of its own
@@ -294,6 +301,9 @@ class Answers(Part):
             code = self._failed(call, error)
         finally:
             running.live = False
+            if running.children and (running.late or running.task.cancelling()):
+                for request_id, abort in list(running.children.items()):
+                    abort(request_id)
             if self._tasks.get(call.request_id) is running.task:
                 del self._tasks[call.request_id]
             self._credit.pop(call.request_id, None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,10 +31,11 @@ from broker.loop import push
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import fit
+from broker.spoke.calls.answers import Running
 from broker.spoke.link.link import Link
 from broker.spoke.part import Part, Welcome
 
-__all__ = ["Answer", "Calls", "Missing", "RollCall", "Way"]
+__all__ = ["Answer", "Calls", "Missing", "Report", "RollCall", "Way"]
 
 MOVED_BYTES: Final = 4_194_304
 """Of items on their way at a time, of all streams that go on by way of the hub: half of what a hub queues for one
@@ -48,6 +49,9 @@ QUESTION: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
 """For who wants to know whether the hub answers. Any answer will do, a refusal too: a hub that knows only the
 specification does not have it."""
 
+Report = Callable[[str, str, str, float], None]
+"""Is told requestId, operation, code and seconds of a call that has ended."""
+
 
 class Way(Protocol):
     """A connection with the spoke that is asked, beside the hub's (direct/connection.py)."""
@@ -58,6 +62,8 @@ class Way(Protocol):
     """Whether a stream can be asked for again by way of the hub."""
     largest: int
     """Bytes of the largest message that has come this way."""
+    report: Report | None
+    """Of a shortcut, where this side does what the hub would: it counts calls, and keeps their deadlines."""
 
     def ask(self, detail: dict[str, Any]) -> bool:
         """False: there is no room. ValueError, EventTooLarge as of the link."""
@@ -147,7 +153,7 @@ class Calls(Part):
         input: Any,
         *,
         timeout: float,
-        parent: str | None,
+        parent: Running | None,
         way: Way | None = None,
         result: Any = None,
     ) -> Any:
@@ -162,8 +168,10 @@ class Calls(Part):
             self._results.pop(request_id, None)
             if future.cancelled() or not future.done():
                 self._give_up(request_id)
+            if parent is not None:
+                parent.children.pop(request_id, None)
             if way is not None:
-                self._leave(request_id)
+                self._leave(request_id, future)
 
     async def stream(
         self,
@@ -172,7 +180,7 @@ class Calls(Part):
         *,
         timeout: float | None,
         window: int,
-        parent: str | None,
+        parent: Running | None,
         way: Way | None = None,
         result: Any = None,
     ) -> AsyncIterator[Any]:
@@ -182,7 +190,7 @@ class Calls(Part):
                     yield _read(operation, item.output, result)
 
     async def roll_call(
-        self, operation: str, input: Any, *, timeout: float, parent: str | None, result: Any = None
+        self, operation: str, input: Any, *, timeout: float, parent: Running | None, result: Any = None
     ) -> RollCall:
         roll = RollCall()
         async with aclosing(self._items(operation, input, timeout, 1, parent, everyone=True)) as items:
@@ -199,7 +207,7 @@ class Calls(Part):
         input: Any,
         timeout: float | None,
         window: int,
-        parent: str | None,
+        parent: Running | None,
         *,
         everyone: bool,
         way: Way | None = None,
@@ -233,6 +241,8 @@ class Calls(Part):
             self._streams.pop(request_id, None)
             if stream.error is None and stream.done is None:
                 self._give_up(request_id)
+            if parent is not None:
+                parent.children.pop(request_id, None)
             if way is not None:
                 self._leave(request_id)
 
@@ -334,7 +344,7 @@ class Calls(Part):
         input: Any,
         timeout: float | None,
         *,
-        parent: str | None,
+        parent: Running | None,
         everyone: bool = False,
         stream: bool = False,
         window: int = 256,
@@ -342,7 +352,16 @@ class Calls(Part):
     ) -> None:
         now = self._clock.monotonic()
         detail = self._caller.start(
-            request_id, operation, input, now, timeout, parent=parent, all=everyone, stream=stream, window=window
+            request_id,
+            operation,
+            input,
+            now,
+            timeout,
+            parent=None if parent is None else parent.at_hub,
+            all=everyone,
+            stream=stream,
+            window=window,
+            sharp=way is not None and way.report is not None,
         )
         sent = False
         try:
@@ -363,6 +382,8 @@ class Calls(Part):
                 why = f"there is no connection to the hub: {failure}"
                 raise HubAway(f"{operation} was not asked, {why}", retryable=failure.retryable)
             raise ExecutionFailed(f"{operation} was not asked: the queue to the hub is full", retryable=True)
+        if parent is not None and (way is not None or parent.at_hub is None):
+            parent.children[request_id] = self._orphaned
         if self._caller.last_deadline < self._alarm.due:
             self._alarm.set(self._caller.next_deadline())
         self._burst += 1
@@ -373,10 +394,18 @@ class Calls(Part):
     def _give_up(self, request_id: str) -> None:
         self._apply(self._caller.give_up(request_id, "the caller stopped waiting"))
 
-    def _leave(self, request_id: str) -> None:
-        """A call that did not go to the hub has ended, or goes there now."""
-        if (way := self._ways.pop(request_id, None)) is not None:
-            way.asked.pop(request_id, None)
+    def _orphaned(self, request_id: str) -> None:
+        self._give_up(request_id)
+        self._fail(request_id, call_error("ABORTED", "the parent call was aborted"))
+
+    def _leave(self, request_id: str, answer: asyncio.Future[Any] | None = None) -> None:
+        """A call that did not go to the hub has ended, unless it has gone there since."""
+        if (way := self._ways.pop(request_id, None)) is None:
+            return
+        detail, since = way.asked.pop(request_id)
+        if way.report is not None and answer is not None:
+            code = getattr(answer.exception(), "code", "OK") if answer.done() and not answer.cancelled() else "ABORTED"
+            way.report(request_id, detail["operationId"], code, self._clock.monotonic() - since)
 
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
         for effect in effects:

@@ -10,23 +10,26 @@ Not here: how the connection came about and ends, and that memory as seen from t
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.errors import EventTooLarge, FrameError
+from broker.errors import EventTooLarge, ExecutionFailed, FrameError
 from broker.protocol.access.grants import BadGrant, Claims
-from broker.protocol.calls.answering import error_detail
+from broker.protocol.calls.answering import MAX_RUNNING, error_detail
 from broker.protocol.calls.outcomes import Life
 from broker.protocol.codec import decode, encode, request_id_of
 from broker.protocol.registration import Kind, Operation, Registration, parse, to_detail
 from broker.protocol.wire import DIRECT, DIRECT_STREAMS, PROTOCOL_VERSION, CloseCode
 from broker.spoke.calls.answers import Answers
+from broker.spoke.calls.calls import Report
 from broker.spoke.calls.operations import DirectCall
 
 if TYPE_CHECKING:
     from broker.spoke.direct.directs import Directs
+    from broker.spoke.direct.introduced import Peer
 
 __all__ = ["DirectLink"]
 
@@ -34,6 +37,8 @@ log = logging.getLogger("broker.spoke")
 
 BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """Control messages that wait for room. A spoke that lets so many wait is not reading."""
+HELD_BYTES: Final = BACKLOG_BYTES - 1024 * 1024
+"""Of that, for calls and answers."""
 MAX_WORD: Final = 64
 ANSWERS: Final = ("call.responded", "call.completed", "call.error")
 
@@ -41,9 +46,10 @@ ANSWERS: Final = ("call.responded", "call.completed", "call.error")
 class DirectLink:
     """A connection and what both sides may do on it. It is the `Way` of the calls that are asked here."""
 
-    def __init__(self, home: Directs, conn: int, node_id: str, *, dialled: bool, since: float) -> None:
+    def __init__(self, home: Directs, conn: int, peer: Peer, *, dialled: bool, since: float) -> None:
         self._home, self._outcomes = home, home.resuming.outcomes
-        self.conn, self.node_id, self.dialled, self.since = conn, node_id, dialled, since
+        self.conn, self.node_id, self.dialled, self.since = conn, peer.node_id, dialled, since
+        self.peer, self._hub = peer, home.hub
         self.registered = self.ended = False
         # Asking.
         self.asked: dict[str, tuple[dict[str, Any], float]] = {}
@@ -53,7 +59,8 @@ class DirectLink:
         """What it lets us ask."""
         self.streams_again = False
         self.name: str | None = None
-        self.largest = 0
+        self.largest = self.calls = 0
+        self.report: Report | None = None
         self._word = home.chance.randbytes(8).hex()
         self._heard = 0
         # Answering.
@@ -63,7 +70,9 @@ class DirectLink:
         self._told: tuple[Operation, ...] | None = None
         # Sending.
         self._most = home.max_frame_bytes
-        self._backlog: deque[tuple[bytes, str | None]] = deque()
+        self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
+        """Frames, and between them what the later ones wait for."""
+        self._changes = 0
         self._backlog_bytes = 0
         self._receivers: dict[str, Callable[[Any], None]] = {
             "hub.register": self._on_register,
@@ -77,7 +86,15 @@ class DirectLink:
     # What is asked here (broker.spoke.calls.calls.Way).
 
     def ask(self, detail: dict[str, Any]) -> bool:
-        return not self.ended and self._send(self._sized("call.requested", detail))
+        if self.ended:
+            return False
+        self.calls += 1
+        if self.report is None:
+            return self._send(self._sized("call.requested", detail, self._most))
+        if self._shortcut(self._sized("call.requested", detail, min(self._most, self._hub.max_frame_bytes))):
+            return True
+        # By way of the hub it would overtake those that wait here.
+        raise ExecutionFailed(f"{detail['operationId']} was not asked: the queue to its spoke is full", retryable=True)
 
     def control(self, type: str, detail: Any) -> None:
         self._queue(encode(type, detail))
@@ -112,6 +129,11 @@ class DirectLink:
             self._queue(encode("call.error", error_detail(request_id, "ACCESS_DENIED", message)), request_id)
             return
         offer = self._home.offers.get(operation)
+        if self.peer.short and offer is not None and offer.direct is None and self._home.running >= MAX_RUNNING:
+            message = f"busy: {MAX_RUNNING} calls are running, which is the limit"
+            busy = error_detail(request_id, "EXECUTION_ERROR", message, {"retryable": True})
+            self._queue(encode("call.error", busy), request_id)
+            return
         stream = offer is not None and offer.streams
         if life is None or not self._outcomes.began(life, request_id, operation, stream=stream):
             return  # it is known already
@@ -135,12 +157,15 @@ class DirectLink:
     def _answer(self, type: str, detail: Any) -> bool:
         """A call's answer, or an item of a stream."""
         request_id = detail["requestId"]
-        frame = self._sized(type, detail)
+        short = self.peer.short
+        frame = self._sized(type, detail, min(self._most, self._hub.max_frame_bytes) if short else self._most)
         asked = None if self.life is None else self.life.calls.get(request_id)
         if asked is None or not asked.stream:
             self._remember(request_id, frame)
             if self.ended:
                 return True
+            if short:
+                return self._shortcut(frame, request_id)
             if not self._send(frame):
                 return False
             self._sent(request_id)
@@ -246,9 +271,22 @@ class DirectLink:
         except FrameError as error:
             self.close(error.close_code, str(error))
 
+    def hold(self, until: asyncio.Future[None]) -> None:
+        """What is sent from now on waits for that, in order."""
+        self._backlog.append(until)
+        until.add_done_callback(lambda _: self.drained())
+
     def drained(self) -> None:
-        while self._backlog and self._home.connections.send(self.conn, [self._backlog[0][0]]):
-            frame, request_id = self._backlog.popleft()
+        while self._backlog:
+            if not isinstance(first := self._backlog[0], tuple):
+                if not first.done():
+                    break
+                self._backlog.popleft()
+                continue
+            frame, request_id = first
+            if not self._home.connections.send(self.conn, [frame]):
+                break
+            self._backlog.popleft()
             self._backlog_bytes -= len(frame)
             if request_id is not None:
                 self._sent(request_id)
@@ -265,12 +303,26 @@ class DirectLink:
         self._backlog.clear()
         self.answers.hold()
 
-    def _sized(self, type: str, detail: Any) -> bytes:
+    def _sized(self, type: str, detail: Any, most: int) -> bytes:
         frame = encode(type, detail)
-        if len(frame) > self._most:
-            message = f"{type}: a message of {len(frame)} bytes, the limit is {self._most}"
-            raise EventTooLarge(message, size=len(frame), limit=self._most)
+        if len(frame) > most:
+            message = f"{type}: a message of {len(frame)} bytes, the limit is {most}"
+            raise EventTooLarge(message, size=len(frame), limit=most)
         return frame
+
+    def _shortcut(self, frame: bytes, request_id: str | None = None) -> bool:
+        """A call or its answer overtakes no subscription or offer that this spoke has told the hub of: who subscribes
+        and then starts a job hears its first event. False: there is no room."""
+        if self._changes != self._hub.changes and self._home.hub_confirms:
+            self._changes = self._hub.changes
+            self.hold(self._home.confirmed())
+        if self._backlog and self._backlog_bytes + len(frame) <= HELD_BYTES:
+            self._queue(frame, request_id)
+        elif not self._send(frame):
+            return False
+        elif request_id is not None:
+            self._sent(request_id)
+        return True
 
     def _send(self, frame: bytes) -> bool:
         return not self._backlog and self._home.connections.send(self.conn, [frame])

@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.errors import Closed, Refused, Unreachable
 from broker.protocol.access.grants import BadGrant
+from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import CloseCode
 from broker.spoke.calls.answers import Ended
 from broker.spoke.calls.calls import Calls
@@ -50,18 +52,21 @@ class Directs(Part):
     def __init__(
         self, link: Link, calls: Calls, offers: Mapping[str, Offer], name: Callable[[], str | None], ended: list[Ended]
     ) -> None:
-        self._link, self.calls, self.offers, self.name, self.ended = link, calls, offers, name, ended
+        self.hub, self.calls, self.offers, self.name, self.ended = link, calls, offers, name, ended
         self.clock, self.chance = link.clock, link.chance
         self.connections = link.others
         self.resuming = Resuming(offers, link.clock)
-        self.peers = Peers(link, calls, dial=self._dial, changed=self._note_ways)
+        self.peers = Peers(link, calls, dial=self._dial, changed=self.note_ways)
         self.counts = self.peers.counts
         """Beside what peers count: calls ``answered`` and ``denied`` here."""
         self._take: Take = link.others.taker(self)
         self._links: dict[int, DirectLink] = {}
-        self._ways: dict[str, list[DirectLink]] = {}
-        """By operation."""
-        self.controls = {"hub.introduce": self.peers.on_introduce}
+        self.chosen: dict[str, list[DirectLink]] = {}
+        self.short: dict[str, DirectLink] = {}
+        """By operation: connections that the program has asked for, and shortcuts."""
+        self.hub_confirms = False
+        self._pings: deque[asyncio.Future[None]] = deque()
+        self.controls = {"hub.introduce": self.peers.on_introduce, "hub.pong": self._pong}
 
     # What the program wants.
 
@@ -88,20 +93,34 @@ class Directs(Part):
     def way(self, operation: str, *, stream: bool = False) -> DirectLink | None:
         """The least busy connection with a spoke that offers it. Items come from a subscription, one answer from
         anything else; whoever wants it otherwise asks the hub."""
-        links = self._ways.get(operation) if self._ways else None
+        links = self.chosen.get(operation) if self.chosen else None
         if links is None:
             return None
         fit = [one for one in links if (one.operations[operation] == "subscription") is stream]
         return min(fit, key=lambda one: len(one.asked), default=None)
 
-    def _note_ways(self) -> None:
-        self._ways.clear()
+    def note_ways(self) -> None:
+        self.chosen.clear()
+        self.short.clear()
         for peer in self.peers.by_id.values():
-            if peer.link is not None:
+            if peer.link is not None and peer.chosen:
+                peer.link.report = None
                 for operation in peer.operations:
-                    self._ways.setdefault(operation, []).append(peer.link)
+                    self.chosen.setdefault(operation, []).append(peer.link)
+            elif peer.link is not None and peer.link.report is not None:
+                self.short.update(dict.fromkeys(peer.taken.intersection(peer.operations), peer.link))
 
     # What connections ask, and tell.
+
+    def confirmed(self) -> asyncio.Future[None]:
+        """Done when the hub has all that it was told so far, or is gone."""
+        self._pings.append(done := asyncio.get_running_loop().create_future())
+        self.hub.control("hub.ping", {})
+        return done
+
+    def _pong(self, _detail: Any) -> None:
+        if self._pings:
+            self._pings.popleft().set_result(None)
 
     @property
     def draining(self) -> bool:
@@ -109,7 +128,7 @@ class Directs(Part):
 
     @property
     def max_frame_bytes(self) -> int:
-        return self._link.options.max_frame_bytes
+        return self.hub.options.max_frame_bytes
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
         """Our own, for calls there."""
@@ -118,7 +137,7 @@ class Directs(Part):
 
     def changed(self, node_id: str) -> None:
         """Something else can be called there than before."""
-        self._note_ways()
+        self.note_ways()
         if (peer := self.peers.by_id.get(node_id)) is not None:
             if peer.link is not None:
                 peer.name = peer.link.name or peer.name
@@ -137,7 +156,7 @@ class Directs(Part):
         """It was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
         if node_id in self.peers.by_id:
             return self._take
-        if said is None or said.get("grant") is None or not self._link.options.introduced or self.draining:
+        if said is None or said.get("grant") is None or not self.hub.options.introduced or self.draining:
             return None
         try:
             claims = self.peers.read(said["grant"], caller=node_id)
@@ -149,7 +168,7 @@ class Directs(Part):
 
     def _dial(self, peer: Peer) -> None:
         """Unless there is a connection, or will be."""
-        if not self.peers.holds(peer) or peer.link is not None or peer.token or self._link.endpoint is None:
+        if not self.peers.holds(peer) or peer.link is not None or peer.token or self.hub.endpoint is None:
             return
         try:
             where = (peer.node_id, peer.addrs, peer.relays)
@@ -172,7 +191,7 @@ class Directs(Part):
             if not newer_stays(self.peers.me, node_id, **ages):
                 self.connections.close(conn, CloseCode.NORMAL, ANOTHER)
                 return
-        link = peer.link = self._links[conn] = DirectLink(self, conn, node_id, dialled=dialled, since=now)
+        link = peer.link = self._links[conn] = DirectLink(self, conn, peer, dialled=dialled, since=now)
         if older is not None:
             older.close(CloseCode.NORMAL, ANOTHER)
         link.tell()
@@ -214,7 +233,7 @@ class Directs(Part):
             return
         link.end()
         if link.life is not None:
-            self.resuming.over(link.life, link, for_good=gone)
+            self.resuming.over(link.life, link, for_good=gone or link.peer.gone)
         peer = self.peers.by_id.get(link.node_id)
         if peer is not None and peer.link is link:
             peer.link = None
@@ -222,14 +241,35 @@ class Directs(Part):
                 peer.failure = Refused(f"{peer} ended the connection: {reason}", close_code=code or 0, reason=reason)
             if peer.wanted and peer.asking is None:
                 self.peers.ask_soon(peer, FIRST_AGAIN)
+            if peer.gone:
+                self.peers.look(peer)
             peer.signal()
-        self._note_ways()
+        self.note_ways()
         self.calls.way_lost(link, link.again if self.peers.introduces else None)
+
+    def caller_gone(self, node_id: str) -> None:
+        """One that has a shortcut here has left the hub. What it asked ends with its connection, as at the hub."""
+        self.resuming.abandoned(node_id)
+        if (peer := self.peers.by_id.get(node_id)) is not None and peer.short:
+            peer.gone, peer.until = True, 0.0
+            self.peers.look(peer)
 
     # Life.
 
     def hub_up(self, hub: Welcome) -> None:
         self.peers.hub_up(hub.said, hub.node_id)
+        self.hub_confirms = SHORTCUT in hub.said.capabilities
+
+    def hub_down(self) -> None:
+        self.hub_confirms = False
+        while self._pings:
+            self._pong(None)
+
+    async def leave(self) -> None:
+        self.peers.stopping = True
+        self.offers_changed()
+        for link in list(self._links.values()):
+            await link.answers.finish(0)
 
     def offers_changed(self) -> None:
         """This spoke offers something else than before, or nothing any more."""

@@ -41,6 +41,8 @@ log = logging.getLogger("broker.spoke")
 
 MAX_PEERS: Final = 64
 """Other spokes at a time, in both directions together."""
+MAX_SHORTCUTS: Final = 32
+"""With so many there is no further shortcut: the rest is for those that programs ask for."""
 HEAD_START: Final = 0.15
 """Seconds that the asking side has before the other dials too: where nothing is in the way, one dial is enough."""
 DIAL_TIMEOUT: Final = 10.0
@@ -75,6 +77,12 @@ class Peer:
         """Of a dial that is under way."""
         self.wanted = False
         """The program wants a connection."""
+        self.chosen = False
+        """It has ever said so: all that the grant covers goes there."""
+        self.allowed = self.taken = frozenset[str]()
+        """Else, of a shortcut there: what the hub lets go that way, and what of it does."""
+        self.short = self.gone = False
+        """It calls here by a shortcut; the hub has lost it since."""
         self.attempt = 0
         self.ask_at = math.inf
         """When the hub is asked again."""
@@ -144,6 +152,9 @@ class Peers:
         """Whether it is still one of them."""
         return self.by_id.get(peer.node_id) is peer
 
+    def has_room(self, node_id: str, *, shortcut: bool) -> bool:
+        return node_id in self.by_id or len(self.by_id) < (MAX_SHORTCUTS if shortcut else MAX_PEERS)
+
     # The hub.
 
     def hub_up(self, hub: Registration, node_id: str) -> None:
@@ -171,9 +182,9 @@ class Peers:
             return
         self._cut.pop(said.node_id, None)
         peer = self._introduced(said)
-        peer.until = max(peer.until, until)
+        peer.until, peer.short, peer.gone = max(peer.until, until), said.shortcut, False
         self._admit()
-        self._link.control("hub.introduced", {"ref": said.ref, **self._place()})
+        self._link.control("hub.introduced", {"ref": said.ref, **self.whereabouts()})
         self.look(peer)
         self._link.clock.call_later(HEAD_START, self._dial, peer)
 
@@ -183,8 +194,8 @@ class Peers:
             raise BadGrant("takes_none", "it takes no introductions (SpokeOptions.direct)")
         if self.stopping:
             raise BadGrant("stopping", "it is about to stop")
-        if said.node_id not in self.by_id and len(self.by_id) >= MAX_PEERS:
-            raise BadGrant("limit", f"it has {MAX_PEERS} direct connections, which is the limit")
+        if not self.has_room(said.node_id, shortcut=said.shortcut):
+            raise BadGrant("limit", f"it has {len(self.by_id)} direct connections, which is the limit")
         return self.read(said.grant, caller=said.node_id).until
 
     async def introduce(self, spoke: str, timeout: float) -> Peer:
@@ -197,8 +208,12 @@ class Peers:
             raise ExecutionFailed("there is no hub now that makes introductions", retryable=not self._link.up)
         if len(self.by_id) >= MAX_PEERS and not self.find(spoke):
             raise ExecutionFailed(f"{MAX_PEERS} direct connections are the limit", retryable=True)
-        input = {"spoke": spoke, **self._place()}
+        input = {"spoke": spoke, **self.whereabouts()}
         said = introduction(await self._calls.call("hub.introduce", input, timeout=timeout, parent=None))
+        return self.granted(said, chosen=True)
+
+    def granted(self, said: Introduction, *, chosen: bool = False) -> Peer:
+        """The hub lets this spoke call another, which is dialled if need be. ExecutionFailed."""
         self._clock(said.now)
         try:
             claims = read(said.grant, self._hubs, ext.verify)
@@ -207,12 +222,14 @@ class Peers:
             raise ExecutionFailed(f"the hub gave a grant that does not count: {error}") from None
         peer = self._introduced(said)
         peer.grant, peer.claims, peer.failure = said.grant, claims, None
+        peer.chosen |= chosen
         self._changed()
         self._admit()
         if peer.link is not None:
             peer.link.tell()
         else:
             self._dial(peer)
+        self.look(peer)
         return peer
 
     async def connected(self, peer: Peer) -> None:
@@ -224,7 +241,7 @@ class Peers:
                 raise peer.failure
             await peer.change.wait()
 
-    def _place(self) -> dict[str, Any]:
+    def whereabouts(self) -> dict[str, Any]:
         endpoint = self._link.endpoint
         assert endpoint is not None
         return {"addrs": endpoint.addrs()[:MAX_ADDRS], "relays": endpoint.relay_urls()[:MAX_RELAYS]}

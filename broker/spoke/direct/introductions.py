@@ -34,6 +34,8 @@ class Introduction(NamedTuple):
     ref: str
     """Of the one that is asked: what to answer with."""
     reason: str
+    shortcut: bool = False
+    """No program has asked for it (shortcuts.py)."""
 
 
 def introduction(detail: Any) -> Introduction:
@@ -46,7 +48,7 @@ def introduction(detail: Any) -> Introduction:
             if len(node_id) == 64 and isinstance(ref, str) and len(ref) <= MAX_WORD:
                 addrs, relays = _strings(detail, "addrs", MAX_ADDRS + 1), _strings(detail, "relays", MAX_RELAYS)
                 shown = name[:MAX_NAME] if isinstance(name, str) else None
-                return Introduction(node_id, shown, addrs, relays, grant, now, ref, "")
+                return Introduction(node_id, shown, addrs, relays, grant, now, ref, "", detail.get("shortcut") is True)
     raise FrameError("hub.introduce needs id, grant and now", close_code=CloseCode.BAD_MESSAGE)
 
 

@@ -55,6 +55,12 @@ class Resuming:
         self.outcomes.over(life, self._clock.monotonic())
         self._clock.call_later(KEEP, self._tick)
 
+    def abandoned(self, caller: str) -> None:
+        """It will not ask again for what came over shortcuts that have ended."""
+        for life, link in list(self._links.items()):
+            if life.caller == caller and link.ended and link.peer.short:
+                self.over(life, link, for_good=True)
+
     def came(self, asked: Asked) -> None:
         """A call has an answer, or an item more."""
         if (waiter := self._waiting.get(asked)) is not None and not waiter.done():

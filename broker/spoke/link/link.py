@@ -100,6 +100,8 @@ class Link:
         """The transport, if that is iroh's."""
         self.hub_node_id = ""
         self._token = self.connects = self.disconnects = self.message_bytes = 0
+        self.changes = 0
+        """How often this spoke has changed what it offers or subscribes to."""
         self._conn: int | None = None
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
@@ -218,6 +220,7 @@ class Link:
         if self._owed is None:
             self.clock.call_later(GATHER, self._pay)
         self._owed = say
+        self.changes += 1
 
     def _pay(self) -> None:
         """Not while others wait for room: that comes back here."""
@@ -254,6 +257,7 @@ class Link:
             self.control(type, detail)
         elif self._conn is not None:
             self._pay()
+            self.changes += 1
             for frame in parts(type, detail, self.max_frame_bytes, cut=("topics",), first={"tag": None}):
                 self.in_order(frame)
 
