@@ -16,6 +16,7 @@ from typing import Final
 __all__ = ["MOVED"]
 
 FOLDERS: Final = {
+    ("broker.lab", "broker.lab"): "hands:faults",
     ("broker.hub", "broker.hub.calls"): "call_messages:messages operations listings later:operations",
     ("broker.hub", "broker.hub.topics"): (
         "channel fan_out marks readers places:reservations topic_messages:messages datagrams"
@@ -54,6 +55,7 @@ MOVED: Final = {
     for name in names.split()
 }
 RENAMED: Final = {
+    "broker.lab.hands": {"LabHands": "LabFaults"},
     "broker.protocol.announcing": {"Announcing": "HeadSchedule"},
     "broker.protocol.beats": {"Beats": "Heartbeat"},
     "broker.hub.holes": {"Holes": "Repairs"},

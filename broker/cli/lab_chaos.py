@@ -141,13 +141,13 @@ async def _break_own(chosen: list[Scenario], seed: int, directory: Path, json: b
 async def _break(cluster: Cluster, chosen: list[Scenario], seed: int, json: bool) -> int:
     """How many did not end as they should."""
     from broker.lab.chaos import Chaos
-    from broker.lab.hands import LabHands
+    from broker.lab.faults import LabFaults
 
     writer, failed = LineWriter(), 0
     for one in chosen:
         note(f"{one.name}: {one.text}")
         stop = threading.Event()
-        judged = Chaos(LabHands(cluster, seed), one, lambda text: note(f"  {text}"), stop=stop)
+        judged = Chaos(LabFaults(cluster, seed), one, lambda text: note(f"  {text}"), stop=stop)
         failed += not await _tell(await in_thread(judged.run, stop), writer, json)
     return failed
 

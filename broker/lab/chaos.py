@@ -3,7 +3,7 @@
 A scenario is judged in three parts: traffic flowed before; each `see` came true in time, the first of them not before
 anything was broken; afterwards, all mended and running, traffic flows again, the verdicts are what the scenario
 promises, and they account for all that was published. No data is never an answer. Not here: the scenarios
-(scenarios.toml), and how anything is broken (hands.py for a lab of processes, container.py for one of containers).
+(scenarios.toml), and how anything is broken (faults.py for a lab of processes, container.py for one of containers).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol
 from broker.errors import UsageError
 from broker.lab.scenario import Scenario, Step
 
-__all__ = ["SETTLE", "Chaos", "Hands", "Judgement", "Stopped", "Watch", "busiest", "draw"]
+__all__ = ["SETTLE", "Chaos", "Faults", "Judgement", "Stopped", "Watch", "busiest", "draw"]
 
 POLL: Final = 0.25
 SETTLE: Final = 60.0
@@ -70,13 +70,13 @@ class Stopped(Exception):
 
 
 class Watch(Protocol):
-    """What hands may ask for while they do a step."""
+    """What may be asked for while a step is done."""
 
     def note(self, text: str) -> None: ...
     def see(self, expression: str, within: float) -> None: ...
 
 
-class Hands(Protocol):
+class Faults(Protocol):
     """Break a testbed and mend it, for one scenario. ``seed`` says who is hit; ``prometheus`` is HOST:PORT."""
 
     seed: int
@@ -132,15 +132,15 @@ class Chaos:
 
     def __init__(
         self,
-        hands: Hands,
+        faults: Faults,
         scenario: Scenario,
         say: Callable[[str], None],
         *,
         stop: threading.Event | None = None,
     ) -> None:
-        self._hands, self._scenario, self._say = hands, scenario, say
+        self._faults, self._scenario, self._say = faults, scenario, say
         self._stop = stop or threading.Event()
-        self._judgement = Judgement(scenario.name, hands.seed)
+        self._judgement = Judgement(scenario.name, faults.seed)
         self._began = time.monotonic()
         self._before: dict[str, float] = {}
         self._astray = 0.0
@@ -149,10 +149,10 @@ class Chaos:
         """Also puts everything back, whatever happened. Raises Stopped."""
         try:
             self._flows("before")
-            hub = busiest(self._hands.prometheus)
+            hub = busiest(self._faults.prometheus)
             self._scenario = self._scenario.at(hub).since(time.time())
             self.note(f"most spokes are at {hub}")
-            self._hands.check(self._scenario)
+            self._faults.check(self._scenario)
             self._before, self._astray = self._counts(), self._number(ASTRAY)
             self._not_yet()
             for step in self._scenario.steps:
@@ -161,7 +161,7 @@ class Chaos:
         except Failed as failure:
             self._fail(failure)
         finally:
-            self._hands.put_back()
+            self._faults.put_back()
             self.note("mended, all running")
         try:
             # Not what Prometheus still knows from before: something has to come.
@@ -215,14 +215,14 @@ class Chaos:
         elif step.wait is not None:
             self._wait(step.wait)
         else:
-            self._hands.do(step, self)
+            self._faults.do(step, self)
 
     def _query(self, expression: str) -> list[float]:
-        return [value for _, value in _query(self._hands.prometheus, expression)]
+        return [value for _, value in _query(self._faults.prometheus, expression)]
 
     def _flows(self, when: str) -> None:
         """Everybody is there, by a direct path where there are routers, and events reach the observer."""
-        there, connected = self._hands.there()
+        there, connected = self._faults.there()
         self.see(f'(sum(up{{job=~"hub|spoke|observer"}}) == {there})', SETTLE)
         self.see(f"(sum(broker_spoke_connected) == {connected})", SETTLE)
         # Who was killed is counted until its hub has missed it, and must not be in what is compared with later.

@@ -23,7 +23,7 @@ from broker.errors import UsageError
 from broker.lab.chaos import Watch, draw
 from broker.lab.scenario import Scenario, Step
 
-__all__ = ["ContainerHands", "Process", "hub_process", "stopped"]
+__all__ = ["ContainerFaults", "Process", "hub_process", "stopped"]
 
 SERVICES: Final = {"hubs": ("hub1", "hub2"), "spokes": ("spoke",), "observer": ("observer",)}
 """The names that the testbed's DNS knows, by what scenarios call them."""
@@ -66,7 +66,7 @@ def _processes(proc: Path) -> Iterator[tuple[int, int, bytes, list[bytes]]]:
             yield int(entry.name), int(parent), state, command
 
 
-class ContainerHands:
+class ContainerFaults:
     """For one scenario. ``hub`` is the service whose network and processes are shared, ``prometheus`` HOST:PORT."""
 
     def __init__(self, hub: str, seed: int, prometheus: str) -> None:

@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from broker.errors import UsageError
 from broker.lab.chaos import Chaos, Judgement, busiest
-from broker.lab.container import ContainerHands
+from broker.lab.container import ContainerFaults
 from broker.lab.scenario import Scenario
 
 __all__ = ["Rounds", "announced", "turn"]
@@ -43,10 +43,10 @@ class Rounds:
             "broker_chaos_scenarios", "Scenarios done, by their judgement.", ["scenario", "judgement"],
             registry=self.registry,
         )  # fmt: skip
-        hands = ContainerHands(hub, seed, prometheus)
-        self.put_back = hands.put_back
+        faults = ContainerFaults(hub, seed, prometheus)
+        self.put_back = faults.put_back
         """Mends what one before this has left, which may have been killed in the middle."""
-        self._known = list(_possible(chosen, hands))
+        self._known = list(_possible(chosen, faults))
         for one in self._known:
             self._active.labels(one.name)
             for judgement in ("passed", "failed"):
@@ -66,19 +66,19 @@ class Rounds:
         one = self.draw(number)
         say(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
-        return Chaos(ContainerHands(self.hub, self._seed + number, self._prometheus), one, say, stop=stop)
+        return Chaos(ContainerFaults(self.hub, self._seed + number, self._prometheus), one, say, stop=stop)
 
     def end(self, judgement: Judgement) -> None:
         self._active.labels(judgement.scenario).set(0)
         self._ended.labels(judgement.scenario, "passed" if judgement.passed else "failed").inc()
 
 
-def _possible(chosen: Iterable[Scenario], hands: ContainerHands) -> Iterator[Scenario]:
+def _possible(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
     """UsageError when there is none."""
     found, fault = False, UsageError("no scenario was given")
     for one in chosen:
         try:
-            hands.check(one.at(hands.hub))
+            faults.check(one.at(faults.hub))
         except UsageError as error:
             fault = error
         else:

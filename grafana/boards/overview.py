@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from grafana.boards.words import AT_BOTH
+from grafana.boards.topics import AT_BOTH
 from grafana.panel import Board, Panel
 
 __all__ = ["OVERVIEW"]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from grafana.boards.words import AT_BOTH
 from grafana.panel import Board, Panel
 
 __all__ = ["TOPICS"]
+
+AT_BOTH = "Each hub counts what comes to it: an event that gossip brings to two hubs is counted at both."
 
 TOPICS: Final = Board(
     uid="topics",

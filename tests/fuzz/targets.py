@@ -37,8 +37,8 @@ from tests.protocol import (
     test_calls_model,
     test_codec,
     test_registration,
-    test_routing,
     test_ticket,
+    test_topic_names,
 )
 
 __all__ = ["TARGETS", "Target"]
@@ -206,7 +206,7 @@ def subscriptions(data: bytes) -> None:
     script = Script(data)
     topic = _topic(script)
     steps = [(script.flag(), script.number(1, 4), _pattern(script)) for _ in range(min(40, len(data) // 4))]
-    body(test_routing.test_the_trie_finds_what_matches)(steps, topic)
+    body(test_topic_names.test_the_trie_finds_what_matches)(steps, topic)
     references, model = References(), dict[str, int]()
     for add, _, pattern in steps:
         count = model.get(pattern, 0)

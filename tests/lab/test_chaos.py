@@ -10,7 +10,7 @@ import pytest
 
 from broker.lab.chaos import Chaos, draw
 from broker.lab.cluster import Cluster, build
-from broker.lab.hands import LabHands
+from broker.lab.faults import LabFaults
 from broker.lab.scenario import Scenario, Step, scenarios
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
@@ -31,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("name", IN_CI)
 def test_a_scenario_ends_as_it_should(cluster: Cluster, name: str) -> None:
-    judgement = Chaos(LabHands(cluster, 1), scenarios()[name], lambda _: None).run()
+    judgement = Chaos(LabFaults(cluster, 1), scenarios()[name], lambda _: None).run()
     assert judgement.passed, "\n".join(judgement.row()["said"])
 
 
@@ -50,13 +50,13 @@ def behind_nat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("name", BEHIND_NAT)
 def test_a_scenario_behind_nat_ends_as_it_should(behind_nat: Cluster, name: str) -> None:
-    judgement = Chaos(LabHands(behind_nat, 1), scenarios()[name], lambda _: None).run()
+    judgement = Chaos(LabFaults(behind_nat, 1), scenarios()[name], lambda _: None).run()
     assert judgement.passed, "\n".join(judgement.row()["said"])
 
 
 def test_what_does_not_come_true_is_a_failure(cluster: Cluster) -> None:
     never = Scenario(name="never", text="t", steps=(Step(see='up{node="nobody"}', within=1),))
-    judgement = Chaos(LabHands(cluster, 1), never, lambda _: None).run()
+    judgement = Chaos(LabFaults(cluster, 1), never, lambda _: None).run()
     assert not judgement.passed
     assert any("FAILED: not seen within 1 s" in line for line in judgement.row()["said"])
 

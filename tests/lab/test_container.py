@@ -12,7 +12,7 @@ import pytest
 
 from broker.cli.lab_chaos import _havoc
 from broker.errors import UsageError
-from broker.lab.container import ContainerHands, Process, hub_process, stopped
+from broker.lab.container import ContainerFaults, Process, hub_process, stopped
 from broker.lab.rounds import Rounds, announced, turn
 from broker.lab.scenario import Scenario, scenarios
 from tests.rig import until
@@ -22,13 +22,13 @@ HERE = {"kill-hub", "pause-hub", "cut-hub", "cut-half-from-hub", "deaf-hub", "lo
 
 @pytest.mark.parametrize("hub", ["hub1", "hub2"])
 def test_what_can_be_done_from_a_container_is_what_touches_its_hub(hub: str) -> None:
-    hands = ContainerHands(hub, 1, "127.0.0.1:1")
+    faults = ContainerFaults(hub, 1, "127.0.0.1:1")
     for name, scenario in scenarios().items():
         if name in HERE:
-            hands.check(scenario.at(hub))
+            faults.check(scenario.at(hub))
         else:
             with pytest.raises(UsageError, match=f"cannot be done from the container of {hub}"):
-                hands.check(scenario.at(hub))
+                faults.check(scenario.at(hub))
 
 
 def test_a_scenario_at_another_hub_changes_the_two() -> None:
@@ -72,7 +72,7 @@ def test_what_somebody_who_was_killed_has_stopped_goes_on(tmp_path: Path) -> Non
 async def test_a_hub_is_mended_before_it_is_anybodys_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most spokes have left a hub that is broken, so its turn would never come."""
     mended: list[str] = []
-    monkeypatch.setattr(ContainerHands, "put_back", lambda hands: mended.append(hands.hub))
+    monkeypatch.setattr(ContainerFaults, "put_back", lambda faults: mended.append(faults.hub))
     rounds = Rounds("hub1", scenarios().values(), 1, "127.0.0.1:1")
     monkeypatch.setattr(rounds, "mine", lambda: pytest.fail("asked") if not mended else False)
     havoc = asyncio.create_task(_havoc(rounds, 0, 0.0, "127.0.0.1:0", None, True))
@@ -129,4 +129,4 @@ def test_members_that_do_not_exist_are_named(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("broker.lab.container._addresses", lambda name: [])
     step = Scenario(name="n", text="t", links=True, steps=scenarios()["cut-hub"].steps).steps[0]
     with pytest.raises(UsageError, match="nobody there"):
-        ContainerHands("hub1", 1, "127.0.0.1:1")._cut(step)
+        ContainerFaults("hub1", 1, "127.0.0.1:1")._cut(step)

@@ -1,4 +1,4 @@
-"""The judge of scenarios says no to each thing that may be wrong, with hands that break nothing and answers to order.
+"""The judge of scenarios says no to each thing that may be wrong, with faults that break nothing and answers to order.
 
 With a real lab: test_chaos.py."""
 
@@ -22,7 +22,7 @@ Judge = Callable[..., Judgement]
 
 
 @dataclass
-class Hands:
+class Faults:
     """Breaks nothing; knows how far the scenario is."""
 
     seed: int = 1
@@ -46,7 +46,7 @@ class Prometheus:
     """All is well: 50 events came, none is lost. ``other`` has the answers that are to be others, by how the query
     begins, and optionally the phase; None is no data."""
 
-    hands: Hands
+    faults: Faults
     other: Other = field(default_factory=dict)
 
     def __call__(self, _address: str, expression: str) -> list[tuple[dict[str, str], float]]:
@@ -55,13 +55,13 @@ class Prometheus:
 
     def _value(self, expression: str) -> float | None:
         for key, value in self.other.items():
-            begins, phase = (key, self.hands.phase) if isinstance(key, str) else key
-            if phase == self.hands.phase and expression.startswith(begins):
+            begins, phase = (key, self.faults.phase) if isinstance(key, str) else key
+            if phase == self.faults.phase and expression.startswith(begins):
                 return value
         if expression == SEEN:
-            return None if self.hands.phase == "before" else 1
+            return None if self.faults.phase == "before" else 1
         if expression == f"sum({COUNTS['received']})":
-            return 150 if self.hands.phase == "after" else 100
+            return 150 if self.faults.phase == "after" else 100
         return 0 if expression in {f"sum({metric})" for metric in COUNTS.values()} else 1
 
 
@@ -76,10 +76,10 @@ def judge(monkeypatch: pytest.MonkeyPatch) -> Judge:
     monkeypatch.setattr(chaos, "POLL", 0.005)
 
     def run(other: Other, *, verdict: str = "whole", steps: tuple[Step, ...] = BREAKS, nat: bool = False) -> Judgement:
-        hands = Hands()
-        monkeypatch.setattr(chaos, "_query", Prometheus(hands, other))
+        faults = Faults()
+        monkeypatch.setattr(chaos, "_query", Prometheus(faults, other))
         scenario = Scenario.model_validate({"name": "n", "text": "t", "steps": steps, "verdict": verdict, "nat": nat})
-        return Chaos(hands, scenario, lambda _: None).run()
+        return Chaos(faults, scenario, lambda _: None).run()
 
     return run
 

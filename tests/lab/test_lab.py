@@ -16,7 +16,7 @@ import pytest
 from broker.errors import UsageError
 from broker.lab import cluster
 from broker.lab.cluster import Cluster, Member
-from broker.lab.hands import LabHands
+from broker.lab.faults import LabFaults
 from broker.lab.internet import Internet, Lan
 from broker.lab.network import Network
 from broker.lab.scenario import scenarios
@@ -156,10 +156,10 @@ def test_scenarios_say_which_lab_they_are_for(tmp_path: Path) -> None:
     ):
         built = Cluster(tmp_path, network=network)
         built.members["prometheus"] = Member("prometheus", "prometheus", "127.0.0.1:1", [])
-        hands = LabHands(built, 1)
-        hands.check(known[fits])
+        faults = LabFaults(built, 1)
+        faults.check(known[fits])
         with pytest.raises(UsageError, match=why):
-            hands.check(known[not_this])
+            faults.check(known[not_this])
 
 
 def test_a_lab_behind_nat_has_one_hub_and_is_not_plain(directory: Path) -> None:

@@ -16,12 +16,12 @@ from broker.lab.chaos import SETTLE, Watch, draw
 from broker.lab.cluster import Cluster
 from broker.lab.scenario import Scenario, Step
 
-__all__ = ["LabHands"]
+__all__ = ["LabFaults"]
 
 FILL_NAME: Final = "filling"
 
 
-class LabHands:
+class LabFaults:
     """For one scenario, on a lab that is up and has Prometheus. UsageError when it has none."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
