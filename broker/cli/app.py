@@ -16,7 +16,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, call, check, demo, hub, key, lab, ls, pub, relay, serve, store, sub
+from broker.cli import admit, bench, call, check, demo, hub, key, lab, ls, name, pub, relay, serve, store, sub
 from broker.cli.output import error_lines, tell
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
@@ -69,6 +69,7 @@ for command, panel in (
     (pub.pub, "Use"),
     (sub.sub, "Use"),
     (ls.ls, "Use"),
+    (name.name, "Administer"),
     (admit.invite, "Administer"),
     (admit.ban, "Administer"),
     (admit.unban, "Administer"),

@@ -1,4 +1,4 @@
-"""Commands as operations: ``--exec NAME=COMMAND`` of ``broker serve``.
+"""Commands as operations: ``--exec NAME=COMMAND`` of ``broker serve``; and as handlers of ``broker sub``.
 
 The input goes to the command's stdin as JSON, its stdout is the output. No shell is in between: the command is split
 as a shell would, and run. It has a process group of its own, which is killed when the call ends before it does. Not
@@ -14,7 +14,7 @@ import shlex
 import shutil
 import signal
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,18 +57,23 @@ class Command:
         operation, equals, line = text.partition("=")
         if not equals or not operation.strip():
             raise UsageError(f"{option} {text!r}: give it as NAME=COMMAND, as in {option} 'uptime=cat /proc/uptime'")
+        return Command.of(operation.strip(), line, f"{option} {operation}", f"{operation}=")
+
+    @staticmethod
+    def of(operation: str, line: str, where: str, before: str = "") -> Command:
+        """The same of the command alone. Errors say ``where`` it was given, and what stands ``before`` it there."""
         try:
             argv = tuple(shlex.split(line))
         except ValueError as error:
-            raise UsageError(f"{option} {operation}: the command cannot be split: {error}") from None
+            raise UsageError(f"{where}: the command cannot be split: {error}") from None
         if not argv:
-            raise UsageError(f"{option} {operation}: the command is empty")
+            raise UsageError(f"{where}: the command is empty")
         if shutil.which(argv[0]) is None:
             raise UsageError(
-                f"{option} {operation}: there is no program {argv[0]!r}\nno shell is in between; "
-                f"for pipes and variables write {operation}=sh -c '...'"
+                f"{where}: there is no program {argv[0]!r}\nno shell is in between; "
+                f"for pipes and variables write {before}sh -c '...'"
             )
-        return Command(operation.strip(), argv)
+        return Command(operation, argv)
 
     async def once(self, input: Any, call: Call) -> Any:
         """The handler of a query: the whole of stdout is one JSON value."""
@@ -86,10 +91,17 @@ class Command:
                     yield self._value(line)
             self._check(await process.wait(), await stderr)
 
+    async def run(self, input: Any, variables: Mapping[str, str]) -> None:
+        """For its status alone: it prints where this program does."""
+        async with self._process(input, stdout=None, env={**os.environ, **variables}) as (process, stderr):
+            self._check(await process.wait(), await stderr)
+
     @asynccontextmanager
-    async def _process(self, input: Any) -> AsyncIterator[tuple[Process, asyncio.Task[bytes]]]:
+    async def _process(
+        self, input: Any, stdout: int | None = PIPE, env: Mapping[str, str] | None = None
+    ) -> AsyncIterator[tuple[Process, asyncio.Task[bytes]]]:
         """The process, which has its input, and the end of its stderr when there is one."""
-        process = await self._start()
+        process = await self._start(stdout, env)
         feeding = asyncio.create_task(_feed(process, orjson.dumps(input)))
         stderr = asyncio.create_task(_tail(process))
         try:
@@ -98,9 +110,11 @@ class Command:
             # Also after a good end: what it left running in its group would outlive every call.
             await asyncio.shield(_kill(process, feeding, stderr))
 
-    async def _start(self) -> Process:
+    async def _start(self, stdout: int | None, env: Mapping[str, str] | None) -> Process:
         starting = asyncio.create_task(
-            asyncio.create_subprocess_exec(*self.argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True)
+            asyncio.create_subprocess_exec(
+                *self.argv, stdin=PIPE, stdout=stdout, stderr=PIPE, env=env, start_new_session=True
+            )
         )
         try:
             # Cancelled while it connects the pipes, asyncio waits for ever for their end (seen with 3.11).

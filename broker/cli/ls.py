@@ -1,8 +1,9 @@
-"""``broker ls TICKET [spokes|operations|topics]``: what is there now. The hub's own operations tell it."""
+"""``broker ls TICKET [spokes|operations|topics|names]``: what is there now. The hub's own operations tell it."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ls"]
 
-Kind = Literal["spokes", "operations", "topics"]
+Kind = Literal["spokes", "operations", "topics", "names"]
 KINDS: tuple[Kind, ...] = ("spokes", "operations", "topics")
 
 PAGE_ROWS = 1_000
@@ -58,6 +59,13 @@ COLUMNS: dict[Kind, Columns] = {
         "authors": lambda row: row.get("authors"),
         "events": lambda row: row.get("events"),
     },
+    "names": {
+        "name": lambda row: row["name"],
+        "patterns": lambda row: " ".join(row["patterns"]) + " (in order)" * row["inOrder"],
+        "members": lambda row: row["connected"],
+        **{count: itemgetter(count) for count in ("waiting", "out", "failed", "dead", "lost")},
+        "oldest s": lambda row: round(row["oldest"]),
+    },
 }
 
 
@@ -69,7 +77,9 @@ def ls(
     ticket: TicketArgument,
     kind: Annotated[
         Kind | None,
-        typer.Argument(metavar="[spokes|operations|topics]", help="All three if not given.", show_default=False),
+        typer.Argument(
+            metavar="[spokes|operations|topics|names]", help="The first three if not given.", show_default=False
+        ),
     ] = None,
     json: Json = False,
     key: KeyFile = None,
@@ -79,7 +89,7 @@ def ls(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Lists the spokes, operations and topics of a hub as they are now."""
+    """Lists the spokes, operations, topics or names of a hub as they are now."""
     common = Common.start(
         json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
     )

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 from rich.text import Text
 
+from broker.cli.execute import Command
+from broker.cli.member import work
 from broker.cli.options import (
     CarrierOption,
     Common,
@@ -82,6 +84,26 @@ def sub(
         float, typer.Option("--patience", metavar="S", min=0.0, help="How long it may hold up publishers (block).")
     ] = 2.0,
     check: Annotated[bool, typer.Option("--check", help="Ends with a verdict of each author: what was lost.")] = False,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Goes on where this name was, and shares with all who use it.",
+            show_default=False,
+        ),
+    ] = None,
+    in_order: Annotated[bool, typer.Option("--in-order", help="One event of the name at a time.")] = False,
+    execute: Annotated[
+        str | None,
+        typer.Option(
+            "--exec",
+            metavar="COMMAND",
+            help="Gets each detail of the name on stdin; status 0 is handled.",
+            show_default=False,
+        ),
+    ] = None,
+    at_once: Annotated[int, typer.Option("--at-once", metavar="N", min=1, max=1_000, help="Commands at a time.")] = 1,
     json: Json = False,
     key: KeyFile = None,
     connect_timeout: ConnectTimeout = 10.0,
@@ -97,6 +119,13 @@ def sub(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
     start = _since(since)
+    if name is None and (in_order or execute is not None):
+        raise UsageError("--in-order and --exec are for a subscription with a --name")
+    if at_once > 1 and (in_order or execute is None):
+        raise UsageError("--at-once goes with --exec, and not with --in-order")
+    if name is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
+        raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
+    command = None if execute is None else Command.of(str(name), execute, "--exec")
     common = Common.start(
         json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
     )
@@ -109,7 +138,21 @@ def sub(
             log.info("subscribed to %s", ", ".join(topics))
             return await _Reader(common, events, count, seconds).run(check)
 
-    return run(main())
+    async def member(name: str, since: Any) -> int:
+        writer = LineWriter()
+
+        async def show(event: Event) -> None:
+            await (writer.write(_line(event)) if common.plain(writer) else writer.text(_pretty(event)))
+
+        async with (
+            common.connect(ticket, "broker sub") as spoke,
+            spoke.subscribe(*topics, name=name, since=since, at_once=at_once, in_order=in_order) as events,
+            writer.read(),
+        ):
+            log.info("subscribed to %s as %s", ", ".join(topics), name)
+            return await work(events, show, command, count=count, seconds=seconds, check=check)
+
+    return run(main() if name is None else member(name, start))
 
 
 def _since(text: str | None) -> Literal["start", "last"] | int | None:

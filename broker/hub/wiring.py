@@ -28,7 +28,12 @@ from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.gossip.valve import Valve
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.metrics.names import NameMetrics
 from broker.hub.metrics.store import StoreMetrics
+from broker.hub.names.author import Author
+from broker.hub.names.names import Names
+from broker.hub.names.part import ONE_HUB, NameMessages
+from broker.hub.names.presence import Presences
 from broker.hub.part import Agenda, Part
 from broker.hub.realm.links import RealmLinks
 from broker.hub.realm.realm import Realm
@@ -136,6 +141,12 @@ class HubRouter(Router):
             sessions, topics, limits, swarm_messages, self.valve, chance, patience=config.topics.patience
         )
 
+        # Names, presence and wills.
+        author = Author(transport.node_id, topics, chance, config.topics.most_topics)
+        names = self.names = Names(config, topics.kept, author, agenda, clock, chance)
+        names.start()
+        metrics.registry.register(NameMetrics(names.rows))
+
         # Spokes and other hubs.
         book = AddressBook(None) if book is None else book
         dialling = self.dialling = Dialling(config, transport, sessions, admission, book, clock, chance)
@@ -146,7 +157,7 @@ class HubRouter(Router):
         )  # fmt: skip
         self.links: RealmLinks = RealmLinks(
             endpoint, sessions, realm, admission, dialling, self.registrations, swarms,
-            relays=config.relays, on_change=on_realm_changed,
+            relays=config.relays, on_change=on_realm_changed, alone=lambda: ONE_HUB if len(names) else "",
         )  # fmt: skip
 
         # What the hub offers itself.
@@ -154,6 +165,9 @@ class HubRouter(Router):
         administer(operations, listings, sessions, admission, dialling, realm, end=self.kick, ticket=ticket)
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, agenda, clock, chance, sign
+        )
+        name_messages = NameMessages(
+            names, transport, sessions, admission, operations, listings, rivals=lambda: realm.shared
         )
         health = Health(metrics.registry.collect, not_ready)
         self.watch = Watch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
@@ -166,6 +180,9 @@ class HubRouter(Router):
             self.valve,  # before those that forget who is gone
             topics,
             topic_messages,
+            names,
+            name_messages,
+            Presences(topics.kept, author, sessions, admission, agenda, clock),
             self.datagrams,
             swarms,
             swarms.members,

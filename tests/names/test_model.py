@@ -11,7 +11,7 @@ from broker.protocol.codec import decode, encode
 from broker.protocol.names import dealing, progress
 from broker.protocol.names.dealing import Rules
 from broker.protocol.names.member import Member
-from broker.protocol.names.messages import Join, Report, Standing, Work, read, work_frames
+from broker.protocol.names.messages import Join, Report, Standing, Work, work_frames
 from broker.protocol.names.name import Name, restore
 from broker.protocol.names.progress import Places, Stored
 
@@ -109,10 +109,10 @@ class World:
         type, detail, _ = decode(worker.up.popleft())
         dealer = self.name.dealer
         if type == "topic.join":
-            dealer.join(worker.id, read(Join, type, detail).at_once, self.now)
+            dealer.join(worker.id, Join.read(detail).at_once, self.now)
             self.joined.add(worker)
         elif worker in self.joined:
-            dealer.report(dealer.seats[worker.id], report := read(Report, type, detail), self.now)
+            dealer.report(dealer.seats[worker.id], report := Report.read(detail), self.now)
             self.answers.append((worker, report))
         else:
             worker.down.append(Standing(worker.id, code="REJOIN").frame())
@@ -161,11 +161,11 @@ class World:
         for _ in range(chance.randint(0, len(worker.down))):
             type, detail, _ = decode(worker.down.popleft())
             if type == "topic.work":
-                member.work(read(Work, type, detail), 4096, self.now)
+                member.work(Work.read(detail), 4096, self.now)
             elif detail["code"]:
                 worker.up.append(member.join().frame())
             else:
-                member.answered(read(Standing, type, detail))
+                member.answered(Standing.read(detail))
         for job in [job for job in member.running.values() if chance.random() < 0.6]:
             if (job.id[0], job.id[2]) in self.poison or chance.random() < failing:
                 member.failed(job, "no")

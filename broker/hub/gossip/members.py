@@ -79,8 +79,10 @@ class SwarmMembers(Part):
         return session is not None and not session.closing and session.grant.may("subscribe", topic)
 
     def may_publish(self, author: str, topic: str) -> bool:
+        """A hub is the author of wills, on any topic."""
         admission = self._admission
-        return admission.admits(author) and admission.grant(author).may("publish", topic)
+        allowed = admission.admits(author) and admission.grant(author).may("publish", topic)
+        return allowed or author in self._swarms.realm.hubs
 
     def authors_of(self, channel: Channel) -> dict[str, None] | None:
         """Who may publish on a topic; None: whoever is in its swarm."""

@@ -190,7 +190,7 @@ class SwarmMessages(Part):
         swarm, key = swarms.by_topic.get(topic), (author, epoch)
         if swarm is None or session.peer not in swarm.overlay or not swarms.members.may_publish(author, topic):
             return
-        if author == session.node_id:
+        if author == session.node_id and not session.hub:
             return  # the swarm has brought it its own, from the hub
         if session.hub:
             swarm.head(author, epoch, seq)

@@ -323,7 +323,8 @@ class Swarms(Part):
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         one = self._by_id.get(swarm)
-        if one is not None and author not in self.realm.hubs and self.members.may_publish(author, one.topic):
+        heartbeat = not seq and author in self.realm.hubs
+        if one is not None and not heartbeat and self.members.may_publish(author, one.topic):
             one.head(author, epoch, seq)
 
     def lagged(self, swarm: int) -> None:

@@ -40,7 +40,8 @@ MAX_TOLD: Final = MAX_KEPT + 6 * MAX_ENTRIES
 
 
 class RealmLinks(Part):
-    """The realm's other hubs. ``on_change`` is told when there are others than before."""
+    """The realm's other hubs. ``on_change`` is told when there are others than before; ``alone`` says why no
+    further hub may come, if none may."""
 
     def __init__(
         self,
@@ -54,10 +55,11 @@ class RealmLinks(Part):
         *,
         relays: tuple[str, ...],
         on_change: Callable[[], None],
+        alone: Callable[[], str],
     ) -> None:
         self._endpoint, self._sessions, self._realm, self._admission = endpoint, sessions, realm, admission
         self._dialling, self._registrations, self._swarms = dialling, registrations, swarms
-        self._relays, self._on_change = relays, on_change
+        self._relays, self._on_change, self._alone = relays, on_change, alone
         self._dialled: set[str] = set()
         self.controls = {"hub.realm": self._told}
 
@@ -83,6 +85,8 @@ class RealmLinks(Part):
         registration = parse(detail, from_hub=True)
         if REALM not in registration.capabilities:
             return False  # a program that has the hub's key
+        if session.node_id not in self._realm.others and (why := self._alone()):
+            raise FrameError(why, close_code=CloseCode.NOT_ADMITTED)
         session.registration, session.registered, session.hub = registration, True, True
         self._dialling.registered(session)
         if (place := ticket_at(detail.get("join"))) is not None:

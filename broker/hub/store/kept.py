@@ -42,7 +42,7 @@ RETRY: Final = 1.0
 ASKED_AT_ONCE: Final = 4
 """Reads that a commit may have to wait for."""
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
-OWN: Final = {"hub.>": Keep(), "hub.presence.>": Keep(events=1)}
+OWN: Final = {"hub.>": Keep(), "hub.presence.>": Keep(age=0, events=1)}
 """The hub's own topics are always kept."""
 
 
@@ -70,7 +70,7 @@ class Listener:
         """Its ``first`` has risen."""
 
     def ended(self, topic: str) -> None:
-        """It is gone with all its events. If it comes again, its places begin at 0."""
+        """It is about to go with all its events. If it comes again, its places begin at 0."""
 
 
 class Kept:
@@ -167,7 +167,7 @@ class Kept:
         """A topic goes with all its events."""
         self._next.ended.add(name)
         self.soon()
-        if (topic := self.topics.pop(name, None)) is None:
+        if (topic := self.topics.get(name)) is None:
             return
         self.size -= topic.size
         self._count_waiting(topic, 0)
@@ -175,6 +175,7 @@ class Kept:
         self.retention.removed["room"] += topic.next - topic.first
         for listener in self._listeners:
             listener.ended(name)
+        del self.topics[name]
 
     # -- writing
 

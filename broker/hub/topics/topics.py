@@ -32,12 +32,13 @@ from broker.hub.topics.fan_out import ACK_DELAY, FanOut
 from broker.hub.topics.marks import Marks, Start
 from broker.hub.topics.reservations import Reservations
 from broker.keys import HubState
+from broker.protocol.calls.table import HUB
 from broker.protocol.topics.authors import MAX_AUTHORS
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.ring import Ring
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import HUB_TOPICS, CloseCode
 from broker.transport import Transport
 
 __all__ = ["Topics"]
@@ -147,6 +148,16 @@ class Topics(Part, Listener):
         channel = self.channels.get(topic) or self.open(topic)
         channel.intake.take(channel, peer, author, epoch, seq, frame)
 
+    def publish_own(self, topic: str, epoch: str, seq: int, frame: bytes) -> None:
+        """An event of the hub's, on any topic. It is in the next commit, also in one that is being gathered."""
+        if topic not in self.channels:
+            self.make_room()
+            self._open(topic, self._ring())
+        self.publish(HUB, topic, self._transport.node_id, epoch, seq, frame)
+        if kept := self.channels[topic].kept:
+            self.kept.grew(kept)
+        self.touch()
+
     def accept(self, channel: Channel, author: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
         """Consecutive events that have passed their topic's intake."""
         if channel.kept is None and any_expires(frames):
@@ -241,9 +252,18 @@ class Topics(Part, Listener):
     def open(self, topic: str) -> Channel:
         """A topic's first event: its subscribers so far become its group."""
         check_topic(topic)
-        if len(self.channels) >= self._config.most_topics:
-            self._close_idlest()
+        self.make_room()
         return self._open(topic, self._ring())
+
+    def make_room(self, spare: Callable[[str], bool] | None = None) -> bool:
+        """For one more topic. With ``spare`` only by one of which that says so; False if there is none."""
+        if len(self.channels) < self._config.most_topics:
+            return True
+        self._metrics.limited("topics")
+        victim = self._idlest() if spare is None else self.channels.get(next(filter(spare, self.channels), ""))
+        if victim is not None:
+            self._close(victim)
+        return victim is not None
 
     def _ring(self) -> Ring:
         return self._make_ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
@@ -265,15 +285,15 @@ class Topics(Part, Listener):
         self._on_open(channel)
         return channel
 
-    def _close_idlest(self) -> None:
-        """Makes room: a topic that nobody wants goes first, else the one quiet for longest. Its readers are told how
-        far it had come, so that what they did not get is a hole to them and not the end."""
-        self._metrics.limited("topics")
+    def _idlest(self) -> Channel:
+        """A topic that nobody wants goes first, else the one quiet for longest."""
         quietest = islice(self.channels.values(), MAX_IDLE_LOOKED_AT)
         victim = next((c for c in quietest if not len(c.group) and not c.leftover and c.intake is self._fan_out), None)
         victim = victim or next(iter(self.channels.values()))
-        if victim.kept:
-            victim = self._least_worth()
+        return self._least_worth() if victim.kept else victim
+
+    def _close(self, victim: Channel) -> None:
+        """Its readers are told how far it had come, so that what they did not get is a hole and not the end."""
         members = set(victim.by_gossip)
         victim.intake.close()
         self._fan_out.flush(victim)
@@ -508,7 +528,9 @@ class Topics(Part, Listener):
         self.readers.tell_heads(channel, peer)
 
     def channel(self, topic: str) -> Channel:
-        """A topic's, which begins now if there is none. TopicError when it cannot be one."""
+        """A topic's, which begins now if there is none. TopicError when it cannot be one, or is the hub's own."""
+        if topic.startswith(HUB_TOPICS):
+            check_topic(topic)
         return self.channels.get(topic) or self.open(topic)
 
     def install(self, channel: Channel, intake: Intake | None) -> None:

@@ -8,22 +8,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import orjson
-from pydantic import Field, ValidationError
+from pydantic import FailFast, Field, StrictInt
 
-from broker.errors import FrameError, TopicError
+from broker.errors import TopicError
 from broker.protocol.chunks import MORE, parts
 from broker.protocol.codec import Message, compact, decode, encode
+from broker.protocol.messages import Shape
 from broker.protocol.topics.keeping import MAX_KEY
-from broker.protocol.values import adapter, misfit
-from broker.protocol.wire import DEAD, CloseCode
+from broker.protocol.wire import DEAD
 
 __all__ = [
     "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY", "MAX_WILL", "REJOIN",
     "Dealt", "Failure", "Id", "Join", "Presence", "Report", "Standing", "Work",
-    "check_name", "dead_letter", "key_of", "read", "revived", "work_frames",
+    "check_name", "dead_letter", "key_of", "revived", "work_frames",
 ]  # fmt: skip
 
 MAX_AT_ONCE: Final = 1_000
@@ -45,8 +45,7 @@ AROUND: Final = 512
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
-T = TypeVar("T")
-Count = Annotated[int, Field(ge=0, lt=2**53)]
+Count = Annotated[StrictInt, Field(ge=0, lt=2**53)]
 Word = Annotated[str, Field(max_length=64)]
 Key = Annotated[str, Field(max_length=MAX_KEY)]
 
@@ -73,32 +72,31 @@ class Failure(NamedTuple):
     after: Annotated[float, Field(ge=0, le=MAX_AFTER)] | None
 
 
-@dataclass(frozen=True, slots=True)
-class Join:
-    """``topic.join``. ``store``: from `Standing`, of who has been a member before."""
+@dataclass(frozen=True)
+class Join(Shape):
+    """``store``: from `Standing`, of who has been a member before."""
 
+    TYPE = "topic.join"
     member: Word
     name: str
-    topics: Annotated[list[str], Field(min_length=1, max_length=MAX_PATTERNS)]
+    topics: Annotated[list[str], Field(min_length=1, max_length=MAX_PATTERNS, fail_fast=True)]
     since: Literal["start", "last"] | None = None
     in_order: Annotated[bool, Field(alias="inOrder")] = False
     at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_AT_ONCE)] = 1
     store: Word = ""
 
-    def frame(self) -> bytes:
-        return encode("topic.join", adapter(Join).dump_python(self, by_alias=True))
 
-
-@dataclass(frozen=True, slots=True)
-class Report:
-    """``topic.handled``. ``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
+@dataclass(frozen=True)
+class Report(Shape):
+    """``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
     ``ahead``: how many it takes beyond those that it can begin; ``drains``: it takes none at all."""
 
+    TYPE = "topic.handled"
     member: Word
     ref: Count
-    done: list[Id] = field(default_factory=list)
-    failed: list[Failure] = field(default_factory=list)
-    holds: list[tuple[Id, Key | None]] = field(default_factory=list)
+    done: Annotated[list[Id], FailFast()] = field(default_factory=list)
+    failed: Annotated[list[Failure], FailFast()] = field(default_factory=list)
+    holds: Annotated[list[tuple[Id, Key | None]], FailFast()] = field(default_factory=list)
     only: bool = False
     ahead: Annotated[int, Field(ge=0, le=MAX_AHEAD)] = 0
     drains: bool = False
@@ -106,25 +104,27 @@ class Report:
     more: bool = False
 
     def frames(self, most: int) -> list[bytes]:
-        detail = {name: getattr(self, name) for name in self.__slots__} | {"failed": list(map(tuple, self.failed))}
-        return parts("topic.handled", detail, most, cut=("done", "failed", "holds"), first=MORE)
+        detail = vars(self) | {"failed": list(map(tuple, self.failed))}
+        return parts(self.TYPE, detail, most, cut=("done", "failed", "holds"), first=MORE)
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
-    """``topic.work``. ``heard``: the member's last report when it was dealt. ``part``: of the next event's text."""
+@dataclass(frozen=True)
+class Work(Shape):
+    """``heard``: the member's last report when it was dealt. ``part``: of the next event's text."""
 
+    TYPE = "topic.work"
     member: str
     heard: int
-    events: list[Dealt] = field(default_factory=list)
+    events: Annotated[list[Dealt], FailFast()] = field(default_factory=list)
     part: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Standing:
-    """``topic.standing``: reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
+@dataclass(frozen=True)
+class Standing(Shape):
+    """Reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
     ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection."""
 
+    TYPE = "topic.standing"
     member: str
     ref: int = 0
     store: Word = ""
@@ -134,27 +134,15 @@ class Standing:
     why: str = ""
     code: str = ""
 
-    def frame(self) -> bytes:
-        return encode("topic.standing", self)
 
+@dataclass(frozen=True)
+class Presence(Shape):
+    """``will``: the text of an event. Not ``online``: a goodbye."""
 
-@dataclass(frozen=True, slots=True)
-class Presence:
-    """``hub.presence``. ``will``: the text of an event. Not ``online``: a goodbye."""
-
+    TYPE = "hub.presence"
     online: bool = True
     after: Annotated[float, Field(ge=0, le=MAX_AFTER)] = 10.0
     will: Annotated[str, Field(max_length=MAX_WILL)] | None = None
-
-
-def read(shape: type[T], type: str, detail: Any) -> T:
-    """FrameError 24 names the field that is wrong."""
-    kind: Any = shape
-    try:
-        found: T = adapter(kind).validate_python(detail)
-    except ValidationError as error:
-        raise FrameError(f"{type}: {misfit(error)}", close_code=CloseCode.BAD_MESSAGE) from None
-    return found
 
 
 def check_name(name: object) -> None:
@@ -172,7 +160,7 @@ def work_frames(member: str, heard: int, events: Iterable[Dealt], most: int) -> 
     """Events travel as texts, in parts if need be: one may be as large and as deep as a message can be."""
 
     def frame(**what: Any) -> bytes:
-        return compact(orjson.dumps({"type": "topic.work", "detail": {"member": member, "heard": heard, **what}}))
+        return compact(orjson.dumps({"type": Work.TYPE, "detail": {"member": member, "heard": heard, **what}}))
 
     room = (min(most, WORK_BYTES) - AROUND) // 4  # a character of JSON text takes 4 bytes at most inside a string
     rows: list[tuple[Any, ...]] = []

@@ -216,7 +216,7 @@ class Swarms(Part):
         if (handle := self._handles.get(swarm)) is None:
             return
         topic = handle.topic
-        if author in topic.hubs:
+        if not seq and author in topic.hubs:
             self._handle(topic, m.Beat(handle.id))
             return
         topic.heard(author, epoch, seq)

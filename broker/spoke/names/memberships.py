@@ -16,7 +16,6 @@ from broker.protocol.names.messages import (
     Standing,
     Work,
     check_name,
-    read,
 )
 from broker.protocol.wire import LASTING
 from broker.spoke.link.link import Link
@@ -94,14 +93,14 @@ class Memberships(Part):
             subscription.moved()
 
     def _work(self, detail: Any) -> None:
-        work = read(Work, "topic.work", detail)
+        work = Work.read(detail)
         if (subscription := self._all.get(work.member)) is not None:
             self.received += len(work.events)
             subscription.member.work(work, LARGEST_EVENT, self._link.clock.monotonic())
             subscription.moved()
 
     def _standing(self, detail: Any) -> None:
-        said = read(Standing, "topic.standing", detail)
+        said = Standing.read(detail)
         for subscription in [one for id in ([said.member] if said.member else self._all) if (one := self._all.get(id))]:
             if said.code == REJOIN:
                 self._join(subscription)

@@ -1,0 +1,7 @@
+"""What outlasts a connection: subscriptions with a name, presence and wills.
+
+part       the door: who may join a name, and the hub's operations about names
+names      all names: their members, and their way to and from the store
+presence   who is online, and wills
+author     the hub's own events
+"""

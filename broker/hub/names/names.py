@@ -1,0 +1,504 @@
+"""All names of a hub: it joins their machines (protocol/names/) to the store and to their members' connections.
+
+A name sees an event when it is stored, and a member's report is answered when what it changed is. Not here: who may
+(part.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any, Final, Protocol
+
+from broker.clock import Clock
+from broker.config import HubConfig
+from broker.errors import CallError, TopicError, ValidationFailed
+from broker.hub.names.author import Author
+from broker.hub.part import Agenda, Part, earliest
+from broker.hub.store import Run
+from broker.hub.store.kept import Kept, KeptTopic, Listener
+from broker.protocol.codec import decode
+from broker.protocol.names.dealing import Rules, Seat
+from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, work_frames
+from broker.protocol.names.name import Name, restore
+from broker.protocol.names.progress import Stored, Wanted
+from broker.protocol.topics.keeping import keeps_some
+from broker.protocol.topics.names import matches
+from broker.protocol.wire import DEAD
+
+__all__ = ["KIND", "Names", "Peer"]
+
+log = logging.getLogger("broker.hub")
+
+KIND: Final = "name"
+"""Of its records in the store. That with the empty key tells this store from any other."""
+MAX_MEMBERS: Final = 1_000
+"""Of one name, with those that are expected back; and on one connection."""
+SHOWN_MEMBERS: Final = 20
+SEND_AGAIN: Final = 0.02
+"""Seconds after which a connection that was full is tried again."""
+
+
+class Peer(Protocol):
+    """A connection with members, here or at another hub. Hashable."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def label(self) -> str: ...
+    def send(self, frames: list[bytes]) -> bool: ...
+
+
+@dataclass(slots=True, eq=False)
+class _Served:
+    """A name, and what of it is this life's alone."""
+
+    name: Name
+    members: dict[Seat, _Member] = field(default_factory=dict)
+    due: float | None = None
+    reading: bool = False
+    told: int = 0
+    """Lost events that its members have heard of."""
+
+
+@dataclass(slots=True, eq=False)
+class _Member:
+    peer: Peer
+    id: str
+    of: _Served
+    seat: Seat
+    unsent: deque[bytes] = field(default_factory=deque)
+    """One deal at most: it is dealt nothing while this waits."""
+    stored: int = 0
+    owed: bool = False
+    """It is to hear how the name stands."""
+
+
+class Names(Part, Listener):
+    """It deals between `start` and `stop`."""
+
+    def __init__(
+        self, config: HubConfig, kept: Kept, author: Author, agenda: Agenda, clock: Clock, chance: Random
+    ) -> None:
+        self._kept, self._author, self._agenda, self._clock, self._chance = kept, author, agenda, clock, chance
+        self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
+        self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
+        self._store = ""
+        self._all: dict[str, _Served] = {}
+        self._readers: dict[str, list[_Served]] = {}
+        """By kept topic, as far as it was asked for."""
+        self._peers: dict[Peer, dict[str, _Member]] = {}
+        self._moved: dict[_Served, None] = {}
+        self._unwritten: dict[_Served, None] = {}
+        self._reported: dict[_Member, None] = {}
+        self._committing: dict[_Member, int] | None = None
+        """The reports that the commit under way answers."""
+        kept.listen(self)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def start(self) -> None:
+        records, now = self._kept.records(KIND), self._clock.monotonic()
+        self._store = records.get("", "")
+        for name, members in restore(records, self._rules, now, self._kept.now()):
+            served = self._add(name)
+            for topic in [topic for topic in name.progress.tracks if topic not in self._kept.topics]:
+                name.ended(topic)
+            self._catch_up(served)
+            name.dealer.expect(members, now)
+
+    def stop(self) -> None:
+        """It forgets all, and writes nothing."""
+        for served in list(self._all.values()):
+            self._remove(served)
+
+    # Members.
+
+    def join(self, peer: Peer, join: Join) -> None:
+        """It may subscribe to these patterns. Joining again is harmless."""
+        id = f"{peer.node_id} {join.member}"
+        if (before := self._peers.get(peer, {}).get(join.member)) is not None:
+            self._away(before)
+        try:
+            if len(self._peers.get(peer, ())) >= MAX_MEMBERS:
+                raise TopicError(f"a connection has {MAX_MEMBERS} members of names at most", code="LIMIT")
+            served = self._name_for(join)
+            if id not in served.name.dealer.seats and len(served.name.dealer.seats) >= MAX_MEMBERS:
+                raise TopicError(f"name {join.name} has {MAX_MEMBERS} members, which is the most", code="LIMIT")
+        except TopicError as error:
+            peer.send([Standing(join.member, code=error.code, why=str(error)).frame()])
+            return
+        seat = served.name.dealer.join(id, join.at_once, self._clock.monotonic())
+        if seat in served.members:  # on a connection whose end has not been noticed
+            self._detach(served.members[seat])
+        served.members[seat] = self._peers.setdefault(peer, {})[join.member] = _Member(peer, join.member, served, seat)
+        self._touch(served)
+
+    def handled(self, peer: Peer, report: Report) -> None:
+        member = self._peers.get(peer, {}).get(report.member)
+        if member is None or not _seated(member):
+            if member is None and not report.more:
+                peer.send([Standing(report.member, code=REJOIN).frame()])
+            return
+        member.of.name.dealer.report(member.seat, report, self._clock.monotonic())
+        self._reported[member] = None
+        self._kept.soon()
+        self._touch(member.of)
+
+    def left(self, peer: Peer) -> None:
+        """Its connection has ended, or it has to join anew. Who means to stay away has said so before."""
+        for member in list(self._peers.get(peer, {}).values()):
+            self._away(member)
+
+    def _name_for(self, join: Join) -> _Served:
+        for pattern in join.topics:
+            if not keeps_some(self._kept.rules, pattern):
+                raise TopicError(f"a name needs kept topics, and topics.keep leaves out {pattern}", code="NOT_KEPT")
+        if (served := self._all.get(join.name)) is None:
+            return self._create(join)
+        if (served.name.patterns, served.name.dealer.in_order) != (sorted(set(join.topics)), join.in_order):
+            raise TopicError(
+                f"name {join.name} was made with other patterns or another in_order (`broker ls TICKET names`): "
+                f"take another name, or `broker name TICKET {join.name} --forget`",
+                code="NAME_TAKEN",
+            )
+        return served
+
+    def _create(self, join: Join) -> _Served:
+        if join.store and join.store == self._store:
+            raise TopicError(f"name {join.name} was forgotten while this member was away", code="NAME_FORGOTTEN")
+        if len(self._all) >= self._most:
+            raise TopicError(f"the hub has {self._most} names, which is names.most", code="LIMIT")
+        if not self._store:
+            self._store = self._chance.randbytes(8).hex()
+            self._kept.put(KIND, "", self._store)
+        if not self._kept.lasting:
+            log.warning("name %s is in memory and ends with this hub: give it --data", join.name)
+        name = Name(join.name, join.topics, self._rules, self._chance.getrandbits(40), in_order=join.in_order)
+        served = self._add(name)
+        since = "start" if join.store else join.since  # who comes from another store has missed all of this one
+        for topic in self._topics(name):
+            name.progress.skip(name.track(topic.name), self._place(topic, since))
+        if (letters := self._kept.topics.get(DEAD + name.name)) is not None:  # those of a name that was forgotten
+            name.progress.skip(name.track(letters.name), letters.next)
+        self._catch_up(served)
+        return served
+
+    def _place(self, topic: KeptTopic, since: str | None) -> int:
+        if since == "last" and not 0 < topic.expires <= self._kept.now():
+            return max(topic.first, topic.next - 1)
+        return topic.first if since == "start" else topic.next
+
+    def _away(self, member: _Member) -> None:
+        self._detach(member)
+        member.of.name.dealer.away(member.seat, self._clock.monotonic())
+        self._touch(member.of)
+
+    def _detach(self, member: _Member) -> None:
+        del member.of.members[member.seat], self._peers[member.peer][member.id]
+        if not self._peers[member.peer]:
+            del self._peers[member.peer]
+        self._reported.pop(member, None)
+        (self._committing or {}).pop(member, None)
+
+    # Names and their topics.
+
+    def _add(self, name: Name) -> _Served:
+        served = self._all[name.name] = _Served(name, told=name.progress.lost)
+        self._readers.clear()
+        for pattern in (*name.patterns, DEAD + name.name):
+            self._kept.want(pattern)
+        return served
+
+    def _remove(self, served: _Served) -> None:
+        for member in list(served.members.values()):
+            self._detach(member)
+        for pattern in (*served.name.patterns, DEAD + served.name.name):
+            self._kept.unwant(pattern)
+        del self._all[served.name.name]
+        self._readers.clear()
+        self._moved.pop(served, None)
+        self._unwritten.pop(served, None)
+
+    def _topics(self, name: Name) -> list[KeptTopic]:
+        return [one for topic, one in self._kept.topics.items() if _follows(name, topic)]
+
+    def _catch_up(self, served: _Served) -> None:
+        name = served.name
+        for topic in self._topics(name):
+            name.progress.grow(name.track(topic.name), topic.stored)
+        for topic in map(self._kept.topics.__getitem__, name.progress.tracks):
+            name.removed(topic.name, topic.first, topic.why)
+        self._touch(served)
+
+    def _following(self, topic: str) -> list[_Served]:
+        if (found := self._readers.get(topic)) is None:
+            found = self._readers[topic] = [served for served in self._all.values() if _follows(served.name, topic)]
+        return found
+
+    def _tracking(self, topic: str) -> list[_Served]:
+        """A name does not follow its own dead letters, but may have been given some back."""
+        among = self._all.values() if topic.startswith(DEAD) else self._following(topic)
+        return [served for served in among if topic in served.name.progress.tracks]
+
+    # The store.
+
+    def stored(self, topic: str, runs: list[Run]) -> None:
+        for served in self._following(topic) if self._all else ():
+            name = served.name
+            name.progress.grow(name.track(topic), runs[-1].end, _whole(runs), attended=bool(served.members))
+            self._touch(served)
+
+    def removed(self, topic: str) -> None:
+        for served in self._tracking(topic):
+            served.name.removed(topic, self._kept.topics[topic].first, self._kept.topics[topic].why)
+            self._touch(served)
+
+    def ended(self, topic: str) -> None:
+        for served in self._following(topic):  # what was not stored yet is acknowledged too
+            served.name.progress.grow(served.name.track(topic), self._kept.topics[topic].next)
+        for served in self._tracking(topic):
+            served.name.ended(topic)
+            self._touch(served)
+        self._readers.pop(topic, None)
+
+    def writing(self) -> None:
+        while self._unwritten:
+            served, _ = self._unwritten.popitem()
+            self._bury(served.name)
+            for key, value in served.name.changes(self._clock.monotonic(), self._kept.now()):
+                self._kept.put(KIND, key, value)
+        if self._reported:
+            if self._committing is None:
+                self._committing = {}
+                self._kept.when_stored(self._committed)
+            self._committing |= {member: member.seat.heard for member in self._reported}
+            self._reported.clear()
+
+    def _bury(self, name: Name) -> None:
+        """In the commit that settles them."""
+        dead, name.dealer.dead = name.dealer.dead, []
+        for one in dead:
+            self._author.publish(DEAD + name.name, partial(dead_letter, name.name, *one, most=self._frame_bytes))
+        if dead:
+            name.dead += len(dead)
+            log.warning("name %s has given up %d more events, the last for %r", name.name, len(dead), dead[-1].why)
+
+    def _committed(self) -> None:
+        answered, self._committing = self._committing or {}, None
+        for member, ref in answered.items():
+            member.stored, member.owed = ref, True
+            self._touch(member.of)
+
+    def _took(self, served: _Served, wanted: Wanted, runs: list[Run]) -> None:
+        name, served.reading = served.name, False
+        if self._all.get(name.name) is not served:
+            return
+        if wanted.track.topic == DEAD + name.name and name.progress.tracks.get(wanted.track.topic) is wanted.track:
+            for place in _cut_letters(runs):
+                name.progress.lose(wanted.track, place, place + 1, "size")
+        name.progress.took(wanted, _whole(runs), runs[-1].end if runs else wanted.end, attended=bool(served.members))
+        self._touch(served)
+
+    # Its turn.
+
+    def _touch(self, served: _Served) -> None:
+        self._moved[served] = self._unwritten[served] = None
+        self._agenda.touch(self)
+
+    def tick(self, now: float) -> None:
+        for served in self._all.values():
+            if served.due is not None and served.due <= now:
+                self._moved[served] = None
+
+    def settle(self, now: float) -> float | None:
+        moved, self._moved = self._moved, {}
+        for served in moved:
+            self._serve(served, now)
+        return earliest(*(served.due for served in self._all.values()))
+
+    def _serve(self, served: _Served, now: float) -> None:
+        name, members = served.name, served.members
+        dealer, progress = name.dealer, name.progress
+        for seat in (gone := dealer.expire(now)):
+            log.warning("name %s has lost a member (%.10s): others get its events", name.name, seat.id)
+            if seat in members:
+                self._detach(members[seat])
+        for member in members.values():
+            _flush(member)
+        for seat, events in dealer.deal(now, self._kept.now()).items():
+            members[seat].unsent.extend(work_frames(members[seat].id, seat.heard, events, self._frame_bytes))
+            _flush(members[seat])
+        lost, served.told = progress.lost > served.told, progress.lost
+        for member in list(members.values()):
+            member.owed |= lost
+            if member.owed and member.stored and not member.unsent:
+                self._answer(member)
+        if not served.reading and (wanted := progress.wanted(hungry=dealer.hungry)) is not None:
+            served.reading = True
+            self._kept.read(wanted.track.topic, wanted.place, partial(self._took, served, wanted))
+        self._unwritten[served] = None
+        if gone or lost or dealer.dead:
+            self._kept.soon()
+        waits = any(member.unsent or (member.owed and member.stored) for member in members.values())
+        served.due = earliest(dealer.next_due(), now + SEND_AGAIN if waits else None)
+
+    def _answer(self, member: _Member) -> None:
+        progress = member.of.name.progress
+        why = "; ".join(f"{events} of {topic} ({why})" for topic, why, events in progress.losses)
+        said = Standing(
+            member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why
+        )
+        member.owed = not member.peer.send([said.frame()])
+        if not member.owed and not _seated(member) and member.stored == member.seat.heard:
+            self._detach(member)
+
+    # For people.
+
+    def rows(self) -> dict[str, dict[str, Any]]:
+        return {name: self._row(served) for name, served in self._all.items()}
+
+    def _row(self, served: _Served) -> dict[str, Any]:
+        name, now = served.name, self._kept.now()
+        progress, topics = name.progress, self._kept.topics
+        ages = {topic: max(now - at, 0.0) for topic, at in name.dealer.oldest().items() if topic in topics}
+        shares = [age / most for topic, age in ages.items() if (most := topics[topic].keep.age)]
+        members = [member.peer.label for member in served.members.values() if _seated(member)]
+        out = sum(len(seat.out) for seat in name.dealer.seats.values())
+        return {
+            "name": name.name,
+            "patterns": name.patterns,
+            "inOrder": name.dealer.in_order,
+            "members": members[:SHOWN_MEMBERS],
+            "connected": len(members),
+            "waiting": max(progress.waiting - out, 0),
+            "out": out,
+            "failed": progress.failed,
+            "dead": name.dead,
+            "lost": progress.lost,
+            "losses": [loss._asdict() for loss in progress.losses],
+            "oldest": round(max(ages.values(), default=0.0), 3),
+            "aged": round(max(shares, default=0.0), 3),
+        }
+
+    def change(self, input: Any) -> Future[dict[str, Any]]:
+        """What ``hub.name`` asks. The answer comes when it is stored."""
+        answer: Future[dict[str, Any]] = Future()
+
+        def finish(**said: Any) -> None:
+            self._kept.when_stored(lambda: answer.set_result({"name": input["name"], **said}))
+
+        match input:
+            case {"name": str(name), "forget": True, **rest} if not rest:
+                self._forget(self._idle(name))
+                finish(forgotten=True)
+            case {"name": str(name), "retryDead": True, **rest} if not rest:
+                finish(retried=self._retry_dead(self._known(name)))
+            case {"name": str(name), "rewind": "start" | "now" | int() | float() as to, **rest} if (
+                not rest and type(to) is not bool
+            ):
+
+                def found(places: dict[KeptTopic, int]) -> None:
+                    try:
+                        finish(waiting=self._rewind(self._idle(name), places))
+                    except CallError as error:
+                        answer.set_exception(error)
+
+                self._find(self._topics(self._idle(name).name), to, {}, found)
+            case _:
+                raise ValidationFailed(
+                    'the input has name, and one of forget: true, retryDead: true, rewind: "start", "now" or Unix time'
+                )
+        return answer
+
+    def _known(self, name: str) -> _Served:
+        if name not in self._all:
+            raise ValidationFailed(f"there is no name {name[:80]!r}; `broker ls TICKET names` lists them")
+        return self._all[name]
+
+    def _idle(self, name: str) -> _Served:
+        if count := sum(map(_seated, (served := self._known(name)).members.values())):
+            raise ValidationFailed(f"name {name} has members ({count}): stop them first")
+        return served
+
+    def _forget(self, served: _Served) -> None:
+        self._bury(served.name)
+        self._remove(served)
+        for key in served.name.records():
+            self._kept.put(KIND, key, None)
+
+    def _retry_dead(self, served: _Served) -> int:
+        progress, before = served.name.progress, served.name.progress.waiting
+        if (letters := self._kept.topics.get(DEAD + served.name.name)) is not None:
+            progress.skip(track := served.name.track(letters.name), letters.first)
+            progress.grow(track, letters.stored)
+            self._touch(served)
+        return progress.waiting - before
+
+    def _find(
+        self,
+        topics: list[KeptTopic],
+        to: str | float,
+        places: dict[KeptTopic, int],
+        then: Callable[[dict[KeptTopic, int]], None],
+    ) -> None:
+        """Where each topic was at a time; the store is asked for one after the other."""
+
+        def found(place: int) -> None:
+            places[topics.pop()] = place
+            self._find(topics, to, places, then)
+
+        if isinstance(to, str):
+            then({topic: self._place(topic, to) for topic in topics})
+        elif topics:
+            self._kept.place_at(topics[-1].name, to, found)
+        else:
+            then(places)
+
+    def _rewind(self, served: _Served, places: dict[KeptTopic, int]) -> int:
+        """It begins anew, without tries and losses."""
+        self._forget(served)
+        old = served.name
+        name = Name(old.name, old.patterns, self._rules, self._chance.getrandbits(40), in_order=old.dealer.in_order)
+        name.dead, served = old.dead, self._add(name)
+        for topic in self._topics(name):
+            name.progress.skip(name.track(topic.name), max(places.get(topic, 0), topic.first))
+        for before in [track for track in old.progress.tracks.values() if track.topic in self._kept.topics]:
+            name.track(before.topic).dealt = before.dealt
+            if not _follows(name, before.topic):
+                name.progress.skip(name.track(before.topic), before.settled.skip(0))
+        self._catch_up(served)
+        return name.progress.waiting
+
+
+def _follows(name: Name, topic: str) -> bool:
+    return topic != DEAD + name.name and any(matches(pattern, topic) for pattern in name.patterns)
+
+
+def _seated(member: _Member) -> bool:
+    """False for one that has left, and waits for the answer to that."""
+    return member.of.name.dealer.seats.get(member.seat.id) is member.seat
+
+
+def _flush(member: _Member) -> None:
+    while member.unsent and member.peer.send([member.unsent[0]]):
+        member.unsent.popleft()
+    member.seat.full = bool(member.unsent)
+
+
+def _whole(runs: list[Run]) -> list[Stored]:
+    return [Stored(run.place, run.at, run.expires, run.frames) for run in runs if run.frames]
+
+
+def _cut_letters(runs: list[Run]) -> Iterator[int]:
+    """The places of dead letters that had no room for their event."""
+    for run in runs:
+        for place, frame in enumerate(run.frames, run.place):
+            if "cut" in (decode(frame).meta or {}).get("dead", ()):
+                yield place
