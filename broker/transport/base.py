@@ -205,6 +205,9 @@ class BaseTransport(ABC):
         """What one turn of the loop has brought: a method of the handler and its arguments."""
         self.unwritten: dict[Connection, None] = {}
         self.awake = False
+        """A turn is coming, or under way."""
+        self.crowded = False
+        """The last turn wrote to many: it pays to gather what comes from several peers."""
         self._numbers = itertools.count(first_number)
         self._handler: Handler | None = None
         self._open = self._draining = False
@@ -309,6 +312,7 @@ class BaseTransport(ABC):
             items, self.inbox = self.inbox, []
             self._hand_on(self._handler, items)
         unwritten, self.unwritten, self.awake = self.unwritten, {}, False
+        self.crowded = len(unwritten) > 2
         for connection in unwritten:
             connection.flush()
         if self.inbox and self._handler is not None:

@@ -6,7 +6,7 @@ import asyncio
 import socket
 from typing import Final
 
-from picows import WSTransport
+from picows import WSFrame, WSTransport
 
 from broker.clock import Clock
 from broker.errors import EventTooLarge, FrameError
@@ -55,6 +55,18 @@ class WebSocketConnection(Socket, Connection):
         self._sockets.add(self)
         tcp = transport.underlying_transport.get_extra_info("socket")
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+
+    def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
+        """A lone message is handled at once: a turn of the loop costs more than it does."""
+        owner = self.owner
+        if owner.awake or owner.crowded or not frame.last_in_buffer:
+            Socket.on_ws_frame(self, transport, frame)
+            return
+        owner.awake = True
+        try:
+            Socket.on_ws_frame(self, transport, frame)
+        finally:
+            owner.turn()
 
     def message(self, data: bytes, text: bool) -> None:
         if not text:
