@@ -262,7 +262,7 @@ class WebConfig(Table):
 
     enabled: bool = True
     origins: tuple[Origin, ...] = ()
-    """This hub's names, its own first, and the pages that may connect, as ``https://hub.example.org``. The address that
+    """This hub's names, and the pages that may connect, as ``https://hub.example.org``. The address that
     the port is bound to needs no entry."""
     proxies: tuple[Network, ...] = ()
     """Addresses or networks that may come without TLS, and whose ``X-Forwarded-For`` is believed."""
