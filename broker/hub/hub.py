@@ -437,7 +437,7 @@ class Hub:
         paths.update(("websocket", "websocket") for conn in sockets if conn in spokes)
         return HubGauges(
             spokes=paths,
-            calls_in_flight=len(router.calls),
+            calls_in_flight=router.shortcuts.in_flight + len(router.calls),
             queue_depth=overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
             queue_bytes=overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
             slow_consumers=topics.readers.lagging,

@@ -42,6 +42,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
+from broker.hub.spokes.shortcuts import Shortcuts
 from broker.hub.store.kept import Opened
 from broker.hub.store.opening import in_memory
 from broker.hub.topics.datagrams import Datagrams
@@ -169,6 +170,7 @@ class HubRouter(Router):
         name_messages = NameMessages(
             names, transport, sessions, admission, operations, listings, rivals=lambda: realm.shared
         )
+        self.shortcuts = Shortcuts(config, sessions, calls, self.introductions, metrics)
         health = Health(metrics.registry.collect, not_ready)
         self.watch = Watch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
 
@@ -190,6 +192,7 @@ class HubRouter(Router):
             self.links,
             self.introductions,
             call_messages,
+            self.shortcuts,
             dialling,
             self.watch,
         )

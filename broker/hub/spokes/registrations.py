@@ -21,6 +21,7 @@ from broker.hub.sessions import MAX_SHOWN, Sessions
 from broker.hub.spokes.dialling import Dialling
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
+from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, LASTING, PROTOCOL_VERSION, REALM, CloseCode
 from broker.transport import Transport
 
@@ -28,7 +29,7 @@ __all__ = ["Registrations"]
 
 log = logging.getLogger("broker.hub")
 
-CAPABILITIES = ("topic.ack", "topic.repair", BEGIN, "call.credit", "call.all", DIRECT, LASTING)
+CAPABILITIES = ("topic.ack", "topic.repair", BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING)
 
 
 class Registrations(Part):
