@@ -12,8 +12,10 @@ import asyncio
 import gc
 import selectors
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Mapping
 from signal import Signals
+from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker import _gossip_ext as ext
@@ -30,6 +32,10 @@ DEFAULT_GC, GC_OBJECTS = 700, 50_000
 """A drain of the inbox makes some ten thousand objects that all live until they are read. At Python's own threshold the
 collector walks them again and again: measured, 4.1 us an event in batches of 512 beside 1.5 us."""
 
+WAKE_SECONDS = 0.001
+"""Inboxes are emptied for so long before their readers get a turn: with many spokes in a process, what was decoded for
+the first has left the processor's cache when the last is done."""
+
 _driving = threading.Lock()
 """Held for as long as there is a `DrivingSelector`."""
 
@@ -44,6 +50,8 @@ class DrivingSelector(selectors.BaseSelector):
         """Whether no other one is there."""
         self.inboxes: dict[ext.Endpoint, Callable[[], None]] = {}
         self.call_soon: Callable[..., object]
+        self._arrived: OrderedDict[ext.Endpoint, None] = OrderedDict()
+        """Inboxes that wait for their turn."""
         self._woke = False
 
     def register(self, fileobj: FileDescriptorLike, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -68,14 +76,25 @@ class DrivingSelector(selectors.BaseSelector):
         """The network's turn. True: a descriptor may be ready, which the next turn says again if nobody reads it."""
         readable = ext.drive(self._inner.fileno(), timeout, True)
         arrived = ext.arrived(self.inboxes)
+        if arrived and not self._arrived:
+            self.call_soon(self._wake)  # from `select` it runs in this turn, like a descriptor's callback
         for endpoint in arrived:
-            self.call_soon(self._wake, endpoint)  # from `select` it runs in this turn, like a descriptor's callback
+            self._arrived[endpoint] = None
         self._woke = bool(arrived)
         return readable
 
-    def _wake(self, endpoint: ext.Endpoint) -> None:
-        if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
-            wake()
+    def _wake(self) -> None:
+        arrived, until = self._arrived, monotonic() + WAKE_SECONDS
+        try:
+            while arrived:
+                endpoint, _ = arrived.popitem(last=False)
+                if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
+                    wake()
+                if arrived and monotonic() > until:
+                    break
+        finally:
+            if arrived:
+                self.call_soon(self._wake)
 
     def close(self) -> None:
         ext.forget(self._inner.fileno())

@@ -207,8 +207,10 @@ class Question(_Range):
     TYPE = "topic.repair"
 
 
+@dataclass(frozen=True)
 class Lost(_Range):
     TYPE = "topic.lost"
+    why: Annotated[str | None, LENIENT] = None
 
 
 # Gossip.

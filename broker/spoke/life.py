@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from broker.clock import Clock
+from broker.protocol.messages import HubError
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.ticket import Ticket
@@ -101,7 +102,7 @@ class Life:
         )
         """In the order in which they are told; that the hub is gone, in the reverse one."""
         self.controls = {**link.controls, "hub.error": self._complained, **controls_of(self.parts)}
-        self.on_events, self.on_batch = self.subscriptions.on_events, self.subscriptions.on_batch
+        self.on_event, self.on_batch = self.subscriptions.on_event, self.subscriptions.on_batch
         self.on_datagram = self.datagrams.arrived
         self._draining = False
         self.closing, self.closed = 0, asyncio.Event()
@@ -185,10 +186,8 @@ class Life:
             part.hub_drained()
 
     def _complained(self, detail: Any) -> None:
-        if not isinstance(detail, dict):
-            return
-        code, message, about = detail.get("code"), detail.get("message"), detail.get("about")
-        log.warning("the hub says %s: %s", code, message)
-        if isinstance(about, str) and isinstance(code, str):
+        said = HubError.read(detail if isinstance(detail, dict) else {})
+        log.warning("the hub says %s: %s", said.code, said.message)
+        if said.about is not None:
             for part in self.parts:
-                part.complained(Complaint(code, str(message), about, detail.get("action")))
+                part.complained(Complaint(said.code, said.message, said.about, said.action))

@@ -1,5 +1,5 @@
 """Events that a batch only names, by size and hash: what comes for them by stream is compared, at the hub and at a
-spoke. Also batches that come to the hub in parts. Not here: the rules by themselves (tests/protocol/test_references.py)."""
+spoke. Also batches that come to the hub in parts. Not here: the rules alone (tests/protocol/test_references.py)."""
 
 from __future__ import annotations
 

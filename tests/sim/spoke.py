@@ -273,24 +273,22 @@ class SimSpoke(Process):
             self.run(self._arrived, wire, frames)
 
     def _arrived(self, wire: Wire, frames: list[bytes]) -> None:
-        events: list[Handed] = []
+        at = 0
         try:
-            for frame in frames:
+            while at < len(frames):
+                frame, taken = frames[at], 1
                 message = decode(frame, Handed)
                 receiver = self._receivers.get(message.type)
                 if message.type == "topic.begin" and (tag := message.detail.get("tag")):
                     self.checker.by_tag[self.name, tag.partition(":")[0]].told_on = wire.id
                 if receiver is not None:
-                    if events:
-                        before, events = events, []
-                        self.subscriptions.on_events(before)
                     receiver(message.detail)
                 elif not message.type.startswith(RESERVED_PREFIXES):
                     if not self.link.references.right(message, frame):
                         raise Failure(f"{self.name} takes {message.type} {message.meta} for another than was named")
-                    events.append(message)
-            if events:
-                self.subscriptions.on_events(events)
+                    rest = ([frame], 0) if self.link.references.known else (frames, at)
+                    taken = self.subscriptions.on_event(message, *rest)
+                at += taken
         except FrameError as error:
             raise Failure(f"{self.name} takes a message of the hub for a fault: {error}") from error
         self._after_batch()

@@ -214,7 +214,7 @@ async def test_what_no_frame_takes_is_refused_before_it_is_sent() -> None:
 async def test_unknown_reserved_messages_are_ignored_and_others_are_events() -> None:
     link = link_to_a_hub(FakeEndpoint())
     events: list[Any] = []
-    link._parts.on_events = events.extend
+    link._parts.on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"topic.later","detail":1}', b'{"type":"hub.news"}', b'{"type":"a"}', b'{"type":"__x"}'])
     assert [message.type for message in events] == ["a"]
     await link.close()
@@ -224,7 +224,7 @@ async def test_a_bad_frame_of_the_hub_ends_the_connection_with_its_code() -> Non
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     events: list[Any] = []
-    link._parts.on_events = events.extend
+    link._parts.on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"a"}', b"nonsense"])
     assert fake.ended == [(1, CloseCode.BAD_JSON)]
     assert len(events) == 1, "what came whole before the fault is handed on"

@@ -10,6 +10,7 @@ from broker import Spoke
 from broker.clock import SystemClock
 from broker.errors import FrameError
 from broker.events import Event
+from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.positions import MARKS
 from broker.protocol.topics.sequence import TRACKERS
@@ -58,6 +59,11 @@ class Hub:
             self.answer()
         return one
 
+    def send(self, events: list[Event]) -> None:
+        frames, at = [encode(*event) for event in events], 0
+        while at < len(frames):
+            at += self.owner.on_event(events[at], frames, at)
+
     def tell(self, *rows: list[Any], **more: Any) -> None:
         """Without rows it is a mark: it has sent all that it had."""
         self.owner.on_begin({"at": list(rows), **more} if rows or "tag" in more else more)
@@ -79,12 +85,12 @@ async def test_nothing_is_taken_before_the_hub_has_said_where_it_begins() -> Non
     hub = Hub()
     one = hub.begun(answered=False)
     hub.owner.on_lost({"topic": T, "author": A, "epoch": E, "from": 1, "to": 2})
-    hub.owner.on_events(events(3, 4))
+    hub.send(events(3, 4))
     hub.tell(row(1, 6))
     assert (one.queued, one.verdicts, one.verdict) == (0, [], "pending")
     hub.answer(row(6, 5))
     assert one.verdict == "complete"
-    hub.owner.on_events(events(5, 6))
+    hub.send(events(5, 6))
     assert await read(one) == [6]
     assert [verdict.start for verdict in one.verdicts] == [6]
 
@@ -92,9 +98,9 @@ async def test_nothing_is_taken_before_the_hub_has_said_where_it_begins() -> Non
 async def test_who_is_not_named_begins_at_one() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(2, 2))
+    hub.send(events(2, 2))
     assert (one.verdict, one.verdicts[0].missing) == ("pending", ((1, 1),))
-    hub.owner.on_events(events(1, 1))
+    hub.send(events(1, 1))
     assert await read(one) == [1, 2]
 
 
@@ -146,10 +152,10 @@ async def test_authors_that_gossip_names_before_the_hub_has_answered_are_bounded
 async def test_a_loss_is_told_for_ever_also_when_there_are_too_many_sequences_to_name_it() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(1, 1))
+    hub.send(events(1, 1))
     hub.owner.on_lost({"topic": T, "author": A, "epoch": E, "from": 2, "to": 3})
     assert one.verdict == "lost([2, 3])"
-    hub.owner.on_events([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(TRACKERS)])
+    hub.send([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(TRACKERS)])
     assert {verdict.word for verdict in one.verdicts} == {"complete"}
     assert one.verdict == "lost(2 more)"
 
@@ -157,7 +163,7 @@ async def test_a_loss_is_told_for_ever_also_when_there_are_too_many_sequences_to
 async def test_who_comes_back_names_its_mark_and_is_told_what_has_spoken_since() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(1, 50))
+    hub.send(events(1, 50))
     hub.tell(mark=[LIFE, 7])
     hub.owner.hub_down()
     assert one.verdict == "pending"
@@ -167,15 +173,15 @@ async def test_who_comes_back_names_its_mark_and_is_told_what_has_spoken_since()
     assert one.verdict == "pending", "the hub has not said what was missed"
     hub.answer(row(1, 52), mark=8)
     assert one.verdicts[0].missing == ((51, 52),)
-    hub.owner.on_events(events(51, 52))
+    hub.send(events(51, 52))
     assert one.verdict == "repaired(2)"
 
 
 async def test_what_the_hub_cannot_say_is_unknown_for_good_and_of_whom_it_names_all_is_known() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(1, 2))
-    hub.owner.on_events([Event(T, 1, {"author": "b", "epoch": E, "seq": 1})])
+    hub.send(events(1, 2))
+    hub.send([Event(T, 1, {"author": "b", "epoch": E, "seq": 1})])
     hub.owner.hub_down()
     hub.up()
     hub.answer(row(1, 2), gap="life")
@@ -220,12 +226,12 @@ async def test_one_whose_beginning_the_hub_has_still_to_say_asks_for_it_again() 
 async def test_after_a_pause_it_is_pending_until_it_has_all_that_was_held_back() -> None:
     hub = Hub()
     one = hub.begun(bound=10)
-    hub.owner.on_events(events(1, 10))
+    hub.send(events(1, 10))
     hub.tell(mark=[LIFE, 2])
     for _ in range(10):
         await anext(one)
     assert [type for type, _ in hub.said] == ["__subscribe", "topic.pause", "topic.resume"]
-    hub.owner.on_events(events(11, 12))
+    hub.send(events(11, 12))
     assert one.verdict == "pending", "there may be more"
     hub.answer(mark=3)
     assert one.verdict == "complete"
@@ -234,7 +240,7 @@ async def test_after_a_pause_it_is_pending_until_it_has_all_that_was_held_back()
 async def test_positions_are_of_what_the_program_has_taken() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(1, 5))
+    hub.send(events(1, 5))
     hub.tell(mark=[LIFE, 2])
     for _ in range(3):
         await anext(one)
@@ -242,21 +248,21 @@ async def test_positions_are_of_what_the_program_has_taken() -> None:
     for _ in range(2):
         await anext(one)
     assert one.positions() == {T: {A: (E, 5)}, MARKS: {HUB: (LIFE, 2)}}
-    hub.owner.on_events(events(7, 7))
+    hub.send(events(7, 7))
     hub.tell(mark=[LIFE, 3])
     assert one.positions() == {T: {A: (E, 5)}, MARKS: {HUB: (LIFE, 2)}}, "with mark 3 nobody would ask for 6"
     again = hub.begun(since=one.positions(), answered=False)
     assert hub.asked()[-1] == {MARKS: {HUB: (LIFE, 2)}}
     hub.answer(row(1, 7), mark=4)
-    hub.owner.on_events(events(4, 7))
+    hub.send(events(4, 7))
     assert await read(again) == [6, 7]
 
 
 async def test_positions_of_an_author_that_began_anew_are_those_of_its_oldest_event_that_waits() -> None:
     hub = Hub()
     one = hub.begun()
-    hub.owner.on_events(events(1, 3))
-    hub.owner.on_events([Event(T, "new", {"author": A, "epoch": "1" * 16, "seq": 1})])
+    hub.send(events(1, 3))
+    hub.send([Event(T, "new", {"author": A, "epoch": "1" * 16, "seq": 1})])
     await anext(one)
     assert one.positions()[T] == {A: (E, 1)}
     for _ in range(3):
@@ -267,7 +273,7 @@ async def test_positions_of_an_author_that_began_anew_are_those_of_its_oldest_ev
 async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_where_they_are_seen() -> None:
     hub = Hub(begins=False)
     one = hub.begun(answered=False)
-    hub.owner.on_events(events(5, 6))
+    hub.send(events(5, 6))
     assert (await read(one), one.verdict) == ([5, 6], "unknown")
     assert "does not say" in one.why
     hub.owner.hub_down()

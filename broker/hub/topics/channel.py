@@ -11,6 +11,7 @@ from broker.hub.metrics.metrics import TopicCounters
 from broker.hub.store.topic import KeptTopic
 from broker.protocol.codec import encode
 from broker.protocol.gossip.line import Line
+from broker.protocol.messages import Head, Lost
 from broker.protocol.topics.positions import Beginning, RingSince
 from broker.protocol.topics.ring import MAX_READERS, Ring
 from broker.transport import Group
@@ -193,12 +194,10 @@ def head_frames(
     frames: list[bytes] = []
     for author, epoch, first, newest in rows:
         for seq, baseline in [(first - 1, True)] * begins + [(newest, False)] * (comes and newest >= first * begins):
-            head = {"topic": topic, "author": author, "epoch": epoch, "seq": seq, "baseline": baseline}
-            frames.append(encode("topic.head", head if tag is None else {**head, "tag": tag}))
+            frames.append(Head(topic, author, epoch, seq, baseline, tag).frame())
     return frames
 
 
 def lost_frame(topic: str, author: str, epoch: str, first: int, last: int, why: str = "") -> bytes:
     """A ``topic.lost`` to be sent in order with the events."""
-    detail = {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last}
-    return encode("topic.lost", {**detail, "why": why} if why else detail)
+    return Lost(topic, author, epoch, first, last, why or None).frame()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Protocol
 
-from broker.errors import FrameError, TopicError
+from broker.errors import TopicError
 from broker.hub.access.limits import Limits
 from broker.hub.part import Part
 from broker.hub.session import Session
@@ -17,18 +17,16 @@ from broker.hub.sessions import MAX_ABOUT, Sessions
 from broker.hub.topics.channel import Intake
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
+from broker.protocol.messages import Pause, Progress, Question, Resume, Subscribe, Unsubscribe
 from broker.protocol.topics.keeping import ttl_of
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
-from broker.protocol.topics.sequence import MAX_SEQ, parse_since
+from broker.protocol.topics.sequence import parse_since
 from broker.protocol.wire import BEGIN, RESERVED_PREFIXES, CloseCode
 
 __all__ = ["TopicMessages"]
 
-MAX_PATTERNS_A_MESSAGE = 10_000
 MAX_NUMBERED = 1_000
 """Topics of one author for which the hub counts; who comes back to a forgotten one begins a new epoch."""
-MAX_TAG = 64
-"""Characters of what a subscriber calls its subscription."""
 POLICIES = ("block", "drop_oldest", "disconnect")
 
 
@@ -96,7 +94,7 @@ class TopicMessages(Part):
             meta = message.meta
             if (self._kept.full or (meta is not None and "ttl" in meta)) and not self._is_taken(session, topic, meta):
                 return
-            if meta is not None and meta.get("author") == session.node_id and _placed(meta):
+            if meta is not None and meta.get("author") == session.node_id and _has_origin(meta):
                 channel = self.topics.channels.get(topic) or self.topics.open(topic)
                 channel.credit -= len(frame)
                 intake = channel.intake if channel.credit >= 0 else self._valve
@@ -153,12 +151,8 @@ class TopicMessages(Part):
             session.epochs[topic] = (epoch, seq)
 
     def subscribe(self, session: Session, detail: Any) -> None:
-        patterns = _patterns(detail, "__subscribe")
-        policy, patience, since = (
-            detail.get("policy", "block"),
-            detail.get("patience", self.patience),
-            detail.get("since"),
-        )
+        said = Subscribe.read(detail)
+        patterns, policy, patience = said.topics, said.policy, self.patience if said.patience is None else said.patience
         if policy not in POLICIES or type(patience) not in (int, float) or not 0 <= patience <= MAX_PATIENCE:
             self._sessions.complain(
                 session.peer,
@@ -167,10 +161,10 @@ class TopicMessages(Part):
                 patterns[0],
             )
             return
-        since, tag = parse_since(since), _tag(detail, "__subscribe")
+        since, tag = parse_since(said.since), said.tag
         options = SubscribeOptions(policy=policy, patience=float(patience))
         patterns = self._limits.subscriptions(session, self.subscribable(session, patterns))
-        begins, again = BEGIN in session.registration.capabilities, detail.get("again") is True
+        begins, again = BEGIN in session.registration.capabilities, said.again
         taken = self.topics.subscribe(session.peer, patterns, options, since, tag, begins=begins, again=again)
         for pattern, error in taken:
             self._sessions.complain(session.peer, error.code, str(error), pattern)
@@ -188,98 +182,43 @@ class TopicMessages(Part):
         return allowed
 
     def unsubscribe(self, session: Session, detail: Any) -> None:
-        self.topics.unsubscribe(session.peer, _patterns(detail, "__unsubscribe"))
+        self.topics.unsubscribe(session.peer, Unsubscribe.read(detail).topics)
         self._gossip.unsubscribed(session.peer)
 
     def pause(self, session: Session, detail: Any) -> None:
-        self.topics.pause(session.peer, _patterns(detail, "topic.pause"))
+        self.topics.pause(session.peer, Pause.read(detail).topics)
 
     def resume(self, session: Session, detail: Any) -> None:
-        self.topics.resume(session.peer, _patterns(detail, "topic.resume"), _tag(detail, "topic.resume"))
+        said = Resume.read(detail)
+        self.topics.resume(session.peer, said.topics, said.tag)
 
     def repair(self, session: Session, detail: Any) -> None:
-        match detail:
-            case {
-                "topic": str(topic),
-                "author": str(author),
-                "epoch": str(epoch),
-                "from": int(first),
-                "to": int(last),
-            } if 0 < first <= last:
-                if not session.grant.may("subscribe", topic):
-                    self._sessions.deny(session, "subscribe", topic)
-                    return
-                self.topics.readers.repair(session.peer, topic, author, epoch, first, last)
-            case _:
-                raise FrameError(
-                    "topic.repair needs topic, author, epoch, from and to", close_code=CloseCode.BAD_MESSAGE
-                )
+        hole = Question.read(detail).range
+        if session.grant.may("subscribe", hole.topic):
+            self.topics.readers.repair(session.peer, *hole)
+        else:
+            self._sessions.deny(session, "subscribe", hole.topic)
 
     def head(self, session: Session, detail: Any) -> None:
-        match detail:
-            case {"topic": str(topic), "author": str(author), "epoch": str(epoch), "seq": int(seq)} if (
-                (author != session.node_id or (session.registration.gossips and "first" not in detail))
-                and 0 <= seq <= MAX_SEQ
-                and _is_epoch(epoch)
-            ):
-                self._gossip.reported(session, topic, author, epoch, int(seq))
-            case {"topic": str(topic), "epoch": str(epoch), "seq": int(seq)} if 0 <= seq <= MAX_SEQ and _is_epoch(
-                epoch
-            ):
-                acked = detail.get("acked")
-                # What is passed on must be right: a subscriber ends a connection that tells it nonsense.
-                acked = acked if type(acked) is int and 0 <= acked <= seq else seq
-                if not session.grant.may("publish", topic):
-                    self._sessions.deny(session, "publish", topic)
-                    return
-                try:
-                    self.topics.announced(
-                        session.peer,
-                        topic,
-                        session.node_id,
-                        epoch,
-                        int(seq),
-                        acked,
-                        _number(detail.get("first"), 1),
-                        _number(detail.get("gossip"), 0),
-                    )
-                except TopicError as error:
-                    self._sessions.complain(session.peer, error.code, str(error), topic)
-            case _:
-                raise FrameError("topic.head needs topic, epoch and seq", close_code=CloseCode.BAD_MESSAGE)
+        said = Progress.read(detail)
+        topic, epoch, seq = said.topic, said.epoch, said.seq
+        hears_its_own = session.registration.gossips and "first" not in detail
+        if said.author is not None and (said.author != session.node_id or hears_its_own):
+            self._gossip.reported(session, topic, said.author, epoch, seq)
+        elif not session.grant.may("publish", topic):
+            self._sessions.deny(session, "publish", topic)
+        else:
+            # What is passed on must be right: a subscriber ends a connection that tells it nonsense.
+            acked = seq if said.acked is None else min(said.acked, seq)
+            try:
+                self.topics.announced(session.peer, topic, session.node_id, epoch, seq, acked, said.first, said.gossip)
+            except TopicError as error:
+                self._sessions.complain(session.peer, error.code, str(error), topic)
 
 
-def _placed(meta: dict[str, Any]) -> bool:
+def _has_origin(meta: dict[str, Any]) -> bool:
     """Whether an event's meta has a place in its author's sequence. It runs once an event, so it calls nothing."""
     seq, epoch = meta.get("seq"), meta.get("epoch")
     if type(seq) is not int or not 0 < seq < 2**53:
         return False
     return type(epoch) is str and len(epoch) == 16 and epoch.isalnum() and epoch.isascii()
-
-
-def _number(value: Any, least: int) -> int:
-    """What an author may leave out."""
-    return value if type(value) is int and least <= value <= MAX_SEQ else least
-
-
-def _is_epoch(value: Any) -> bool:
-    return type(value) is str and len(value) == 16 and value.isalnum() and value.isascii()
-
-
-def _tag(detail: dict[str, Any], what: str) -> str | None:
-    tag = detail.get("tag")
-    if tag is not None and not (isinstance(tag, str) and len(tag) <= MAX_TAG):
-        why = f"{what}: tag is not a string of at most {MAX_TAG} characters"
-        raise FrameError(why, close_code=CloseCode.BAD_MESSAGE)
-    return tag
-
-
-def _patterns(detail: Any, what: str) -> list[str]:
-    topics = detail.get("topics") if isinstance(detail, dict) else None
-    if not isinstance(topics, list) or not topics or not all(isinstance(topic, str) for topic in topics):
-        raise FrameError(f"{what} needs topics, a list of strings", close_code=CloseCode.BAD_MESSAGE)
-    if len(topics) > MAX_PATTERNS_A_MESSAGE:
-        raise FrameError(
-            f"{what}: more than {MAX_PATTERNS_A_MESSAGE} topics in one message", close_code=CloseCode.LIMIT
-        )
-    return topics

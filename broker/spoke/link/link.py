@@ -78,7 +78,7 @@ class Parts(Protocol):
     def hub_up(self, hub: Welcome) -> None: ...
     def hub_down(self) -> None: ...
     def hub_drained(self) -> None: ...
-    def on_events(self, messages: list[Event]) -> None: ...
+    def on_event(self, event: Event, frames: list[bytes], at: int) -> int: ...
     def on_datagram(self, payload: bytes) -> None: ...
     def on_batch(self) -> None: ...
 
@@ -350,28 +350,20 @@ class Link:
             if conn != self._conn:  # else its first frame has just made it the hub
                 return
         controls, references = self._parts.controls, self.references
-        events: list[Event] = []
-        topic = None
+        at, end = 0, len(frames)
         try:
-            try:
-                for frame in frames:
-                    message = decode(frame, Event)
-                    if references.known and not references.right(message, frame):
-                        continue  # a hole still, and asked for again
-                    kind = message.type
-                    if kind == topic:
-                        events.append(message)
-                    elif (control := controls.get(kind)) is not None:
-                        if events:
-                            before, events = events, []
-                            self._parts.on_events(before)
-                        control(message.detail)
-                    elif not kind.startswith(RESERVED_PREFIXES) or kind.startswith(HUB_TOPICS):  # else of a later hub
-                        topic = kind
-                        events.append(message)
-            finally:  # what came whole before a fault is handed on
-                if events:
-                    self._parts.on_events(events)
+            while at < end:
+                message, taken = decode(frames[at], Event), 1
+                kind = message.type
+                if (control := controls.get(kind)) is not None:
+                    control(message.detail)
+                elif kind.startswith(RESERVED_PREFIXES) and not kind.startswith(HUB_TOPICS):
+                    pass  # of a later hub
+                elif not references.known:
+                    taken = self._parts.on_event(message, frames, at)
+                elif references.right(message, frames[at]):  # else a hole still, and asked for again
+                    self._parts.on_event(message, [frames[at]], 0)
+                at += taken
         except FrameError as error:
             self.fail(error)
 

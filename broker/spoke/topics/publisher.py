@@ -20,10 +20,11 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, FrameError, TopicError
+from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, TopicError
+from broker.protocol.messages import Ack
 from broker.protocol.topics.names import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
-from broker.protocol.wire import LASTING, CloseCode
+from broker.protocol.wire import LASTING
 from broker.spoke.link.link import Link
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.outbox import Outbox, Outboxes, wake
@@ -204,12 +205,8 @@ class Publisher(Part):
             self.look(topic)
 
     def on_ack(self, detail: Any) -> None:
-        """topic.ack."""
-        if not isinstance(detail, dict) or type(detail.get("seq")) is not int:
-            raise FrameError("topic.ack needs topic, epoch and seq", close_code=CloseCode.BAD_MESSAGE)
-        window = detail.get("window")
-        window = max(0, window) if type(window) is int else None
-        self.acknowledged(str(detail.get("topic")), str(detail.get("epoch")), detail["seq"], window)
+        said = Ack.read(detail)
+        self.acknowledged(said.topic, said.epoch, said.seq, said.window and max(0, said.window))
 
     def acknowledged(self, topic: str, epoch: str, seq: int, window: int | None = None) -> None:
         box = self._boxes.get(topic)

@@ -117,6 +117,7 @@ class Subscription:
         gossip: bool = False,
         only_datagrams: bool = False,
         sequences: Callable[..., Sequences[Event]] = Sequences,
+        under_way: int | None = None,
     ) -> None:
         """``gap_patience``: seconds, by topic, before a gap there is asked for. ``gossip``: it begins when the swarms
         of its topics are heard. ``only_datagrams``: events of sequences are nothing to it."""
@@ -126,7 +127,7 @@ class Subscription:
         self.patterns = tuple(dict.fromkeys(patterns))
         self.since, self.policy, self.patience = since, policy, patience
         self._owner = owner
-        self._bound = bound
+        self._bound, self._hard_bound = bound, bound + (under_way or UNDER_WAY)
         self._unread = Unread()
         self._datagrams: deque[Event] = deque()
         self.only_datagrams = only_datagrams
@@ -317,7 +318,7 @@ class Subscription:
         """Events that match and follow each other in a sequence. Follow a batch of these by :meth:`wake`."""
         if self._ended or not self.placed:
             return
-        room = self._bound + UNDER_WAY if self.policy == "block" else self._bound
+        room = self._hard_bound if self.policy == "block" else self._bound
         if len(self._unread) + len(events) < room:
             if ready := self._sequences.run(topic, author, epoch, first, events, now):
                 self._admit(ready)
@@ -367,7 +368,7 @@ class Subscription:
 
     def _full(self) -> bool:
         """Whether a paused queue has no room left."""
-        if len(self._unread) < self._bound + UNDER_WAY:
+        if len(self._unread) < self._hard_bound:
             return False
         self.dropped += 1
         self._gaps = True

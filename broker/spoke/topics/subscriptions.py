@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
+from broker import _gossip_ext as ext
 from broker.clock import Alarm, Clock
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
+from broker.protocol.codec import decode_parts
+from broker.protocol.messages import Begin, Head, Lost
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
@@ -226,28 +230,31 @@ class Subscriptions(Part):
         self._holey.update(self._all)
         self._mind_holes()
 
-    def on_events(self, messages: list[Event]) -> None:
-        """Events in the order of arrival. Those that follow each other in one author's sequence are handled as one."""
-        now = self.clock.monotonic()
-        self.received += len(messages)
-        at = 0
-        while at < len(messages):
-            topic, detail, meta = messages[at]
-            route = self._routes.get(topic)
-            if route is None:
-                route = self._route(topic)
-            if meta is None or "author" not in meta:
-                at += 1
-                for subscription in route:
-                    subscription.receive_unplaced(topic, detail, now)
-                    self._woken[subscription] = None
-                continue
-            author, epoch, seq = _place_of_event(topic, meta)
-            events = _run(messages, at, author, epoch, seq)
-            at += len(events)
+    def on_event(self, event: Event, frames: list[bytes], at: int) -> int:
+        """The event of ``frames[at]``, together with those after it that go on in its sequence: the extension finds
+        them, and they are read as one text, without what they all say. Returns how many frames that took."""
+        topic, detail, meta = event
+        route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
+        events: Sequence[Event] = [event]
+        if meta is None or "author" not in meta:
+            for subscription in route:
+                subscription.receive_unplaced(topic, detail, now)
+                self._woken[subscription] = None
+        else:
+            author, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
+            if type(author) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
+                raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
+            if at + 1 < len(frames):
+                parts = ext.run_parts(frames, at, at + RUN_EVENTS, (topic, author, epoch), seq)
+                if parts[0] > 1:
+                    with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
+                        events = decode_parts(parts, topic, author, epoch, seq, Event)
             for subscription in route:
                 subscription.receive(topic, author, epoch, seq, events, now)
                 self._woken[subscription] = None
+        count = len(events)
+        self.received += count
+        return count
 
     def on_datagram(self, event: Event) -> None:
         """An event without a place in a sequence."""
@@ -297,25 +304,26 @@ class Subscriptions(Part):
     def on_begin(self, detail: Any) -> None:
         """Where sequences begin and how far they are, or a mark, or both: for everybody, or as the answer to the
         question of one subscription."""
-        rows, tag, mark = _beginning(self._hub, detail)
+        said = Begin.read(detail)
+        rows, tag, mark = said.at or [], said.tag, None if said.mark is None else Mark(self._hub, *said.mark)
         now = self.clock.monotonic()
         asker = self._questions.get(tag) if tag else None
         if tag and asker is None:
             return  # it has ended meanwhile
-        if asker is not None and (gap := detail.get("gap")):
-            asker.doubts(str(gap))
-        for topic, *row in rows:
+        if asker is not None and said.gap:
+            asker.doubts(said.gap)
+        for row in rows:
+            topic, beginning = row[0], Beginning(*row[1:])
             for subscription in self._route(topic):
                 if asker is None or asker is subscription:
-                    asked = detail.get("asked") is True
-                    subscription.listed(topic, Beginning(*row), now, answer=asker is not None, asked=asked)
+                    subscription.listed(topic, beginning, now, answer=asker is not None, asked=said.asked)
                     self._holey[subscription] = None
         if asker is not None:
             named = self._named.setdefault(tag, set())
             named.update((topic, author, epoch) for topic, author, epoch, *_ in rows)
-            if detail.get("more") is not True:
-                self._answered(asker, tag, mark, now, gap="gap" in detail)
-        if mark is not None and "at" not in detail:
+            if not said.more:
+                self._answered(asker, tag, mark, now, gap=said.gap is not None)
+        if mark is not None and said.at is None:
             for subscription in self._all:
                 subscription.sent(mark, now)
             self._holey.update(self._all)
@@ -333,22 +341,17 @@ class Subscriptions(Part):
         """Of a hub that does not say where sequences begin."""
         if self._begins:
             return
-        topic, author, epoch, seq = _place_of(detail, "seq")
-        baseline, tag, now = detail.get("baseline") is True, detail.get("tag"), self.clock.monotonic()
-        for subscription in self._route(topic):
-            if tag in (None, subscription.tag):  # else the answer to another one, which may begin elsewhere
-                subscription.head(topic, author, epoch, seq, baseline=baseline, now=now)
+        said, now = Head.read(detail), self.clock.monotonic()
+        for subscription in self._route(said.topic):
+            if said.tag in (None, subscription.tag):  # else the answer to another one, which may begin elsewhere
+                subscription.head(said.topic, said.author, said.epoch, said.seq, baseline=said.baseline, now=now)
                 self._holey[subscription] = None
         self._mind_holes()
 
     def on_lost(self, detail: Any) -> None:
-        topic, author, epoch, first = _place_of(detail, "from")
-        last = detail.get("to")
-        if type(last) is not int:
-            raise FrameError("topic.lost needs an integer 'to'", close_code=CloseCode.BAD_MESSAGE)
-        now = self.clock.monotonic()
-        for subscription in self._route(topic):
-            subscription.lost(topic, author, epoch, first, last, now, str(detail.get("why", ""))[:MAX_WHY])
+        said, now = Lost.read(detail), self.clock.monotonic()
+        for subscription in self._route(said.topic):
+            subscription.lost(*said.range, now, (said.why or "")[:MAX_WHY])
             self._woken[subscription] = None
 
     def on_batch(self) -> None:
@@ -456,66 +459,3 @@ class Subscriptions(Part):
                     self._send("topic.repair", hole.to_json())
             subscription.wake()  # what is given up settles it
         self._mind_holes()
-
-
-def _place_of_event(topic: str, meta: dict[str, Any]) -> tuple[str, str, int]:
-    try:
-        author, epoch, seq = meta["author"], meta["epoch"], meta["seq"]
-    except KeyError as missing:
-        raise FrameError(
-            f"an event of {topic} has no {missing} in its meta", close_code=CloseCode.BAD_MESSAGE
-        ) from None
-    if type(seq) is not int or type(author) is not str or type(epoch) is not str:
-        raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
-    return author, epoch, seq
-
-
-def _run(messages: list[Event], at: int, author: str, epoch: str, seq: int) -> list[Event]:
-    """The event ``messages[at]``, and what comes after it both there and in its sequence."""
-    topic, end = messages[at].type, at + 1
-    most = min(at + RUN_EVENTS, len(messages))
-    while end < most:
-        kind, _, meta = messages[end]
-        seq += 1
-        if kind != topic or meta is None:
-            break
-        get = meta.get
-        number = get("seq")
-        if number != seq or type(number) is not int or get("author") != author or get("epoch") != epoch:
-            break
-        end += 1
-    return messages[at:end]
-
-
-def _beginning(hub: str, detail: Any) -> tuple[list[Any], str, Mark | None]:
-    """Rows, tag and mark of a ``topic.begin``."""
-    mark: Mark | None = None
-    match detail:
-        case {"mark": [str(life), int(number)]}:
-            mark = Mark(hub, life, number)
-        case {"mark": _}:
-            raise FrameError("topic.begin: a mark is [life, number]", close_code=CloseCode.BAD_MESSAGE)
-        case dict():
-            pass
-        case _:
-            raise FrameError("topic.begin is no object", close_code=CloseCode.BAD_MESSAGE)
-    rows, tag = detail.get("at", []), detail.get("tag", "")
-    if not isinstance(tag, str) or not isinstance(rows, list) or not all(map(_is_row, rows)):
-        why = "topic.begin: at is a list of [topic, author, epoch, first, newest], tag a string"
-        raise FrameError(why, close_code=CloseCode.BAD_MESSAGE)
-    return rows, tag, mark
-
-
-def _is_row(row: Any) -> bool:
-    match row:
-        case [str(), str(), str(), int(), int()]:
-            return True
-    return False
-
-
-def _place_of(detail: Any, key: str) -> tuple[str, str, str, int]:
-    if isinstance(detail, dict):
-        topic, author, epoch, seq = detail.get("topic"), detail.get("author"), detail.get("epoch"), detail.get(key)
-        if type(topic) is str and type(author) is str and type(epoch) is str and type(seq) is int:
-            return topic, author, epoch, seq
-    raise FrameError(f"a topic message needs topic, author, epoch and {key}", close_code=CloseCode.BAD_MESSAGE)
