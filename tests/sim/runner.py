@@ -17,8 +17,9 @@ from tests.sim.asks import Asks
 from tests.sim.checker import Checker, Key, lost_numbers
 from tests.sim.gossip import Gossip
 from tests.sim.hub import SimHub, config
+from tests.sim.names import Work
 from tests.sim.network import Network
-from tests.sim.scenario import TOPICS, Action, Rings, Scenario, SpokeSpec, SubSpec, draw
+from tests.sim.scenario import TOPICS, WITH_NAMES, Action, Rings, Scenario, SpokeSpec, SubSpec, draw
 from tests.sim.spoke import SimSpoke
 from tests.sim.stage import stage
 from tests.sim.store import Disk
@@ -66,6 +67,7 @@ class Run:
         """The hub that each spoke was at last."""
         self.spokes: dict[str, SimSpoke] = {}
         self.lives: dict[str, int] = {}
+        self.work = Work(self) if scenario.seed >= WITH_NAMES else None
 
     # -- processes
 
@@ -90,6 +92,8 @@ class Run:
             realm=realm,
             disk=(spec := self.scenario.rings.disk) and Disk(spec, self.world.chance("disk", name), self.checker),
         )
+        if self.work:
+            self.work.hub_started(self.hubs[name])
 
     def _start_spoke(self, spec: SpokeSpec, before: SimSpoke | None = None, *, memory: bool = False) -> None:
         """``before``: the process before it, whose subscriptions it makes again; with ``memory`` from where their
@@ -111,6 +115,8 @@ class Run:
             spoke.subscribe(sub)
         for sub, former in before.wanted() if before is not None else ():
             spoke.subscribe(sub, former if memory else None)
+        if self.work:
+            self.work.spoke_started(spoke)
         spoke.keep()
 
     @staticmethod
@@ -343,6 +349,8 @@ class Run:
         for process in self._processes():
             if process.alive:
                 process.check()
+        if self.work:
+            self.work.check()
 
     def _rest(self) -> None:
         """Nothing is under way any more, and every process has had some looks on end without a question. Of a thousand
@@ -378,6 +386,8 @@ class Run:
                 return f"{process.name} is not up"
             if process.busy:
                 return process.busy
+        if self.work and (busy := self.work.busy):
+            return busy
         if not self.net.whole or any(until > self.world.now for until in self.gossip.deaf.values()):
             return "the network is not whole"
         # Swarms keep the connections busy for ever: who is in them, and where they end.
@@ -394,6 +404,8 @@ class Run:
         for hub in self.hubs.values():
             hub.counted(self.checker.taken_by.get(hub.name, 0))
         self._agreed()
+        if self.work:
+            self.work.judge()
         if (disk := self.scenario.rings.disk) and not disk.keep and len(self.hubs) == 1 and self.remembers():
             self._kept()
         broke = self.scenario.disturbed() or any(spoke.breaks for spoke in self.spokes.values())

@@ -26,6 +26,8 @@ REALM = 0.25
 """The part of those with gossip and few spokes that has two hubs."""
 WITH_DISKS = 1_000_000
 """From this seed on hubs keep their topics."""
+WITH_NAMES = 2_000_000
+"""From this one on there is one such hub, and spokes are members of names."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -143,7 +145,7 @@ def draw(seed: int) -> Scenario:
     """The scenario of a seed."""
     one = _with_more(random.Random(f"more/{seed}"), _of_one_hub(seed))
     rng = random.Random(f"realm/{seed}")
-    several = one.rings.gossips and len(one.spokes) < 100 and rng.random() < REALM
+    several = one.rings.gossips and len(one.spokes) < 100 and rng.random() < REALM and seed < WITH_NAMES
     one = _of_two_hubs(rng, one) if several else one
     return _with_disks(random.Random(f"disks/{seed}"), one) if seed >= WITH_DISKS else one
 

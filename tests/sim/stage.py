@@ -11,6 +11,7 @@ Three machines are replaced by recorders of themselves (recorders.py). Not here:
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import sys
@@ -63,6 +64,8 @@ class Loop:
 
 class Asyncio:
     """What shells find instead of the module."""
+
+    Event = asyncio.Event
 
     def __init__(self, loop: Loop) -> None:
         self.get_running_loop: Callable[[], Loop] = lambda: loop
