@@ -8,7 +8,7 @@ index:TOPIC        its runs by sequence and last number
 sequences:TOPIC    a hash of JSON
 
 A batch is one script. It counts once the same connection has shown that Redis syncs before it answers, and the replicas
-have it. Not here: what hubs take from each other's histories (sharing.py).
+have it. Not here: what hubs take from each other's histories (hub/sharing/).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ REPLICATED: Final = 5.0
 """Seconds within which the replicas have a batch."""
 ENDED: Final = 10_000
 """Ended topics that are remembered, for a Redis that goes back to when they were there."""
-MOST_RUNS: Final = 1_024
+MOST_RUNS: Final = 256
 """Of one answer: Redis serves nobody else meanwhile."""
 
 _OPEN: Final = f"""#!lua flags=allow-oom
@@ -95,6 +95,7 @@ repeat
 until #found >= tonumber(ARGV[4]) or (bytes and bytes <= 0)
 return found
 """
+_SNAPSHOT: Final = "return {redis.call('HGET', KEYS[1], ARGV[1]), redis.call('HGETALL', KEYS[2])}"
 _OR: Final = "`store.unsafe = true` accepts that acknowledged events may be lost"
 _SAFE: Final = {
     "appendonly": "yes",
@@ -117,10 +118,15 @@ class History:
         return [self.key(kind, topic) for kind in ("runs", "index", "sequences")]
 
     async def topics(self) -> dict[str, Topic]:
-        return {name.decode(): Topic(*orjson.loads(row)) for name, row in await self._hash("topics")}
+        return {name.decode(): _topic(row) for name, row in await self._hash("topics")}
 
-    async def sequences(self, topic: str) -> dict[tuple[str, str], Sequence]:
-        return {_pair(key): Sequence(*orjson.loads(row)) for key, row in await self._hash("sequences", topic)}
+    async def end(self, topic: str) -> int:
+        return _topic(await self._server.ask(("HGET", self.key("topics"), topic))).next
+
+    async def snapshot(self, topic: str) -> tuple[Topic, dict[tuple[str, str], Sequence]]:
+        """A topic and its sequences at one moment."""
+        row, rows = await self._server.ask(script(_SNAPSHOT, [self.key("topics"), self.key("sequences", topic)], topic))
+        return _topic(row), {_pair(key): Sequence(*orjson.loads(one)) for key, one in _pairs(rows)}
 
     async def records(self, table: str) -> dict[tuple[str, str], bytes]:
         return {_pair(key): value for key, value in await self._hash(table)}
@@ -209,7 +215,7 @@ class RedisStore:
         self._tried = self._confirmed
         state = State(await history.topics(), {}, await history.records("records") | await history.records("names"))
         for topic in state.topics:
-            state.sequences.update(((topic, *key), one) for key, one in (await history.sequences(topic)).items())
+            state.sequences.update(((topic, *key), one) for key, one in (await history.snapshot(topic))[1].items())
         self._sizes = {name: topic.size for name, topic in state.topics.items()}
         return state
 
@@ -290,6 +296,10 @@ class RedisStore:
 
 def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:
     return ("HDEL", key, orjson.dumps(pair)) if value is None else ("HSET", key, orjson.dumps(pair), value)
+
+
+def _topic(row: bytes | None) -> Topic:
+    return Topic(*orjson.loads(row or b"[]"))
 
 
 def _pair(text: bytes) -> tuple[str, str]:
