@@ -16,7 +16,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, call, check, demo, hub, key, lab, ls, name, pub, relay, serve, store, sub
+from broker.cli import admit, bench, bridge, call, check, demo, hub, key, lab, ls, name, pub, relay, serve, store, sub
 from broker.cli.output import error_lines, tell
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
@@ -65,6 +65,7 @@ app.command(rich_help_panel="Run", context_settings=HELP)(relay.relay)
 for command, panel in (
     (demo.demo, "Run"),
     (serve.serve, "Run"),
+    (bridge.bridge, "Run"),
     (call.call, "Use"),
     (pub.pub, "Use"),
     (sub.sub, "Use"),

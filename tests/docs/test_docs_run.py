@@ -13,9 +13,10 @@ DOCUMENTS = [
     path.relative_to(ROOT).as_posix()
     for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 ]
+MARKS = {"docs/redis.md": pytest.mark.system}
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", DOCUMENTS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in DOCUMENTS])
 def test_document(name: str, tmp_path: Path) -> None:
     run(name, (ROOT / name).read_text(), tmp_path, makefile=(ROOT / "Makefile").read_text())

@@ -1,0 +1,204 @@
+"""``broker bridge`` as a process between a hub and a redis-server, while one of the three fails."""
+
+import asyncio
+import signal
+from contextlib import aclosing, asynccontextmanager
+
+import orjson
+import pytest
+
+from broker.protocol.codec import encode
+from broker.redis import Server
+from broker.redis.bridge import Bridge
+from broker.redis.stream import KEY
+from broker.targets import Event, create_redis_event_target
+from tests.cli.processes import broker
+from tests.contract.links import Ear
+from tests.redis.servers import PASSWORD, Line
+from tests.rig import a_hub, details, spokes, take, until
+
+pytestmark = pytest.mark.system
+
+
+class Scene:
+    """A hub, a spoke of it that hears ``in.>``, and bridges for ``out.>`` and ``in.>``."""
+
+    def __init__(self, ticket, spoke, events, server, start):
+        self.ticket, self.spoke, self.events, self.server, self.start = ticket, spoke, events, server, start
+
+    async def bridge(self, *flags, first="working"):
+        flags = flags or ("--out", "out.>", "--in", "in.>", "--history", 100_000)
+        bridge = self.start("bridge", self.ticket, *flags, "--log-level", "debug", BROKER_BRIDGE_URL=self.server.url)
+        await says(bridge, first)
+        return bridge
+
+    @asynccontextmanager
+    async def inside(self, url, history):
+        """A bridge in this process."""
+        told = asyncio.Queue()
+        async with spokes(self.ticket, "bridge") as [spoke], aclosing(Server(url)) as server:
+            bridge = Bridge(spoke, server, name="b", outward=["out.>"], inward=["in.>"], history=history, tell=told.put)
+            work = asyncio.create_task(bridge.run())
+            assert await told.get() == "working"
+            yield bridge
+            work.cancel()
+            await asyncio.wait([work])
+
+    async def publish(self, numbers):
+        for number in numbers:
+            await self.spoke.publish("out.t", number)
+        await self.spoke.flush()
+
+    def add(self, numbers):
+        with self.server.client.pipeline() as pipe:
+            for number in numbers:
+                pipe.xadd(KEY, {"event": encode("in.t", number)})
+            pipe.execute()
+
+    async def out(self, last):
+        """What has gone out, once ``last`` has."""
+
+        def stream():
+            events = [orjson.loads(fields[b"event"]) for _, fields in self.server.client.xrange(KEY)]
+            return [event["detail"] for event in events if event["type"] == "out.t"]
+
+        await until(lambda: last in stream())
+        return stream()
+
+    async def came_in(self, last):
+        """Up to ``last``, each id once."""
+        found = {}
+        while last not in found.values():
+            [event] = await take(self.events, 1)
+            found[event.meta["id"]] = event.detail
+        return list(found.values())
+
+
+@pytest.fixture
+async def scene(server, start):
+    async with a_hub() as hub, spokes(hub.ticket, "user") as [spoke], spoke.subscribe("in.>") as events:
+        yield Scene(hub.ticket, spoke, events, server, start)
+
+
+async def says(bridge, event):
+    while (row := await asyncio.to_thread(bridge.row))["event"] != event:
+        pass
+    return row
+
+
+async def stopped(bridge):
+    bridge.process.terminate()
+    row = await says(bridge, "stopped")
+    assert await asyncio.to_thread(bridge.end) == 0
+    assert (PASSWORD in bridge.errors, "Traceback" in bridge.errors) == (False, False), bridge.errors
+    return row
+
+
+@pytest.mark.parametrize("history", [0, 100], ids=["pubsub", "stream"])
+async def test_one_topic_goes_both_ways_and_nothing_circles(scene, server, history):
+    bridge = await scene.bridge("--out", ">", "--in", ">", "--history", history)
+    server.client.publish("in.t", "junk")
+    server.client.xadd(KEY, {"event": "junk"})
+    async with create_redis_event_target(server.url, history=history) as target:
+        ear = Ear(target, "in.t")
+        for turn in (0, 2, 4):
+            target.dispatch_event(Event("in.t", turn))
+            assert details(await take(scene.events, 1)) == [turn]
+            await scene.spoke.publish("in.t", turn + 1)
+            assert details(await take(scene.events, 1)) == [turn + 1]
+            await ear.hears(turn + 2)
+        row = await stopped(bridge)
+    assert (ear.details, ear.events[1].meta["author"]) == (list(range(6)), scene.spoke.node_id)
+    assert (row["in"], row["bad"], row["lost"]) == (3, 1, 0)
+
+
+async def test_started_again_it_carries_what_came_meanwhile_and_nothing_older(scene):
+    await scene.publish([0])
+    scene.add([0])
+    await stopped(await scene.bridge())
+    await scene.publish([1, 2])
+    scene.add([1, 2])
+    await scene.bridge()
+    assert (await scene.out(2), await scene.came_in(2)) == ([1, 2], [1, 2])
+
+
+@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+async def test_of_two_bridges_one_works_and_the_other_takes_over(scene, blow):
+    first = await scene.bridge()
+    second = await scene.bridge(first="waiting")
+    scene.add(range(900))
+    await scene.publish(range(900))
+    first.process.send_signal(blow)
+    await scene.publish(range(900, 1000))
+    scene.add(range(900, 1000))
+    await says(second, "working")
+    if blow == signal.SIGSTOP:
+        first.process.send_signal(signal.SIGCONT)
+        await says(first, "waiting")
+    await scene.publish([1000])
+    assert (await scene.out(1000), await scene.came_in(999)) == (list(range(1001)), list(range(1000)))
+
+
+async def test_redis_killed_full_slow_and_emptied(scene, server):
+    bridge = await scene.bridge()
+    with server.full():
+        await scene.publish(range(100))
+        await until(lambda: "maxmemory" in bridge.errors)
+    await scene.publish(range(100, 200))
+    server.kill()
+    await scene.publish(range(200, 300))
+    server.start()
+    await scene.out(299)
+    with server.frozen():
+        await scene.publish(range(300, 400))
+        await until(lambda: "is over" in bridge.errors)
+    assert await scene.out(399) == list(range(400))
+    scene.add([0])
+    assert await scene.came_in(0) == [0]
+    server.kill()
+    await scene.publish([400])
+    server.start(empty=True)
+    scene.add([1])
+    assert (await scene.out(400), (await scene.came_in(1))[-1]) == ([400], 1)
+    assert (await stopped(bridge))["gaps"] > 0
+    assert "was emptied" in bridge.errors
+
+
+async def test_a_batch_whose_answer_was_lost_goes_out_once(scene, server):
+    async with (line := Line()).to(server) as url, scene.inside(url, 100):
+        line.cut_at = b"once"
+        await scene.publish(["once"])
+        await scene.out("once")
+        await scene.publish(["last"])
+        assert (await scene.out("last"), line.cuts) == (["once", "last"], 1)
+
+
+async def test_who_still_believes_in_a_lease_that_has_passed_on_writes_nothing(scene, server, monkeypatch, caplog):
+    monkeypatch.setattr("broker.redis.lease.TERM", 600)
+    async with scene.inside(server.url, 100):
+        server.client.set("broker:bridge:b:lease", "another")
+        await scene.publish([1])
+        await until(lambda: "is over" in caplog.text)
+        assert server.client.xlen(KEY) == 0
+
+
+async def test_what_finds_no_room_on_its_way_in_is_counted(scene, server, monkeypatch, caplog):
+    monkeypatch.setattr("broker.redis.bridge.INBOX_BYTES", 1000)
+    async with scene.inside(server.url, 0) as bridge:
+        for number in range(100):
+            server.client.publish("in.t", encode("in.t", number))
+        await until(lambda: bridge.counts["in"] + bridge.counts["lost"] == 100)
+        assert len(await take(scene.events, bridge.counts["in"])) < 100
+    assert "does not keep up" in caplog.text
+
+
+async def test_nobody_at_the_url_is_said_at_once(scene, server):
+    server.kill()
+    bridge = scene.start("bridge", scene.ticket, server.url, "--in", "t", "--log-level", "debug")
+    assert await asyncio.to_thread(bridge.end) == 3
+    assert (f"127.0.0.1:{server.port}" in bridge.errors, PASSWORD in bridge.errors) == (True, False)
+
+
+def test_a_bridge_with_nothing_to_carry_is_wrong_usage():
+    done = broker("bridge", "no-ticket", "unix:///none")
+    assert (done.returncode, "--out" in done.stderr) == (2, True)
