@@ -34,8 +34,10 @@ from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
 from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
+from broker.hub.sharing.terms import sharing
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.store.opening import all_stored, open_store
+from broker.hub.store.redis import RedisStore
 from broker.hub.web import Web
 from broker.hub.whereabouts import looked_up, watch_places
 from broker.hub.wiring import HubRouter
@@ -204,6 +206,7 @@ class Hub:
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
         realm = await self._realm(endpoint)
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
+        realm.one_store = isinstance(store.store, RedisStore)
         router = self._router = HubRouter(
             config,
             Both(endpoint, web.transport) if config.http else endpoint,
@@ -225,6 +228,8 @@ class Hub:
             router.topics.reservations.expect(RETURN_TIME)
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
+        if isinstance(store.store, RedisStore):
+            await self._stack.enter_async_context(sharing(router, store.store, config.topics.most_topics))
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._say_mark)

@@ -39,6 +39,7 @@ from broker.hub.realm.links import RealmLinks
 from broker.hub.realm.realm import Realm
 from broker.hub.router import Router
 from broker.hub.sessions import Sessions
+from broker.hub.sharing.dealers import Dealers
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
@@ -145,7 +146,9 @@ class HubRouter(Router):
         # Names, presence and wills.
         author = Author(transport.node_id, topics, chance, config.topics.most_topics)
         names = self.names = Names(config, topics.kept, author, agenda, clock, chance)
-        names.start()
+        self.dealers = Dealers(names, sessions, agenda)
+        if not realm.one_store:  # there a lease says which hub deals
+            self.dealers.begin()
         metrics.registry.register(NameMetrics(names.rows))
 
         # Spokes and other hubs.
@@ -158,7 +161,8 @@ class HubRouter(Router):
         )  # fmt: skip
         self.links: RealmLinks = RealmLinks(
             endpoint, sessions, realm, admission, dialling, self.registrations, swarms,
-            relays=config.relays, on_change=on_realm_changed, alone=lambda: ONE_HUB if len(names) else "",
+            relays=config.relays, on_change=on_realm_changed,
+            alone=lambda: ONE_HUB if len(names) and not realm.one_store else "",
         )  # fmt: skip
 
         # What the hub offers itself.
@@ -168,8 +172,9 @@ class HubRouter(Router):
             transport, sessions, calls, admission, operations, metrics, agenda, clock, chance, sign
         )
         name_messages = NameMessages(
-            names, transport, sessions, admission, operations, listings, rivals=lambda: realm.shared
-        )
+            self.dealers, transport, sessions, admission, operations, listings,
+            rivals=lambda: realm.shared and not realm.one_store,
+        )  # fmt: skip
         self.shortcuts = Shortcuts(config, sessions, calls, self.introductions, metrics)
         health = Health(metrics.registry.collect, not_ready)
         self.watch = Watch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
@@ -183,6 +188,7 @@ class HubRouter(Router):
             topics,
             topic_messages,
             names,
+            self.dealers,
             name_messages,
             Presences(topics.kept, author, sessions, admission, agenda, clock),
             self.datagrams,

@@ -15,10 +15,10 @@ from broker.hub.access.administration import WHO_MAY
 from broker.hub.access.admission import Admission
 from broker.hub.calls.listings import Listings, keyed
 from broker.hub.calls.operations import HubOperations
-from broker.hub.names.names import Names
 from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.sharing.dealers import Dealers
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing, check_name
 from broker.protocol.topics.names import check_pattern
 from broker.transport import TOPICS, Transport
@@ -54,7 +54,7 @@ class NameMessages(Part):
 
     def __init__(
         self,
-        names: Names,
+        names: Dealers,
         transport: Transport,
         sessions: Sessions,
         admission: Admission,

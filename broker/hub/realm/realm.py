@@ -50,6 +50,8 @@ class Realm:
     ) -> None:
         self.hub = hub
         self.others = {one.node_id: one for one in others if one.node_id != hub}
+        self.one_store = False
+        """Its hubs have their histories in one Redis, where each finds what it lacks (hub/sharing/)."""
         self.adopting = False
         """Another hub's generations are being taken over: a ban that comes with them needs none of our own."""
         self._secret, self._path = secret, path

@@ -9,9 +9,11 @@ from typing import Final
 
 from broker.clock import Clock
 from broker.config import HubConfig
+from broker.errors import ConfigError
 from broker.hub.store import State, Store, StoreError
 from broker.hub.store.kept import Kept, Opened
 from broker.hub.store.memory import MemoryStore
+from broker.hub.store.redis import RedisStore
 from broker.hub.store.sqlite import FILE, SqliteStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 
@@ -53,8 +55,10 @@ def _engine(config: HubConfig, node_id: str) -> Store | None:
         return None
     if engine == "sqlite":
         return None if config.data is None else SqliteStore(config.data / FILE)
-    from broker.hub.store.redis import RedisStore
-
+    if config.data is None and config.key is None:
+        raise ConfigError(
+            "a hub finds its topics in Redis by its identity: give it --data or --key", key="store.engine"
+        )
     return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe)
 
 

@@ -154,7 +154,7 @@ class RedisStore:
     lasting = True
 
     def __init__(self, url: str, *, hub: str, unsafe: bool = False) -> None:
-        self._server, self._unsafe = Server(url), unsafe
+        self.url, self._server, self._unsafe = url, Server(url), unsafe
         self._history = History(self._server, hub)
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)

@@ -150,13 +150,18 @@ class Topics(Part, Listener):
 
     def publish_own(self, topic: str, epoch: str, seq: int, frame: bytes) -> None:
         """An event of the hub's, on any topic. It is in the next commit, also in one that is being gathered."""
-        if topic not in self.channels:
-            self.make_room()
-            self._open(topic, self._ring())
+        self.own_channel(topic)
         self.publish(HUB, topic, self._transport.node_id, epoch, seq, frame)
         if kept := self.channels[topic].kept:
             self.kept.grew(kept)
         self.touch()
+
+    def own_channel(self, topic: str) -> Channel:
+        """As `channel`, also of a topic that only hubs write."""
+        if topic not in self.channels:
+            self.make_room()
+            self._open(topic, self._ring())
+        return self.channels[topic]
 
     def accept(self, channel: Channel, author: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
         """Consecutive events that have passed their topic's intake."""

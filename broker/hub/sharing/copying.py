@@ -1,0 +1,114 @@
+"""Takes from the histories of other hubs what this one lacks: what came before it, while it was away, or to a hub that
+died before it had passed it on. Among running hubs gossip is faster, and this only reads the heads of runs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.store import Run
+from broker.hub.store.kept import Kept
+from broker.hub.store.redis import HUBS, History
+from broker.hub.topics.topics import Topics
+from broker.protocol.wire import PRESENCE
+from broker.redis.server import Server
+
+__all__ = ["Copier", "stored"]
+
+KIND: Final = "copied"
+"""Its records: by hub and topic, the last run that was looked at."""
+AT_ONCE: Final = 1_048_576
+"""Bytes that are copied before this hub's store has to have them."""
+
+
+class Copier:
+    def __init__(self, server: Server, node_id: str, topics: Topics, swarms: Swarms, most_topics: int) -> None:
+        self._server, self._own = server, History(server, node_id)
+        self._topics, self._kept, self._swarms, self._most_topics = topics, topics.kept, swarms, most_topics
+        self._last: dict[str, list[Any]] = self._kept.records(KIND)
+        self._commits: dict[str, tuple[bytes, bytes]] = {}
+        """By hub: its life, and the commit up to which all was looked at."""
+        self._busy = asyncio.Lock()
+
+    async def catch_up(self) -> None:
+        """With all that the others had stored when this was called. Raises RedisFails."""
+        async with self._busy:
+            hubs = {hub.decode() for hub in await self._server.ask(("SMEMBERS", HUBS))}
+            if self._own.hub not in hubs:
+                self._kept.soon()  # Redis was emptied, which a commit finds out
+            for hub in sorted(hubs - {self._own.hub}):
+                await self._hub(History(self._server, hub))
+            for key in [key for key in self._last if key.split()[1] not in self._kept.topics]:
+                del self._last[key]
+                self._kept.put(KIND, key, None)
+
+    async def _hub(self, other: History) -> None:
+        life, commit = await self._server.ask(("HMGET", other.key("head"), "life", "commit"))
+        before = self._commits.get(other.hub, (b"", b""))
+        if commit is None or before == (life, commit):
+            return
+        since = before[1] if before[0] == life else b"0"
+        for name in await self._server.ask(("ZRANGE", other.key("changed"), b"(" + since, "+inf", "BYSCORE")):
+            topic, channels = name.decode(), self._topics.channels
+            room = topic in channels or len(channels) < self._most_topics  # or each would push out the next
+            if room and self._kept.keep_of(topic) and not topic.startswith(PRESENCE):  # which is each hub's own
+                await self._topic(other, topic)
+        self._commits[other.hub] = life, commit
+
+    async def _topic(self, other: History, topic: str) -> None:
+        key, place, end = f"{other.hub} {topic}", 0, await other.end(topic)
+        # Without that run its places may have begun anew.
+        if (last := self._last.get(key)) and [last] == list(map(_which, await other.read(topic, last[0] - 1, None, 1))):
+            place = last[0]
+        while place < end and (runs := await other.read(topic, place, None)):
+            if lacking := [run for run in runs if await self._lacks(run)]:
+                if not (runs := await other.read(topic, lacking[0].place, AT_ONCE)):
+                    return
+                for run in self._kept.checked(runs):
+                    if run.frames and await self._lacks(run):
+                        self._take(run)
+            place, self._last[key] = runs[-1].end, _which(runs[-1])
+            self._kept.put(KIND, key, self._last[key])
+            if lacking:
+                await stored(self._kept)
+
+    async def _lacks(self, run: Run) -> bool:
+        if (topic := self._kept.topics.get(run.topic)) is None:
+            return True
+        newest = topic.ring.newest(run.author, run.epoch)
+        if newest or topic.ring.authors.forgot < 0:
+            return newest < run.last
+        # Its sequence may be forgotten here: then the run is still stored, or older than all that is.
+        if await self._own.find(run.topic, run.author, run.epoch, run.last, None):
+            return False
+        return not (topic.first and any(run.at <= one.at for one in await self._own.read(run.topic, 0, None, 1)))
+
+    def _take(self, run: Run) -> None:
+        """With the time at which it first came. What the other hub has not got before it is lost."""
+        topics, key = self._topics, (run.author, run.epoch)
+        channel = topics.own_channel(run.topic)
+        kept, following = self._kept.topics[run.topic], channel.ring.newest(*key) + 1
+        kept.take(self._kept.now(), topics.marks.number)
+        if (swarm := self._swarms.by_topic.get(run.topic)) is not None:
+            swarm.from_gossip(*key, run.first, list(run.frames))
+            if following < run.first:
+                swarm.lost(key, following, run.first - 1)
+        else:
+            if following == 1 < run.first:
+                topics.begins(channel, *key, 1)
+            topics.accept(channel, *key, run.first, run.frames)
+        kept.take(run.at, topics.marks.number)
+        self._kept.grew(kept)
+        topics.touch()
+
+
+def _which(run: Run) -> list[Any]:
+    return [run.end, run.epoch, run.first, run.at]
+
+
+async def stored(kept: Kept) -> None:
+    """Returns when all is that was published and put so far."""
+    done = asyncio.Event()
+    kept.when_stored(done.set)
+    await done.wait()

@@ -1,0 +1,203 @@
+"""Hubs as processes with their store in a redis-server, while the one or the other is killed, frozen or replaced."""
+
+import asyncio
+import signal
+from contextlib import ExitStack, asynccontextmanager
+
+import pytest
+
+from broker import Hub, HubConfig, connect, keys
+from broker.errors import CallTimeout, ConfigError, ValidationFailed
+from broker.hub.store.redis import DEALER
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
+from tests.rig import FAST, PATIENCE, details, take, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+
+class Hubs:
+    """By the name of their data directory. Their logs never have the password."""
+
+    def __init__(self, start, folder, url):
+        self._start, self._folder, self.url, self.all = start, folder, url, []
+
+    def begin(self, name, *flags, **env):
+        flags = "--open", "--http", "off", "--json", "--log-level", "debug", "--data", self._folder / name, *flags
+        hub = self._start("hub", *flags, BROKER_STORE_ENGINE=self.url, BROKER_NAMES_TRIES="1", **env)
+        hub.data = self._folder / name
+        self.all.append(hub)
+        return hub
+
+    async def start(self, name, *, joins=None, **env):
+        flags = []
+        if joins:
+            async with at(joins) as admin:
+                flags = ["--join", (await admin.call("hub.invite", {"scopes": ["realm"]}))["ticket"]]
+        hub = self.begin(name, *flags, **env)
+        hub.ready = await asyncio.to_thread(hub.row)
+        return hub
+
+
+@pytest.fixture
+def hubs(start, tmp_path, server):
+    yield (hubs := Hubs(start, tmp_path, server.url))
+    for hub in hubs.all:
+        print(hub.errors)  # noqa: T201 - shown when the test fails
+        assert PASSWORD not in hub.errors + str(hub.ready)
+        assert not hub.ready or "Traceback" not in hub.errors
+
+
+@asynccontextmanager
+async def at(hub):
+    """Its administrator."""
+    secret = keys.load(keys.admin_key_path(hub.data))
+    async with connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as spoke:
+        assert spoke.hub_node_id == hub.ready["node_id"]
+        yield spoke
+
+
+async def publish(spoke, numbers, patience=PATIENCE, **more):
+    for number in numbers:
+        await spoke.publish("jobs", number, **more)
+    await spoke.flush(patience)
+
+
+async def history(hub, count):
+    async with at(hub) as spoke, spoke.subscribe("jobs", since="start") as events:
+        return details(await take(events, count)), await events.settle(PATIENCE)
+
+
+async def handle(events, count):
+    handled = []
+    for _ in range(count):
+        [event] = await take(events, 1)
+        await event.done()
+        handled.append(event.detail)
+    return handled
+
+
+async def test_redis_killed_or_full_nothing_is_acknowledged_and_then_all_is(hubs, server):
+    hub = await hubs.start("a")
+    async with at(hub) as spoke, spoke.subscribe("jobs") as live, spoke.subscribe("jobs", name="w") as work:
+        await publish(spoke, range(10))
+        server.kill()
+        with pytest.raises(CallTimeout):
+            await publish(spoke, range(10, 20), 0.5)
+        assert details(await take(live, 20)) == list(range(20))
+        server.start()
+        await spoke.flush()
+        with server.full(), pytest.raises(CallTimeout):
+            await publish(spoke, range(20, 30), 0.5)
+        assert await handle(work, 30) == list(range(30))
+    hub.end(signal.SIGKILL)
+    assert await history(await hubs.start("a"), 30) == (list(range(30)), "complete")
+
+
+async def test_redis_restarted_empty_what_it_had_is_named_lost(hubs, server):
+    hub = await hubs.start("a")
+    async with at(hub) as spoke:
+        async with spoke.subscribe("jobs", name="w") as work:
+            await publish(spoke, range(10))
+            await handle(work, 4)
+        server.kill()
+        server.start(empty=True)
+        await until(lambda: "has lost all" in hub.errors and server.client.get(DEALER))
+        await publish(spoke, range(10, 15))
+    hub.end(signal.SIGKILL)
+    hub = await hubs.start("a")
+    assert await history(hub, 5) == (list(range(10, 15)), "lost([1, 10])")
+    async with at(hub) as spoke, spoke.subscribe("jobs", name="w") as work:
+        assert (await handle(work, 5), work.verdict) == (list(range(10, 15)), "lost(6)")
+
+
+async def test_redis_failed_over_by_a_sentinel_loses_nothing(hubs, server, tmp_path):
+    rules = f"monitor m 127.0.0.1 {server.port} 1", f"auth-pass m {PASSWORD}", "down-after-milliseconds m 2000"
+    with ExitStack() as stack:
+        stack.enter_context(RedisServer(tmp_path / "replica", *DURABLE, f"replicaof 127.0.0.1 {server.port}"))
+        await until(lambda: server.client.info().get("slave0", {}).get("state") == "online")
+        watch = stack.enter_context(RedisServer(tmp_path / "s", *(f"sentinel {one}" for one in rules), sentinel=True))
+        await until(lambda: watch.client.sentinel_slaves("m"))
+        hubs.url = f"redis+sentinel://:{PASSWORD}@127.0.0.1:{watch.port}/m?sentinel_password={PASSWORD}"
+        hub = await hubs.start("a")
+        async with at(hub) as spoke, spoke.subscribe("jobs", name="w") as work:
+            await publish(spoke, range(10))
+            assert await handle(work, 5) == list(range(5))
+            server.kill()
+            await publish(spoke, range(10, 20))
+            assert await handle(work, 15) == list(range(5, 20))
+        hub.end(signal.SIGKILL)
+        assert await history(await hubs.start("a"), 20) == (list(range(20)), "complete")
+
+
+async def test_a_hub_refuses_unsafe_settings_and_to_run_without_an_identity(hubs, server):
+    server.client.config_set("appendfsync", "everysec")
+    assert await asyncio.to_thread((refused := hubs.begin("a")).end) != 0
+    assert "`appendfsync always`" in refused.errors
+    assert (await hubs.start("a", BROKER_STORE_UNSAFE="true")).ticket
+    with pytest.raises(ConfigError, match="--key"):
+        await Hub(HubConfig(open=True, http="", store={"engine": server.url})).__aenter__()
+
+
+async def test_a_stranger_is_refused_beside_a_hub_and_has_all_of_it_after_its_end(hubs):
+    first = await hubs.start("a")
+    async with at(first) as spoke, spoke.subscribe("jobs", name="w") as work:
+        await publish(spoke, range(2000))
+        await spoke.publish("brief", "gone", ttl=5)
+        await handle(work, 3)
+    assert await asyncio.to_thread((refused := hubs.begin("b")).end) == 2  # which takes longer than that
+    assert "another realm" in refused.errors
+    assert await asyncio.to_thread(first.end, signal.SIGTERM) == 0
+    second = await hubs.start("b")
+    assert await history(second, 2000) == (list(range(2000)), "complete")
+    async with at(second) as spoke, spoke.subscribe("jobs", name="w") as work:
+        assert await handle(work, 2) == [3, 4]
+        async with spoke.subscribe("brief", since="last") as last:
+            assert (await last.settle(PATIENCE), last.queued) == ("complete", 0)
+
+
+@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+async def test_members_at_two_hubs_share_a_name_and_go_on_without_its_dealer(hubs, server, blow):
+    a = await hubs.start("a")
+    b = await hubs.start("b", joins=a)
+    async with at(b) as far, far.subscribe("jobs", name="w") as far_work:
+        async with at(a) as near, near.subscribe("jobs", name="w") as near_work:
+            await asyncio.gather(publish(near, range(30)), publish(far, range(30, 60)))
+            handled = await handle(near_work, 10) + await handle(far_work, 10)
+        [begun] = await take(far_work, 1)
+        a.process.send_signal(blow)
+        await publish(far, range(60, 70))
+        await begun.done()
+        handled += [begun.detail, *await handle(far_work, 49)]
+        assert (sorted(handled), server.client.get(DEALER).decode()) == (list(range(70)), b.ready["node_id"])
+        assert await far_work.settle(PATIENCE) == "complete"
+    if blow == signal.SIGSTOP:
+        a.process.send_signal(signal.SIGCONT)
+    else:
+        a = await hubs.start("a")
+    async with at(a) as near, near.subscribe("jobs", name="w") as near_work:
+        await publish(near, [70])
+        assert await handle(near_work, 1) == [70]
+    assert sorted((await history(a, 71))[0]) == list(range(71))
+
+
+async def test_through_another_hub_go_large_events_dead_letters_and_administration(hubs):
+    a = await hubs.start("a")
+    b = await hubs.start("b", joins=a)
+    large = [f'{number}"ü' * 200_000 for number in range(4)]
+    async with at(b) as far, far.subscribe("hub.dead.w") as letters:
+        async with far.subscribe("jobs", name="w", at_once=4) as work:
+            await publish(far, large)
+            assert await handle(work, 4) == large
+            with pytest.raises(ValidationFailed, match="has members"):
+                await far.call("hub.name", {"name": "w", "forget": True})
+        await publish(far, ["poison"])
+        with pytest.raises(KeyError):
+            async with far.subscribe("jobs", name="w") as work:
+                raise KeyError(await take(work, 1))
+        assert details(await take(letters, 1)) == ["poison"]
+        while "'dead': 1" not in str(await far.call("hub.names")):
+            pass
+        assert (await far.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
+        await asyncio.to_thread(a.end, signal.SIGTERM)
+        async with far.subscribe("jobs", name="w") as work:
+            assert await handle(work, 1) == ["poison"]
