@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -35,6 +35,13 @@ def _hub(name: str) -> tuple[str, str]:
     return ("websocket", "hub") if name in WAYS else ("websocket-peer", name)
 
 
+async def _kill(worker: Worker) -> None:
+    """Hundreds of goodbyes take longer than what is measured."""
+    with suppress(ProcessLookupError):
+        worker.process.kill()
+    await worker.process.wait()
+
+
 class _Run:
     def __init__(self, job: dict[str, str], log: Path, rounds: int, tell: Callable[[dict[str, Any]], None]) -> None:
         self._job, self._log, self._rounds, self._tell = job, log, rounds, tell
@@ -46,7 +53,7 @@ class _Run:
 
             async def start(system: str, role: str, **job: Any) -> Worker:
                 worker = await Worker.of({"system": system, "role": role, **self._job, **job}, self._log)
-                stack.push_async_callback(worker.end)
+                stack.push_async_callback(_kill, worker)
                 return worker
 
             yield start
@@ -106,12 +113,8 @@ class _Run:
                 hub = await start("websocket", "hub")
                 await start("driven", "idle", ticket=hub.ready[way], subscribers=20)  # what is made once is no spoke's
                 before = hub.rss
-                idle = await start("driven", "idle", ticket=hub.ready[way], subscribers=IDLE)
-                kib = (hub.rss - before) / IDLE / 1024
-                idle.process.kill()  # so many goodbyes take long
-                await idle.process.wait()
-                hub.process.kill()
-                return {"kib": kib}
+                await start("driven", "idle", ticket=hub.ready[way], subscribers=IDLE)
+                return {"kib": (hub.rss - before) / IDLE / 1024}
 
         await self._turns({way: partial(turn, way) for way in WAYS}, 1, kib=MEMORY)
 
@@ -132,9 +135,9 @@ def _lossy() -> Iterator[str]:
 async def measure(files: dict[str, str], log: Path, rounds: int, tell: Callable[[dict[str, Any]], None]) -> None:
     os.environ["SSL_CERT_FILE"] = files["ca"]
     run = _Run(files, log, rounds, tell)
-    await run.calls(1_000, "bare_aiohttp", "bare_picows")
+    await run.calls(600, "bare_aiohttp", "bare_picows")
     hubs = ("websocket", "bare_websockets")
-    await run.fanout(CROWD, hubs, "websocket-peer", ("dispatch", "count"), subscribers=CLIENTS, events=128)
+    await run.fanout(CROWD, hubs, "websocket-peer", ("dispatch", "count"), subscribers=CLIENTS, events=96)
     await run.to_spokes(5_000)
     await run.memory()
     if os.geteuid() == 0:

@@ -32,6 +32,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import ConfigError, ConnectError, UsageError
+from broker.protocol.url import is_url
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -122,7 +123,7 @@ def serve(
         raise UsageError(
             "--listen takes no ticket: this spoke is dialled, by `broker hub --dial` with the one it prints"
         )
-    if not listen and (ticket is None or (":" in ticket and not ticket.startswith("@"))):
+    if not listen and (ticket is None or (":" in ticket and not ticket.startswith("@") and not is_url(ticket))):
         raise UsageError("which hub? Give its TICKET before MODULE:APP, or --listen to be dialled")
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")

@@ -67,7 +67,7 @@ async def ticket_when_there(argument: str, waiting: Callable[[str], Awaitable[No
     while True:
         try:
             text = read_ticket(argument)
-            Ticket.decode(text)
+            Ticket.read(text)
         except TicketError as error:
             if not argument.startswith("@"):
                 raise

@@ -21,3 +21,8 @@ def test_a_token_comes_in_by_a_link(start, tmp_path):
     assert (row["node_id"], row["transport"]) == (node_id, "websocket")
     wrong = broker("invite", url, "--web", "nowhere")
     assert (wrong.returncode, "--web" in wrong.stderr) == (2, True)
+
+
+def test_a_service_at_a_url_is_called_by_the_ticket(hub, start):
+    start("serve", hub.ready["url"], "--exec", "say.back=cat", "--http", "127.0.0.1:0", "--json").row()
+    assert json.loads(broker("call", hub.ticket, "say.back", "[7]").stdout) == [7]
