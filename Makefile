@@ -43,7 +43,7 @@ CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
 API_SINCE := c1526ad
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := faketime iproute2 nats-server nftables openssl prometheus redis-server
+SYSTEM_PACKAGES := faketime iproute2 nats-server nftables openssl prometheus redis-server valgrind
 
 # --- Set-up: three stamps, each rebuilt only when what it depends on has changed -----------------------------------
 

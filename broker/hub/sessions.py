@@ -51,7 +51,7 @@ class Sessions(dict[int, Session]):
         self._out: dict[int, list[bytes]] = {}
         """What the batch has brought for each peer's CALLS lane."""
         self._out_bytes: dict[int, int] = {}
-        self._held: dict[int, list[bytes]] = {}
+        self.held: dict[int, list[bytes]] = {}
         """What a lane did not take."""
 
     # Who is there.
@@ -64,7 +64,7 @@ class Sessions(dict[int, Session]):
         """A connection has ended. None: it was no session."""
         if (session := self.pop(conn, None)) is None:
             return None
-        for waiting in (self._out, self._out_bytes, self._held):
+        for waiting in (self._out, self._out_bytes, self.held):
             waiting.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
@@ -139,7 +139,7 @@ class Sessions(dict[int, Session]):
 
     def crowded(self, peer: int, more: int) -> bool:
         """Who answers many, or asks for much, is not to be disconnected for what others send it at once."""
-        held = self._held.get(peer)
+        held = self.held.get(peer)
         return held is not None and sum(map(len, held)) + more > MAX_HELD // 2
 
     def flush(self) -> None:
@@ -149,8 +149,8 @@ class Sessions(dict[int, Session]):
 
     def drained(self, conn: int) -> None:
         """Its lane has room again."""
-        if (held := self._held.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
-            self._held[conn] = held
+        if (held := self.held.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
+            self.held[conn] = held
 
     def _flush(self, peer: int) -> None:
         frames = self._out.pop(peer)
@@ -158,14 +158,14 @@ class Sessions(dict[int, Session]):
         session = self.get(peer)
         if session is None or session.closing:
             return
-        if (held := self._held.get(peer)) is not None:
+        if (held := self.held.get(peer)) is not None:
             held += frames
             if sum(map(len, held)) > MAX_HELD:
                 # Calls are never dropped: those of who does not read them end with an error at their callers.
                 why = "slow consumer: the queue of calls and control messages is full"
                 self.close(peer, CloseCode.SLOW_CONSUMER, why)
         elif not self._transport.send(peer, frames, CALLS) and self._transport.stats(peer) is not None:
-            self._held[peer] = self._spare(peer, frames)
+            self.held[peer] = self._spare(peer, frames)
 
     def _too_large(self, session: Session, frame: bytes) -> bytes:
         """What is sent instead of a frame that is above the limit: that there was one."""

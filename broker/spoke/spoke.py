@@ -253,7 +253,6 @@ class Spoke(Offering):
     ) -> Any:
         """The output, as a ``result`` if that is given: a pydantic model, a dataclass, any type that JSON can be.
         Raises CallError with the remote's code, CallTimeout after ``timeout`` seconds, HubAway without a hub."""
-        self._alive()
         way = self._life.shortcuts.way(operation)
         return await self._calls.call(operation, input, timeout=timeout, parent=parent(), way=way, result=result)
 

@@ -103,7 +103,11 @@ class CallMessages(Part):
             code = effect.detail.get("code", "EXECUTION_ERROR")
             error = {"requestId": effect.detail["requestId"], "code": code, "message": why}
             frame = encode("call.error", error)
-        elif effect.type in ("call.requested", "call.responded") and self._sessions.crowded(effect.peer, len(frame)):
+        elif (
+            self._sessions.held
+            and effect.type in ("call.requested", "call.responded")
+            and self._sessions.crowded(effect.peer, len(frame))
+        ):
             why = "the spoke that this was for has a full queue: it is sent more at once than it reads"
             self.perform(self.table.undeliverable(effect, why, self._clock.monotonic()))
             return False

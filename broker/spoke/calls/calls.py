@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from math import inf
 from typing import Any, Final, Protocol
 
@@ -127,8 +128,9 @@ class Calls(Part):
         self._streams: dict[str, _Stream] = {}
         self._ways: dict[str, Way] = {}
         """Of calls that did not go to the hub."""
-        self._prefix = link.chance.randbytes(4).hex()
-        self._count = 0
+        self._ids = map(f"{link.chance.randbytes(4).hex()}-{{}}".format, count(1))
+        self.asked = 0
+        """Calls, streams and roll-calls so far."""
         self._burst = 0
         """Calls since the last answer or push."""
         self._alarm = Alarm(link.clock, self._tick)
@@ -137,11 +139,6 @@ class Calls(Part):
         """Whether the hub knows roll-calls."""
         self.direct = self.again = 0
         """Calls that went another way than the hub's, and those of them that had to be asked again."""
-
-    @property
-    def asked(self) -> int:
-        """Calls, streams and roll-calls so far."""
-        return self._count
 
     def hub_up(self, hub: Welcome) -> None:
         self.rolls = "call.all" in hub.said.capabilities
@@ -158,7 +155,7 @@ class Calls(Part):
         result: Any = None,
     ) -> Any:
         """``result``: the type that its answer is read as."""
-        request_id = self._next_id()
+        request_id = next(self._ids)
         self._start(request_id, operation, input, timeout, parent=parent, way=way)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         self._results[request_id] = future
@@ -212,7 +209,7 @@ class Calls(Part):
         everyone: bool,
         way: Way | None = None,
     ) -> AsyncGenerator[caller.Item | caller.Finished, None]:
-        request_id = self._next_id()
+        request_id = next(self._ids)
         stream = self._streams[request_id] = _Stream()
         try:
             self._start(
@@ -250,7 +247,7 @@ class Calls(Part):
         """Returns when the hub has all that was sent to it before, and all that it sent until then is here: messages
         keep their order. Or when it is gone. The same of another ``way``. The question is none of the program's calls,
         which may be as many as there may be."""
-        request_id = self._next_id()
+        request_id = next(self._ids)
         answer = self._results[request_id] = self._loop.create_future()
         if way is not None:
             self._ways[request_id] = way
@@ -264,7 +261,7 @@ class Calls(Part):
 
     def probe(self) -> asyncio.Future[Any] | None:
         """The same question to the hub, which does not wait for room: None if there is none."""
-        request_id = self._next_id()
+        request_id = next(self._ids)
         if not self._send("call.requested", {"requestId": request_id, "stream": False, **QUESTION}):
             return None
         answer = self._results[request_id] = self._loop.create_future()
@@ -279,7 +276,7 @@ class Calls(Part):
         if effects := self._caller.on(type, detail, self._clock.monotonic()):
             self._apply(effects)
         else:
-            self._resolve(detail["requestId"], None)  # if anybody waits for it, that is `settled`
+            self._apply([caller.Resolved(detail["requestId"], None)])  # if anybody waits for it, that is `settled`
 
     def hub_down(self) -> None:
         """The connection to the hub is gone, and with it every answer that was to come by it."""
@@ -331,11 +328,7 @@ class Calls(Part):
     def _settle(self, way: Way | None) -> None:
         """What is still open of a connection that is gone, when all calls have been seen to, is `settled`."""
         for request_id in [one for one in self._results if self._ways.get(one) is way]:
-            self._resolve(request_id, None)
-
-    def _next_id(self) -> str:
-        self._count += 1
-        return f"{self._prefix}-{self._count}"
+            self._apply([caller.Resolved(request_id, None)])
 
     def _start(
         self,
@@ -363,6 +356,7 @@ class Calls(Part):
             window=window,
             sharp=way is not None and way.report is not None,
         )
+        self.asked += 1
         sent = False
         try:
             if way is not None and way.ask(detail):
@@ -410,7 +404,8 @@ class Calls(Part):
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
         for effect in effects:
             if type(effect) is caller.Resolved:  # no `match`: a class pattern costs as much as four functions
-                self._resolve(effect.request_id, effect.output)
+                if (future := self._results.get(effect.request_id)) is not None and not future.done():
+                    future.set_result(effect.output)
             elif type(effect) is caller.Item and (stream := self._streams.get(effect.request_id)) is not None:
                 stream.items.append(effect)
                 stream.wake()
@@ -422,11 +417,6 @@ class Calls(Part):
             elif type(effect) is caller.Send:
                 way = self._ways.get(effect.detail["requestId"])
                 (self._control if way is None else way.control)(effect.type, effect.detail)
-
-    def _resolve(self, request_id: str, output: Any) -> None:
-        future = self._results.get(request_id)
-        if future is not None and not future.done():
-            future.set_result(output)
 
     def _fail(self, request_id: str, error: CallError) -> None:
         future = self._results.get(request_id)

@@ -243,7 +243,8 @@ class Link:
         if self._owed is not None:
             self._pay()
         # Before the hub has registered nobody would be told that the connection went, and with it the call.
-        return self._registered and self.send_calls([frame])
+        conn, transport = self._conn, self.transport
+        return self._registered and conn is not None and transport is not None and transport.send(conn, [frame], CALLS)
 
     def control(self, type: str, detail: Any) -> None:
         """One message that may not be lost while the connection lasts: it waits for room, in order."""
