@@ -278,7 +278,7 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
 
         def look() -> bool:
             most[0] = max([most[0], *(size for one, size in hub.router.endpoint.queued() if one == conn)])
-            most[1] = max(most[1], sum(map(len, hub.router.sessions._held.get(conn, []))))
+            most[1] = max(most[1], sum(map(len, hub.router.sessions.held.get(conn, []))))
             return conn not in hub.router.sessions
 
         for number in range(1_000):
@@ -312,7 +312,7 @@ async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPa
             """What is held goes when the connection takes some more, which may be at any time."""
             nonlocal most_held
             while True:
-                most_held = max(most_held, sum(map(len, hub.router.sessions._held.get(conn, ()))))
+                most_held = max(most_held, sum(map(len, hub.router.sessions.held.get(conn, ()))))
                 await asyncio.sleep(0)
 
         watching = asyncio.create_task(watch())

@@ -228,7 +228,7 @@ class Play:
         left = (
             hub.sessions,
             hub.sessions.by_node,
-            hub.sessions._held,
+            hub.sessions.held,
             hub.sessions._out_bytes,
             hub.topics.readers.channels,
             hub.topics.reservations._held,
