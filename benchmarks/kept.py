@@ -28,7 +28,7 @@ __all__ = ["goals", "measure"]
 DETAIL = "x" * 254
 """256 bytes of JSON."""
 UNDER_WAY = (50, 500)
-SECONDS, PINGS, STORED = 1.5, 300, 10_000_000
+SECONDS, PINGS, STORED = 1.5, 150, 10_000_000
 TOPICS, RUN = 100, 100
 """Of the full store."""
 Order = dict[str, Any]
@@ -61,27 +61,35 @@ async def _rate(order: Order, batch: Callable[[int], Awaitable[None]]) -> Order:
 
 
 async def author(job: Order, io: WorkerIO) -> None:
-    async with connect(job["ticket"]) as spoke, connect(job["ticket"]) as other, other.subscribe("ping") as pings:
+    async with connect(job["ticket"]) as spoke:
 
         async def batch(count: int) -> None:
             for _ in range(count):
                 await spoke.publish(KEY, DETAIL)
             await spoke.flush(60)
 
-        async def do(order: Order) -> Order:
-            if "under_way" in order:
-                return await _rate(order, batch)
-            took = []
-            for _ in range(order["pings"]):
-                await asyncio.sleep(0.005)
+        await io.serve(lambda order: _rate(order, batch))
+
+
+async def pinger(job: Order, io: WorkerIO) -> None:
+    """One event through each hub in turn, so that both meet the same machine."""
+    async with contextlib.AsyncExitStack() as stack:
+        ways = {}
+        for name, ticket in job["tickets"].items():
+            spoke, other = [await stack.enter_async_context(connect(ticket)) for _ in range(2)]
+            ways[name] = spoke, await stack.enter_async_context(other.subscribe("ping", since="start"))
+
+        async def ping(_order: Order) -> Order:
+            took: dict[str, list[float]] = {name: [] for name in ways}
+            for name, (spoke, pings) in [*ways.items()] * PINGS:
+                await asyncio.sleep(0.01)
                 began = time.perf_counter()
                 await spoke.publish("ping", DETAIL)
                 await anext(pings)
-                took.append(time.perf_counter() - began)
-            return {"value": median(took) * 1e6}
+                took[name].append(time.perf_counter() - began)
+            return {name: {"value": median(seconds) * 1e6} for name, seconds in took.items()}
 
-        await pings.settle()
-        await io.serve(do)
+        await io.serve(ping)
 
 
 async def redis_author(job: Order, io: WorkerIO) -> None:
@@ -117,6 +125,7 @@ async def measure(
 
         hubs = {"disk": await worker("hub", data=str(directory / "kept")), "memory": await worker("hub", data=None)}
         authors = {name: await worker("author", ticket=one.ready["ticket"]) for name, one in hubs.items()}
+        pings = await worker("pinger", tickets={name: one.ready["ticket"] for name, one in hubs.items()})
         server = await start_server("redis", files, directory, stack)
         authors["redis"] = await worker("redis_author", "kept-redis", **server.reach)
         orders = [{"under_way": count, "seconds": SECONDS} for count in UNDER_WAY]
@@ -128,8 +137,8 @@ async def measure(
                 one.tell(orders[-1])
                 await authors[name].ask(orders[-1])
                 note("late", name, await one.answer())
-            for name in (*hubs, *hubs, *hubs):
-                note("latency", name, await authors[name].ask({"pings": PINGS // 3}))
+            for name, result in (await pings.ask({})).items():
+                note("latency", name, result)
     _fill(directory / "full", events := int(STORED * scale))
     for name in ("full", "empty") * rounds:
         note("start", name, {"value": await _start(directory / name), "events": events})

@@ -218,12 +218,21 @@ def test_a_reader_that_pauses_gets_everything(start: Start, hub: Running, events
 
 
 def restart(start: Start, data: Path) -> Running:
-    hub = start("hub", "--open", "--http", "off", "--data", data, "--json")
+    hub = start("hub", "--open", "--http", "off", "--data", data, "--config", f"{data}.toml", "--json")
     hub.ready = hub.row()
     return hub
 
 
-def test_a_ticket_outlives_a_hub_that_was_killed(start: Start, tmp_path: Path, events: Path) -> None:
+def test_a_last_value_with_its_key_and_time_to_live(hub: Running) -> None:
+    assert broker("pub", hub.ticket, "state.a", "0", "--ttl", "-1").returncode == 2
+    assert broker("pub", hub.ticket, "state.a", "1", "--ttl", "600", "--event-key", "k").returncode == 0
+    (row,) = rows(broker("sub", hub.ticket, "state.*", "--since", "last", "--count", "1", "--json").stdout)
+    assert (row["detail"], row["meta"]["key"], row["meta"]["ttl"]) == (1, "k", 600)
+
+
+@pytest.mark.parametrize("engine", ["memory", "sqlite"])
+def test_a_ticket_outlives_a_hub_that_was_killed(start: Start, tmp_path: Path, events: Path, engine: str) -> None:
+    (tmp_path / "data.toml").write_text(f'store.engine = "{engine}"')
     hub = restart(start, tmp_path / "data")
     spoke = start("serve", hub.ticket, "--exec", "a.b=echo 1", "--json")
     spoke.row()
@@ -237,11 +246,12 @@ def test_a_ticket_outlives_a_hub_that_was_killed(start: Start, tmp_path: Path, e
     assert pub.row()["count"] == LINES
     assert pub.end() == 0, pub.errors
     for sub, output in zip(subs, outputs, strict=True):
-        assert sub.end() == 1, sub.errors
+        assert sub.end() == (engine == "memory"), sub.errors
         *received, verdict = rows(output.read_text())
         assert [row["detail"]["id"] for row in received] == list(range(LINES))
         assert (verdict["received"], verdict["lost"], verdict["missing"]) == (LINES, [], [])
-        assert (verdict["subscription"], verdict["why"][:18]) == ("unknown", "the hub was killed")
+        if engine == "memory":
+            assert (verdict["subscription"], verdict["why"][:18]) == ("unknown", "the hub was killed")
     eventually(lambda: broker("call", again.ticket, "a.b").stdout == "1\n")
     assert again.end(signal.SIGTERM) == 0
 

@@ -63,7 +63,7 @@ def test_who_was_cut_off_for_longer_than_the_history_lasts_is_told_what_it_lost(
     """Nobody else loses anything, and to them it makes no difference."""
     count, kept = 6_000, 500
     with a_network("c", "hub", "author", "s1", "s2") as network, Place(tmp_path, network) as place:
-        _, ready = place.hub("hub", BROKER_TOPICS_RING_EVENTS=str(kept))
+        _, ready = place.hub("hub", BROKER_TOPICS_RING_EVENTS=str(kept), BROKER_STORE_ENGINE="memory")
         alone, other = (place.sub(host, ready["ticket"], count) for host in ("s1", "s2"))
         until(lambda: metric(ready, "broker_swarm_members") >= 2, READY)
         author = place.pub("author", ready["ticket"], count, "--rate", 500)

@@ -190,7 +190,9 @@ async def quiet(memory: Memory) -> int:
 
 async def run(how: str, data: Path) -> Run:
     async with (
-        hub_process(data, env=GIVEN_BACK, topics__carrier="stream", topics__ring_events=RING_EVENTS) as (hub, ready),
+        hub_process(
+            data, env=GIVEN_BACK, store__engine="memory", topics__carrier="stream", topics__ring_events=RING_EVENTS
+        ) as (hub, ready),
         connect(ready["ticket"], name="looks", timeout=ORDER) as looking,
         AsyncExitStack() as stack,
     ):

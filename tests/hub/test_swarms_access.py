@@ -148,7 +148,7 @@ async def test_who_may_not_publish_is_not_heard() -> None:
 
 async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(swarm_members, "RETURN_TIME", 0.5)
-    config = {"data": tmp_path, **GOSSIP}
+    config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}
     gone = GossipPeer()
     async with a_hub(**config) as hub:
         x, y = GossipPeer(), GossipPeer()

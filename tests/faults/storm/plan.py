@@ -71,6 +71,7 @@ def draw(seed: int, seconds: float) -> Plan:
         *(_subscribers(rng, f"readers{n}", rng.randrange(len(hubs))) for n in (1, 2, 3, 4)),
     ]
     gusts = _gusts(rng, seconds, [f"hub{n}" for n in range(len(hubs))], [one.name for one in programs])
+    hubs = [{**hub, "store_engine": "memory" if seed % 2 else "sqlite"} for hub in hubs]
     return Plan(seed, seconds, hubs, programs, gusts)
 
 
