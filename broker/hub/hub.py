@@ -440,6 +440,8 @@ class Hub:
         sockets = self.web.transport.connections
         paths = Counter(("iroh", path) for conn, path in overview.paths if conn in spokes)
         paths.update(("websocket", "websocket") for conn in sockets if conn in spokes)
+        counters = router.endpoint.counters()
+        counters["lane_full"] += self.web.transport.lane_full
         return HubGauges(
             spokes=paths,
             calls_in_flight=router.shortcuts.in_flight + len(router.calls),
@@ -451,7 +453,7 @@ class Hub:
             ring_events=sum(len(channel.ring) for channel in topics.channels.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
-            endpoint=router.endpoint.counters(),
+            endpoint=counters,
             overview=overview,
             datagrams_refused=router.datagrams.refused,
             swarms=router.swarms.totals.families(router.swarms.by_topic.values()),

@@ -95,6 +95,7 @@ class Connection:
         owner, size = self.owner, self._sizes[lane]
         if size and size + packed.size > owner.lane_bytes[lane]:
             self._refused = True
+            owner.lane_full += 1
             return False
         self._lanes[lane].append(packed)
         self._sizes[lane] = size + packed.size
@@ -208,6 +209,8 @@ class BaseTransport(ABC):
         """A turn is coming, or under way."""
         self.crowded = False
         """The last turn wrote to many: it pays to gather what comes from several peers."""
+        self.lane_full = 0
+        """Sends that were refused."""
         self._numbers = itertools.count(first_number)
         self._handler: Handler | None = None
         self._open = self._draining = False

@@ -244,6 +244,7 @@ async def test_who_never_reads_costs_a_bounded_queue_and_later_gets_all(hub):
         await author.flush(PATIENCE)
         assert 0 < Numbers(hub)("queue_bytes") < 1 << 20
         assert Numbers(hub)("slow_consumers") == 1
+        assert Numbers(hub)("full_queues_total") > 0
         pong = await client.ping()
         client.transport.resume_reading()
         assert [(await hears(client, "t"))[0] for _ in range(600)] == list(range(600))
