@@ -64,7 +64,7 @@ class Spoke(Offering):
         chance: Random | None = None,
     ) -> None:
         super().__init__()
-        self._network, self._clock, self._chance = network, clock or SystemClock(), chance or SystemRandom()
+        self.network, self._clock, self._chance = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
         self._secret = secret or ext.generate_secret()
@@ -82,7 +82,7 @@ class Spoke(Offering):
             listeners=self._listeners,
             ended=self._ended,
             presence=self._presence,
-            network=self._network,
+            network=lambda *args: self.network(*args),
             clock=self._clock,
             chance=self._chance,
         )
