@@ -9,8 +9,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-import orjson
-
 from broker.errors import BrokerError
 from broker.events import Event
 from broker.spoke.names.subscription import NamedSubscription
@@ -84,12 +82,7 @@ class Listeners(Part):
             return
         async with self._subscribe(pattern) as events:
             async for event in events:
-                await _hand(event if len(self._all) == 1 else _own(event), pattern, listener)
-
-
-def _own(event: Event) -> Event:
-    """What one listener changes in it another does not see."""
-    return event._replace(detail=orjson.loads(orjson.dumps(event.detail)))
+                await _hand(event, pattern, listener)
 
 
 async def _hand(event: Event, pattern: str, listener: Listener) -> None:

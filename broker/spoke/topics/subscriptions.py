@@ -7,6 +7,7 @@ happens inside a subscription (subscription.py).
 from __future__ import annotations
 
 import logging
+import marshal
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -238,7 +239,7 @@ class Subscriptions(Part):
         events: Sequence[Event] = [event]
         if meta is None or "author" not in meta:
             for subscription in route:
-                subscription.receive_unplaced(topic, detail, now)
+                subscription.receive_unplaced(topic, detail if subscription is route[0] else _copy(detail), now)
                 self._woken[subscription] = None
         else:
             author, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
@@ -250,7 +251,9 @@ class Subscriptions(Part):
                     with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
                         events = decode_parts(parts, topic, author, epoch, seq, Event)
             for subscription in route:
-                subscription.receive(topic, author, epoch, seq, events, now)
+                subscription.receive(
+                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
+                )
                 self._woken[subscription] = None
         count = len(events)
         self.received += count
@@ -258,8 +261,8 @@ class Subscriptions(Part):
 
     def on_datagram(self, event: Event) -> None:
         """An event without a place in a sequence."""
-        for subscription in self._datagram_route(event.type):
-            subscription.receive_datagram(event)
+        for subscription in (route := self._datagram_route(event.type)):
+            subscription.receive_datagram(event if subscription is route[0] else _own([event])[0])
             self._woken[subscription] = None
 
     def wants(self, topic: str) -> bool:
@@ -272,9 +275,11 @@ class Subscriptions(Part):
         be: it knows of them then."""
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
-        for subscription in self._route(topic):
+        for subscription in (route := self._route(topic)):
             if subscription.placed:
-                subscription.receive(topic, author, epoch, seq, events, now)
+                subscription.receive(
+                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
+                )
             else:
                 subscription.announced(topic, author, epoch, seq + len(events) - 1, now=now)
             self._woken[subscription] = None
@@ -459,3 +464,13 @@ class Subscriptions(Part):
                     self._send("topic.repair", hole.to_json())
             subscription.wake()  # what is given up settles it
         self._mind_holes()
+
+
+def _own(events: Sequence[Event]) -> list[Event]:
+    """For a further subscription: what one reader changes in them, another does not see."""
+    return [Event(*fields) for fields in _copy([tuple(event) for event in events])]
+
+
+def _copy(value: Any) -> Any:
+    """Of what was JSON. It may be nested deeper than orjson writes, or than `copy.deepcopy` goes."""
+    return marshal.loads(marshal.dumps(value))

@@ -1,0 +1,59 @@
+"""Services at a hub in memory; and that what one subscription changes in an event, no other sees."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from broker import Spoke
+from broker.errors import OperationNotFound
+from broker.spoke.direct.shortcuts import OFTEN
+from broker.testing import in_memory
+from tests.rig import PATIENCE, a_hub, spokes
+
+
+@pytest.mark.parametrize("name", [None, "billing"])
+async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_one(name):
+    app = Spoke("billing")
+
+    @app.operation
+    async def double(n: int) -> int:
+        return 2 * n
+
+    @app.on("orders", name=name)
+    async def bill(event):
+        await app.publish("bills", event.detail)
+
+    for number in range(2):
+        async with asyncio.timeout(PATIENCE), in_memory(app) as client, client.subscribe("bills") as bills:
+            await client.publish("orders", number)
+            assert ((await anext(bills)).detail, await bills.settle()) == (number, "complete")
+            assert {await client.call("double", {"n": 2}) for _ in range(2 * OFTEN)} == {4}
+            assert (app.endpoint, client.endpoint, client._life.shortcuts._demands) == (None, None, {})
+            with pytest.raises(OperationNotFound):
+                await client.call("triple")
+    async with a_hub() as hub:
+        app.start(hub.ticket)
+        await app.wait_connected(PATIENCE)
+        await app.close()
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip", "datagram"])
+async def test_each_subscription_has_its_own_event(carrier):
+    async with (
+        a_hub() as hub,
+        spokes(hub.ticket, "author", "reader") as (author, reader),
+        reader.subscribe("t", carrier=carrier) as one,
+        reader.subscribe("t", carrier=carrier) as other,
+        asyncio.timeout(PATIENCE),
+    ):
+        await reader.call("hub.topics")
+        for _ in range(3):
+            await author.publish("t", {"items": [1]}, carrier=carrier)
+        for _ in range(3):
+            mine = await anext(one)
+            mine.detail["items"].clear()
+            mine.meta["seen"] = True
+            theirs = await anext(other)
+            assert (theirs.detail, "seen" in theirs.meta) == ({"items": [1]}, False)
