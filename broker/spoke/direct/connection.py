@@ -161,9 +161,11 @@ class DirectLink:
         frame = self._sized(type, detail, min(self._most, self._hub.max_frame_bytes) if short else self._most)
         asked = None if self.life is None else self.life.calls.get(request_id)
         if asked is None or not asked.stream:
-            self._remember(request_id, frame)
             if self.ended:
+                self._remember(request_id, frame)
                 return True
+            if asked is not None:
+                self._outcomes.ended(asked.life, request_id, frame)
             if short:
                 return self._shortcut(frame, request_id)
             if not self._send(frame):
@@ -262,7 +264,8 @@ class DirectLink:
             for frame in frames:
                 if self.ended:
                     return
-                self.largest = max(self.largest, len(frame))
+                if len(frame) > self.largest:
+                    self.largest = len(frame)
                 type, detail, _ = decode(frame)
                 if not self.registered and type != "hub.register":
                     raise FrameError(f"{type[:80]} before hub.register", close_code=CloseCode.BAD_MESSAGE)
