@@ -396,3 +396,28 @@ async def test_names_and_a_second_hub_exclude_each_other(tmp_path):
         await handle(admin, 0)
         with pytest.raises(BrokerError, match="Redis"):
             await a_hub(data=tmp_path / "late", join=realm_ticket(hub)).__aenter__()
+
+
+async def test_open_events_and_members_are_bounded(monkeypatch):
+    monkeypatch.setattr("broker.protocol.names.dealing.MAX_OPEN", 4)
+    monkeypatch.setattr("broker.hub.names.names.MAX_MEMBERS", 1)
+
+    async def work(event):
+        raise Retry(after=3_600)
+
+    async with stage() as (hub, admin), working(hub, work):
+        for number in range(10):
+            await publish(admin, [number])
+        await until(lambda: row(hub)["failed"] >= 4)
+        with pytest.raises(TopicError, match="members"):
+            await handle(admin, 0)
+        assert (row(hub)["failed"], row(hub)["waiting"]) == (4, 10)
+
+
+async def test_a_topic_that_ends_for_room_is_lost_and_may_begin_anew():
+    async with stage(topics={"most_topics": 1}) as (hub, admin):
+        await handle(admin, 0)
+        await admin.publish("jobs", "gone before it is stored")
+        await publish(admin, [0], "other")
+        await publish(admin, ["new"])
+        assert (details(await handle(admin, 1)), row(hub)["lost"]) == (["new"], 1)

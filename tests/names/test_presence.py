@@ -111,3 +111,16 @@ async def test_who_has_moved_to_another_hub_leaves_no_will(tmp_path):
                 pass
             assert await all_of(events, 2) == [True, False]
         assert details(await take(events, 1)) == ["at two"]
+
+
+async def test_presence_is_bounded_and_ends_no_topic_of_users(monkeypatch):
+    monkeypatch.setattr("broker.hub.names.presence.MAX_PRESENT", 1)
+    async with a_hub(topics={"most_topics": 2}) as hub:
+        for _ in range(3):
+            async with connect(hub.ticket, presence=True) as spoke:
+                await spoke.publish("users")
+                await spoke.flush()
+                async with mortal(hub) as second:
+                    await second.hears("hub.error", code="LIMIT")
+                assert set(hub.router.topics.channels) == {"users", f"hub.presence.{spoke.node_id}"}
+        assert hub.router.topics.channels["users"].published == 3
