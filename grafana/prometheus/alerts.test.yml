@@ -357,3 +357,45 @@ tests:
             exp_annotations:
               summary: "hub a holds 2.794GiB"
               runbook: docs/runbook.md#hubmemory
+
+  - name: a name loses its members, gives up an event, and falls behind
+    interval: 1m
+    input_series:
+      - {series: 'broker_name_waiting{job="hub", instance="a", name="w"}', values: "7x12"}
+      - {series: 'broker_name_members{job="hub", instance="a", name="w"}', values: "1 0x11"}
+      - {series: 'broker_name_aged_ratio{job="hub", instance="a", name="w"}', values: "0.1x5 0.6x6"}
+      - {series: 'broker_name_lost_total{job="hub", instance="a", name="w"}', values: "_ 0x5 3x5"}
+      - {series: 'broker_name_dead_total{job="hub", instance="a", name="w"}', values: "_ 0x5 1x5"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: NameLoses, exp_alerts: []}
+      - eval_time: 8m
+        alertname: NameLoses
+        exp_alerts:
+          - exp_labels: {severity: page, job: hub, instance: a, name: w}
+            exp_annotations:
+              summary: "name w has lost events"
+              runbook: docs/runbook.md#nameloses
+      - {eval_time: 4m, alertname: NameNearLoss, exp_alerts: []}
+      - eval_time: 8m
+        alertname: NameNearLoss
+        exp_alerts:
+          - exp_labels: {severity: page, job: hub, instance: a, name: w}
+            exp_annotations:
+              summary: "the oldest event of name w is past half of the time that it is kept"
+              runbook: docs/runbook.md#namenearloss
+      - {eval_time: 4m, alertname: NameUnattended, exp_alerts: []}
+      - eval_time: 8m
+        alertname: NameUnattended
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a, name: w}
+            exp_annotations:
+              summary: "events wait for name w, which has no member"
+              runbook: docs/runbook.md#nameunattended
+      - {eval_time: 4m, alertname: DeadLetters, exp_alerts: []}
+      - eval_time: 8m
+        alertname: DeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a, name: w}
+            exp_annotations:
+              summary: "name w has given events up"
+              runbook: docs/runbook.md#deadletters

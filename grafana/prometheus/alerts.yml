@@ -155,3 +155,28 @@ groups:
         annotations:
           summary: "hub {{ $labels.instance }} holds {{ $value | humanize1024 }}B"
           runbook: docs/runbook.md#hubmemory
+      - alert: NameLoses
+        expr: increase(broker_name_lost_total[3m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "name {{ $labels.name }} has lost events"
+          runbook: docs/runbook.md#nameloses
+      - alert: NameNearLoss
+        expr: broker_name_aged_ratio > 0.5
+        labels: {severity: page}
+        annotations:
+          summary: "the oldest event of name {{ $labels.name }} is past half of the time that it is kept"
+          runbook: docs/runbook.md#namenearloss
+      - alert: NameUnattended
+        expr: broker_name_waiting > 0 and broker_name_members == 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "events wait for name {{ $labels.name }}, which has no member"
+          runbook: docs/runbook.md#nameunattended
+      - alert: DeadLetters
+        expr: increase(broker_name_dead_total[3m]) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "name {{ $labels.name }} has given events up"
+          runbook: docs/runbook.md#deadletters
