@@ -47,6 +47,7 @@ from broker.hub.spokes.shortcuts import Shortcuts
 from broker.hub.store.kept import Opened
 from broker.hub.store.opening import in_memory
 from broker.hub.topics.datagrams import Datagrams
+from broker.hub.topics.marks import Marks
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
 from broker.keys import HubState
@@ -62,12 +63,13 @@ __all__ = ["HubRouter", "Machines"]
 
 
 class Machines(NamedTuple):
-    """What makes the pure machines, and what checks a signature. A simulation gives ones that it can watch."""
+    """What makes the machines that decide, and what checks a signature. A simulation gives ones that it can watch."""
 
     calls: Callable[..., CallTable] = CallTable
     ring: Callable[..., Ring] = Ring
     sequences: Callable[..., Sequences[Any]] = Sequences
     open_batch: OpenBatch = ext.open_batch
+    marks: Callable[..., Marks] = Marks
 
 
 class HubRouter(Router):
@@ -128,6 +130,7 @@ class HubRouter(Router):
             config, transport, sessions, subscriptions, realm, metrics, agenda, clock, chance,
             store=store, send=limits.send,
             on_open=lambda channel: swarms.topic_opened(channel), make_ring=machines.ring,
+            make_marks=machines.marks,
         )  # fmt: skip
         swarms: Swarms = Swarms(
             config, transport, endpoint, sessions, topics, realm, admission, limits, metrics, agenda, clock, chance,
@@ -186,6 +189,7 @@ class HubRouter(Router):
             self.registrations,
             self.valve,  # before those that forget who is gone
             topics,
+            topics.reservations,
             topic_messages,
             names,
             self.dealers,

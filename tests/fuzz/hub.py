@@ -6,7 +6,6 @@ must hold after every step is in Watch. Not here: the network, and the loop's ti
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from functools import cache
 from random import Random
@@ -25,6 +24,7 @@ from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.peers import EPOCHS, NODES, Peers, event
 from tests.fuzz.script import MAX_STEPS, Script
+from tests.unlogged import unlogged
 
 __all__ = ["FEW", "RINGS", "Play", "hub", "router_on"]
 
@@ -263,9 +263,5 @@ def router_on(endpoint: Any, config: HubConfig, clock: ManualClock) -> HubRouter
 
 def hub(data: bytes) -> None:
     """No exception, no forged author or identity, nothing sent to whom it is not meant for, and nothing left behind."""
-    level = logging.root.manager.disable
-    logging.disable(logging.CRITICAL)
-    try:
+    with unlogged():
         Play(Script(data)).run()
-    finally:
-        logging.disable(level)

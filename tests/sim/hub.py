@@ -30,6 +30,7 @@ from broker.hub.wiring import HubRouter, Machines
 from broker.keys import HubState
 from broker.protocol.calls.table import CallTable, Effect, Ended
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
+from broker.protocol.topics.authors import AuthorLimits
 from broker.protocol.wire import CloseCode
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker
@@ -91,12 +92,13 @@ class SimHub(Process):
         kept: SimHub | None,
         *,
         checker: Checker,
+        authors: AuthorLimits,
         dial: Callable[[SimHub, int, str], None],
         realm: Mapping[str, Any] | None = None,
         disk: Disk | None = None,
     ) -> None:
         super().__init__(gossip.world, name, offset=1_000.0 if kept is None else kept._offset + 1_000.0)
-        self.node_id, self._asks, self._checker = node_id, asks, checker
+        self.node_id, self._asks, self._checker, self._authors = node_id, asks, checker, authors
         self.last_mark: tuple[str, int] | None = None
         """What it kept when it ended in order."""
         self.disk = disk if kept is None else kept.disk
@@ -116,7 +118,13 @@ class SimHub(Process):
         else:
             self.realm = Realm.given(None, self.node_id, realm) if realm else Realm.of(None, self.node_id, self.chance)
         recorded = recorders(self.world, self._checker)
-        machines = Machines(partial(RecordedCalls, self._asks), recorded["Ring"], recorded["Sequences"], open_batch)
+        machines = Machines(
+            partial(RecordedCalls, self._asks),
+            partial(recorded["Ring"], authors=self._authors),
+            recorded["Sequences"],
+            open_batch,
+            partial(RecordedMarks, self, self._checker),
+        )
         router = self.router = HubRouter(
             config,
             endpoint,
@@ -135,30 +143,12 @@ class SimHub(Process):
         self.admission = router.admission
         if kept is not None:
             router.topics.reservations.expect(config.topics.patience)
-        self._record(router.topics.marks)
+        self._checker.whole.begins(self.name, router.topics.marks.life)
+        if self.disk is not None:
+            self._checker.whole.of_hub[self.name].restored(self.disk.ever, router.topics.kept.keep_of)
         self.endpoint.of_swarms = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
         router.links.start()
-
-    def _record(self, marks: Marks) -> None:
-        """The judge is told what each mark stands for, and with which one a subscribe is answered."""
-        whole, now, answer = self._checker.whole, marks.now, marks.answer
-        whole.begins(self.name, marks.life)
-        if self.disk is not None:
-            whole.of_hub[self.name].restored(self.disk.ever, self.router.topics.kept.keep_of)
-
-        def marked() -> int:
-            number = now()
-            waiting = any(channel.pending for channel in self.router.topics._fan_out.dirty)
-            whole.of_hub[self.name].marked(number, waiting=waiting)
-            return number
-
-        def answered(peer: int, channels: Sequence[Channel], since: Any, tag: str | None, **more: Any) -> None:
-            answer(peer, channels, since, tag, **more)
-            spoke, tag = self.endpoint.wires[peer].spoke.name, (tag or "").partition(":")[0]
-            self._checker.answered(spoke, tag, marks.life, marks._number)
-
-        marks.now, marks.answer = marked, answered  # type: ignore[method-assign]
 
     # -- tests.sim.network.End
 
@@ -266,6 +256,25 @@ class SimHub(Process):
     def check(self) -> None:
         for channel in self.router.topics.channels.values():
             cast(RecordedRing, channel.ring).check()
+
+
+class RecordedMarks(Marks):
+    """The judge is told what each mark stands for, and with which one a subscribe is answered."""
+
+    def __init__(self, hub: SimHub, checker: Checker, *args: Any) -> None:
+        super().__init__(*args)
+        self._hub, self._checker = hub, checker
+
+    def now(self) -> int:
+        number = super().now()
+        if (life := self._checker.whole.of_hub.get(self._hub.name)) is not None:  # else it is being restored
+            life.marked(number, waiting=any(channel.pending for channel in self._fan_out.dirty))
+        return number
+
+    def answer(self, peer: int, channels: Sequence[Channel], since: Any, tag: str | None, **more: Any) -> None:
+        super().answer(peer, channels, since, tag, **more)
+        spoke = self._hub.endpoint.wires[peer].spoke.name
+        self._checker.answered(spoke, (tag or "").partition(":")[0], self.life, self.number)
 
 
 class RecordedCalls(CallTable):

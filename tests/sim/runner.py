@@ -1,4 +1,4 @@
-"""One run: a scenario is put on the stage, lived through, brought to rest and judged.
+"""One run: a scenario is set up, lived through, brought to rest and judged.
 
 At the end of the script whatever is down comes up and programs read all they can; then time passes until nothing is
 under way any more. A run that does not come to rest is a livelock, named by who is still busy. Not here: what the judge
@@ -13,6 +13,7 @@ from typing import Any
 
 from broker.config import ScopeConfig
 from broker.protocol.ticket import Ticket
+from broker.protocol.topics.authors import AuthorLimits
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker, Key, lost_numbers
 from tests.sim.gossip import Gossip
@@ -21,9 +22,9 @@ from tests.sim.names import Work
 from tests.sim.network import Network
 from tests.sim.scenario import TOPICS, WITH_NAMES, Action, Rings, Scenario, SpokeSpec, SubSpec, draw
 from tests.sim.spoke import SimSpoke
-from tests.sim.stage import stage
 from tests.sim.store import Disk
 from tests.sim.world import Failure, World
+from tests.unlogged import unlogged
 
 __all__ = ["Run", "run"]
 
@@ -88,6 +89,7 @@ class Run:
             self.asks,
             self.hubs.get(name),
             checker=self.checker,
+            authors=AuthorLimits(*self.scenario.rings.authors),
             dial=self._hub_dials,
             realm=realm,
             disk=(spec := self.scenario.rings.disk) and Disk(spec, self.world.chance("disk", name), self.checker),
@@ -107,6 +109,7 @@ class Run:
             self.checker,
             self.asks,
             life=life,
+            under_way=self.scenario.under_way,
             ticket=self._ticket(*(self.hub_ids[hub] for hub in spec.ticket)),
             dial=self._spoke_dials,
             answerable=self._answerable,
@@ -333,7 +336,7 @@ class Run:
     # -- the course of it
 
     def run(self) -> None:
-        with stage(self.world, self.checker, UNDER_WAY=self.scenario.under_way, **self.scenario.rings.bounds()):
+        with unlogged():
             self._start_hub("h1")
             for spec in self.scenario.spokes:
                 self._start_spoke(spec)

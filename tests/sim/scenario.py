@@ -96,10 +96,7 @@ class Rings:
     disk: DiskSpec | None = None
     topics: int = 100_000
     authors: tuple[int, int, int] = (1_024, 4_096, 64)
-    """MAX_AUTHORS, MAX_SILENT and AT_ONCE of protocol/topics/authors.py."""
-
-    def bounds(self) -> dict[str, int]:
-        return dict(zip(("MAX_AUTHORS", "MAX_SILENT", "AT_ONCE"), self.authors, strict=True))
+    """AuthorLimits of protocol/topics/authors.py."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from broker import _gossip_ext as real
@@ -88,13 +90,14 @@ class SimSpoke(Process):
         asks: Asks,
         *,
         life: int,
+        under_way: int,
         ticket: Ticket,
         dial: Callable[[SimSpoke, str], None],
         answerable: Callable[[SimSpoke], Iterable[tuple[Key, int]]],
     ) -> None:
         super().__init__(gossip.world, name, offset=spec.offset + 10.0 * life, rate=spec.rate)
         self.node_id, self.spec, self.checker = node_id, spec, checker
-        self._dial, self._answerable = dial, answerable
+        self._dial, self._answerable, self._under_way = dial, answerable, under_way
         self.endpoint = SimEndpoint(self, node_id, gossip)
         self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
         self.banned = False
@@ -117,9 +120,12 @@ class SimSpoke(Process):
         self._recorders = recorders(self.world, self.checker)
         self.subscriptions = Subscriptions(control, link.clock)
         self.swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
-        self.publisher = Publisher(link, self.swarms, publication=self._recorders["Publication"])
-        limits = PublicationLimits(unacked_events=self.spec.unacked, retained_events=self.spec.retained)
-        self.publisher._limits = limits
+
+        def publication(topic: str, author: str, epoch: str, given: PublicationLimits) -> Any:
+            limits = replace(given, unacked_events=self.spec.unacked, retained_events=self.spec.retained)
+            return self._recorders["Publication"](topic, author, epoch, limits)
+
+        self.publisher = Publisher(link, self.swarms, publication=publication)
         self.repairs = Repairs(link, self.swarms, self.publisher, open_batch=open_batch)
         self._parts = (self.subscriptions, self.publisher, self.swarms, self.repairs)
         self.calls = Calls(self, self.node_id, asks, self.link.send, control)
@@ -152,10 +158,10 @@ class SimSpoke(Process):
             bound=spec.bound,
             owner=cast(Any, self.subscriptions),
             gap_patience=self.subscriptions.gap_patience,
-            sequences=self._recorders["Sequences"],
+            sequences=partial(self._recorders["Sequences"], limits=SequenceLimits(trackers=spec.sequences)),
+            under_way=self._under_way,
         )
         sequences = cast(RecordedSequences, sub._sequences)
-        sequences._limits = SequenceLimits(trackers=spec.sequences)
         reading = Reading(f"{self.name}/{len(self.subs) + 1}", spec.patterns, since, spec.policy, sequences, sub)
         reading.few = spec.sequences < 100
         if before is not None and since is not spec.since:

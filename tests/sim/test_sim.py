@@ -77,7 +77,7 @@ def test_a_thousand_spokes_are_among_them() -> None:
 
 
 def test_seeds_replay_exactly_in_another_process() -> None:
-    """Where an object lies, and the chance of a module that the stage has left out, are another one there."""
+    """Where an object lies, and any chance that was not passed in, are another one there."""
     digests = "from tests.sim.runner import run; print([run(seed).digest() for seed in range(60)])"
     env = {**os.environ, "PYTHONHASHSEED": "0"}
     command = [sys.executable, "-c", digests]

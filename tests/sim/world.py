@@ -76,7 +76,7 @@ class Process:
         return self.world.now < self.frozen_until
 
     def run(self, action: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Its code runs: the clock and the chance that it sees are its own."""
+        """Its code runs: what the recorders see meanwhile is put down to it."""
         world = self.world
         before, world.current = world.current, self
         try:

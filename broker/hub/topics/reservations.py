@@ -11,6 +11,7 @@ from itertools import count
 from typing import NamedTuple
 
 from broker.clock import Clock
+from broker.hub.part import Agenda, Part
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
@@ -32,11 +33,19 @@ class _Reservation(NamedTuple):
     """What is left of its patience on each."""
 
 
-class Reservations:
+class Reservations(Part):
     """All reservations that are kept."""
 
-    def __init__(self, fan_out: FanOut, readers: Readers, subscriptions: Subscriptions, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(
+        self,
+        fan_out: FanOut,
+        readers: Readers,
+        subscriptions: Subscriptions,
+        agenda: Agenda,
+        clock: Clock,
+        topics: Part,
+    ) -> None:
+        self._agenda, self._clock, self._topics = agenda, clock, topics
         self._fan_out, self._readers, self._subscriptions = fan_out, readers, subscriptions
         self._held: dict[int, _Reservation] = {}
         self._ids = count(-1, -1)
@@ -51,7 +60,7 @@ class Reservations:
         rings do not overwrite what authors refill."""
         self._expected_until = self._clock.monotonic() + seconds
 
-    def opened(self, channel: Channel, now: float) -> None:
+    def topic_opened(self, channel: Channel, now: float) -> None:
         """A topic's first event."""
         if now < self._expected_until:
             self._hold(_Reservation("", self._expected_until, {channel.topic: self._expected_until - now}), now)
@@ -75,6 +84,7 @@ class Reservations:
         if len(self._held) >= MAX_RESERVATIONS:
             self._fan_out.limited("places")
             self._give_up(next(iter(self._held)))
+        self._agenda.touch(self)
         id = next(self._ids)
         self._held[id] = reservation
         for topic, patience in reservation.topics.items():
@@ -95,10 +105,10 @@ class Reservations:
             self._give_up(id)
 
     def tick(self, now: float) -> None:
-        """Gives up the reservations whose time has come."""
+        """Gives up the reservations whose time has come. Other readers may be the ones that are waited for then."""
+        self._agenda.touch(self._topics)
         for id in [id for id, reservation in self._held.items() if reservation.until <= now]:
             self._give_up(id)
 
-    def next_due(self) -> float | None:
-        """When :meth:`tick` has something to do."""
+    def settle(self, now: float) -> float | None:
         return min(reservation.until for reservation in self._held.values()) if self._held else None

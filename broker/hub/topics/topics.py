@@ -19,7 +19,7 @@ from broker.clock import Clock
 from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Agenda, Part
+from broker.hub.part import Agenda, Part, earliest
 from broker.hub.realm.realm import Realm
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -33,7 +33,6 @@ from broker.hub.topics.marks import Marks, Start
 from broker.hub.topics.reservations import Reservations
 from broker.keys import HubState
 from broker.protocol.calls.table import HUB
-from broker.protocol.topics.authors import MAX_AUTHORS
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
@@ -82,6 +81,7 @@ class Topics(Part, Listener):
         send: Callable[[int, str, Any], None],
         on_open: Callable[[Channel], None],
         make_ring: Callable[..., Ring],
+        make_marks: Callable[..., Marks],
     ) -> None:
         self._transport, self.subscriptions, self._realm, self._metrics = transport, subscriptions, realm, metrics
         self._agenda, self._clock = agenda, clock
@@ -119,7 +119,7 @@ class Topics(Part, Listener):
             queue=sessions.queue,
         )
         frame_bytes = config.limits.max_frame_bytes
-        self.marks: Marks = Marks(
+        self.marks: Marks = make_marks(
             transport.node_id,
             self._fan_out,
             self.readers,
@@ -129,7 +129,7 @@ class Topics(Part, Listener):
             clock,
             chance,
         )
-        self.reservations = Reservations(self._fan_out, self.readers, subscriptions, clock)
+        self.reservations = Reservations(self._fan_out, self.readers, subscriptions, agenda, clock, self)
         self.channels = self._fan_out.channels
         self._names = NameIndex()
         """Theirs."""
@@ -205,7 +205,7 @@ class Topics(Part, Listener):
 
     def _announce(self, channel: Channel, key: tuple[str, str], acked: int, seq: int) -> None:
         channel.announced.pop(key, None)
-        if len(channel.announced) >= MAX_AUTHORS:
+        if len(channel.announced) >= channel.ring.authors.limits.current:
             channel.announced.pop(next(iter(channel.announced)))
         # What another hub of the realm has acknowledged, subscribers of this one need not have had.
         channel.announced[key] = (0 if self._realm.shared else acked, acked, seq)
@@ -286,7 +286,7 @@ class Topics(Part, Listener):
             else:
                 channel.group.add(peer)
         if not self.keep(channel, row):
-            self.reservations.opened(channel, now)
+            self.reservations.topic_opened(channel, now)
         self._on_open(channel)
         return channel
 
@@ -434,7 +434,10 @@ class Topics(Part, Listener):
             self.readers.release()
         if self.marks.owed:
             self.marks.pay()
-        return self._next_due(now)
+        due = now + ACK_DELAY if self._fan_out.ack_due else self.marks.due()
+        for channel in self.readers.channels:
+            due = earliest(due, channel.ring.next_deadline())
+        return due
 
     def subscribe(
         self,
@@ -620,21 +623,9 @@ class Topics(Part, Listener):
 
     def tick(self, now: float) -> None:
         """Patience that has run out, and acknowledgements that have waited."""
-        self.reservations.tick(now)
         for channel in list(self.readers.channels):
             self._fan_out.mind(channel)
             self._fan_out.released(channel)
         for channel in list(self._fan_out.ack_due.values()):
             self._fan_out.send_acks(channel)
         self.marks.tick(now)
-
-    def _next_due(self, now: float) -> float | None:
-        """When :meth:`tick` is due."""
-        first = now + ACK_DELAY if self._fan_out.ack_due else None
-        for due in (self.reservations.next_due(), self.marks.due()):
-            if due is not None:
-                first = due if first is None else min(first, due)
-        for channel in self.readers.channels:
-            if (due := channel.ring.next_deadline()) is not None:
-                first = due if first is None else min(first, due)
-        return first
