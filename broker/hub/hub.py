@@ -31,6 +31,8 @@ from broker.errors import BindError, ConfigError, TicketError, Unreachable
 from broker.hub.http import serve_http
 from broker.hub.metrics.extension import RTT_BUCKETS
 from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
+from broker.hub.names.names import KIND as NAME
+from broker.hub.names.part import ONE_HUB
 from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
@@ -204,9 +206,11 @@ class Hub:
         self._stack.push_async_callback(web.transport.aclose)
         metrics.registry.register(web)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
-        realm = await self._realm(endpoint)
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
-        realm.one_store = isinstance(store.store, RedisStore)
+        one_store = isinstance(store.store, RedisStore)
+        named = any(kind == NAME and key for kind, key in store.state.records)
+        realm = await self._realm(endpoint, alone=named and not one_store)
+        realm.one_store = one_store
         router = self._router = HubRouter(
             config,
             Both(endpoint, web.transport) if config.http else endpoint,
@@ -270,7 +274,7 @@ class Hub:
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
-    async def _realm(self, endpoint: ext.Endpoint) -> Realm:
+    async def _realm(self, endpoint: ext.Endpoint, *, alone: bool) -> Realm:
         """This hub's own, or the one that it joins: then it waits for a hub of that realm, the first time. Only other
         hubs show that it has joined: it may have been killed on the way, or have run alone before."""
         config = self.config
@@ -290,6 +294,8 @@ class Hub:
                 "give this hub an empty directory to join, or that hub its former one, or leave --join out",
                 key="join",
             )
+        if alone:
+            raise ConfigError(f"this hub has names, and {ONE_HUB}", key="join")
         own = Ticket(node_id=self.node_id, addrs=tuple(endpoint.addrs()), relays=tuple(config.relays))
         detail = await join_realm(endpoint, ticket, own)
         return Realm.given(config.data, self.node_id, detail)

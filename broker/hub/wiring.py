@@ -148,7 +148,7 @@ class HubRouter(Router):
 
         # Names, presence and wills.
         author = Author(transport.node_id, topics, chance, config.topics.most_topics)
-        names = self.names = Names(config, topics.kept, author, agenda, clock, chance)
+        names = self.names = Names(config, topics, author, agenda, clock, chance)
         self.dealers = Dealers(names, sessions, agenda)
         if not realm.one_store:  # there a lease says which hub deals
             self.dealers.begin()

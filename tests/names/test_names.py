@@ -396,6 +396,9 @@ async def test_names_and_a_second_hub_exclude_each_other(tmp_path):
         await handle(admin, 0)
         with pytest.raises(BrokerError, match="Redis"):
             await a_hub(data=tmp_path / "late", join=realm_ticket(hub)).__aenter__()
+    async with a_hub(data=tmp_path / "other") as hub:
+        with pytest.raises(BrokerError, match="this hub has names"):
+            await a_hub(data=tmp_path / "named", join=realm_ticket(hub)).__aenter__()
 
 
 async def test_open_events_and_members_are_bounded(monkeypatch):

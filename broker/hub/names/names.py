@@ -21,7 +21,8 @@ from broker.errors import CallError, TopicError, ValidationFailed
 from broker.hub.names.author import Author
 from broker.hub.part import Agenda, Part, earliest
 from broker.hub.store import Run
-from broker.hub.store.kept import Kept, KeptTopic, Listener
+from broker.hub.store.kept import KeptTopic, Listener
+from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode
 from broker.protocol.names.dealing import Rules, Seat
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, work_frames
@@ -83,9 +84,10 @@ class Names(Part, Listener):
     """It deals between `start` and `stop`."""
 
     def __init__(
-        self, config: HubConfig, kept: Kept, author: Author, agenda: Agenda, clock: Clock, chance: Random
+        self, config: HubConfig, topics: Topics, author: Author, agenda: Agenda, clock: Clock, chance: Random
     ) -> None:
-        self._kept, self._author, self._agenda, self._clock, self._chance = kept, author, agenda, clock, chance
+        self._kept, self._covered = topics.kept, topics.covered
+        self._author, self._agenda, self._clock, self._chance = author, agenda, clock, chance
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
         self._store = ""
@@ -98,7 +100,7 @@ class Names(Part, Listener):
         self._reported: dict[_Member, None] = {}
         self._committing: dict[_Member, int] | None = None
         """The reports that the commit under way answers."""
-        kept.listen(self)
+        self._kept.listen(self)
 
     def __len__(self) -> int:
         return len(self._all)
@@ -227,7 +229,7 @@ class Names(Part, Listener):
         self._unwritten.pop(served, None)
 
     def _topics(self, name: Name) -> list[KeptTopic]:
-        return [one for topic, one in self._kept.topics.items() if _follows(name, topic)]
+        return [one.kept for one in self._covered(name.patterns) if one.kept and _follows(name, one.topic)]
 
     def _catch_up(self, served: _Served) -> None:
         name = served.name

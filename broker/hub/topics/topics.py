@@ -369,7 +369,7 @@ class Topics(Part, Listener):
         return channel.kept is not None
 
     def _wanted(self, pattern: str) -> None:
-        for channel in self._covered([pattern]):
+        for channel in self.covered([pattern]):
             self.keep(channel)
 
     def writing(self) -> None:
@@ -462,7 +462,7 @@ class Topics(Part, Listener):
             else:
                 self._pauses.remove(peer, pattern)
                 taken.append(pattern)
-        covered = self._covered(taken)
+        covered = self.covered(taken)
         for channel in covered:
             self._fan_out.flush(channel)
         if begins:
@@ -478,7 +478,7 @@ class Topics(Part, Listener):
             self._start(channel, peer, start)
         return refused
 
-    def _covered(self, patterns: Sequence[str]) -> list[Channel]:
+    def covered(self, patterns: Sequence[str]) -> list[Channel]:
         """The channels that valid patterns match. Of many patterns each could match all topics: then one pass over the
         topics finds them."""
         if len(patterns) <= FEW_PATTERNS:
@@ -560,7 +560,7 @@ class Topics(Part, Listener):
         gone = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
         for pattern in gone:
             self._pauses.remove(peer, pattern)
-        for channel in self._covered(gone):
+        for channel in self.covered(gone):
             self._fan_out.flush(channel)
             if peer not in self.subscriptions.match(channel.topic):
                 self.readers.leave(channel, peer)
@@ -573,13 +573,13 @@ class Topics(Part, Listener):
         known = set(patterns).intersection(self.subscriptions.patterns(peer))
         for pattern in known:
             self._pauses.add(peer, pattern, ANY)
-        for channel in self._covered(list(known)):
+        for channel in self.covered(list(known)):
             self._look_again(channel, peer)
 
     def resume(self, peer: int, patterns: Sequence[str], tag: str | None = None) -> None:
         """It goes on from where it was. With a ``tag`` it is told when it has read what was held back."""
         gone = [pattern for pattern in patterns if self._pauses.remove(peer, pattern)]
-        for channel in self._covered(gone):
+        for channel in self.covered(gone):
             self._look_again(channel, peer)
         if tag is not None:
             self.marks.owe(peer, tag)
