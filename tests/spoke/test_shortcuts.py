@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import count
@@ -15,6 +16,8 @@ from broker.errors import AccessDenied, CallError, CallTimeout, FrameError, HubA
 from broker.protocol.wire import CloseCode
 from broker.spoke.direct import shortcuts
 from broker.spoke.direct.shortcuts import OFTEN
+from broker.spoke.link.connections import Connections
+from broker.spoke.link.link import GOODBYE
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
 from tests.spoke.directly import Shop, cut, link, links, two
 
@@ -134,12 +137,18 @@ async def test_where_there_is_to_be_none_nobody_is_dialled(why, monkeypatch):
 
 async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone(monkeypatch):
     monkeypatch.setattr(shortcuts, "FIRST_REST", 100.0)
-    monkeypatch.setattr(shortcuts, "DIAL_TIMEOUT", 0.3)
-    monkeypatch.setattr("broker.spoke.link.connections.Connections.dial", lambda *_, **__: 1)
-    async with two(direct=False) as all:
-        for _ in range(3):
-            await stays_at_the_hub(all.asks)
-        assert Numbers(all.hub)("grants_issued_total") == 1
+    monkeypatch.setattr(shortcuts, "DIAL_TIMEOUT", 1.0)
+    with socket.socket(type=socket.SOCK_DGRAM) as mute:
+        mute.bind(("127.0.0.1", 0))
+        dial, there, waits = Connections.dial, [f"127.0.0.1:{mute.getsockname()[1]}"], []
+        monkeypatch.setattr(Connections, "dial", lambda self, host, id, *_, **more: dial(self, host, id, there, **more))
+        async with two(direct=False) as all:
+            for _ in range(3):
+                await stays_at_the_hub(all.asks)
+            assert Numbers(all.hub)("grants_issued_total") == 1
+            bound = all.asks._link._bound
+            all.asks._link._bound = bound._replace(close=lambda seconds: waits.append(seconds) or bound.close(seconds))
+    assert waits == [GOODBYE], "nor is the end of the program held up"
 
 
 async def test_a_second_offerer_gets_its_share_and_the_rest_goes_on_directly():

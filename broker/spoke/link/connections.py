@@ -6,6 +6,7 @@ Not here: why anybody is let in (incoming.py), the hub's own connection (link.py
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, Protocol
@@ -19,6 +20,8 @@ __all__ = ["Connections", "Host"]
 
 FIRST_WORD: Final = 10.0
 """Seconds for a stranger to say why it comes."""
+DRAINS: Final = 4.0
+"""Seconds for which QUIC keeps a handshake that had no answer."""
 
 NO_REASON: Final = (
     "this NodeId is not one of the hubs that may dial this spoke, and brings no secret of its ticket nor anything else "
@@ -54,6 +57,12 @@ class Connections:
         self._transport, self.incoming, self._clock, self._chance = transport, incoming, clock, chance
         self._hosts: dict[int, Host] = {}
         self._dials: dict[int, Host] = {}
+        self._failed_at = -math.inf
+
+    @property
+    def unanswered(self) -> bool:
+        """Whether a goodbye would wait for somebody who was dialled and has not answered."""
+        return bool(self._dials) or self._clock.monotonic() < self._failed_at + DRAINS
 
     # What hosts do.
 
@@ -128,6 +137,7 @@ class Connections:
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         if (host := self._dials.pop(token, None)) is not None:
+            self._failed_at = self._clock.monotonic()
             host.dial_failed(token, kind, code, message)
 
     def _show_out(self, conn: int) -> None:

@@ -203,7 +203,8 @@ class Link:
                 return  # another close (run's own, say) ended meanwhile
             self._bound = self.transport = self.endpoint = None
             bound.detach()
-            bound.close(2.0 if self.connects else GOODBYE)  # nobody to tell: QUIC waits for a hub that never answered
+            # QUIC would wait all the time that it is given for whoever has never answered.
+            bound.close(2.0 if self.connects and not self.others.unanswered else GOODBYE)
             self._forget()
 
     def hurry(self) -> None:
