@@ -238,7 +238,8 @@ class TopicSwarm(Intake):
             self._again[key] = None
             self._swarms.touched(self)
             return
-        if seq > newest + 1 and key not in self._heard and not self._swarms.members.gossips(peer):
+        skips = seq > newest + 1 and key not in self._heard and not self._swarms.realm.one_store
+        if skips and not self._swarms.members.gossips(peer):
             self._take(key, self.sequences.lost(self.topic, author, epoch, newest + 1, seq - 1, now), now)
         if not self._is_named((self.topic, author, epoch, seq), frame):
             why = f"event {seq} is not the one that its author's batch names by its hash"
@@ -332,7 +333,7 @@ class TopicSwarm(Intake):
         self.pacing.forget(key)
         if gossiped:
             self._hear(key, gossiped)
-        self.sequences.begin(self.topic, author, epoch, first, now)
+        self.sequences.begin(self.topic, author, epoch, 1 if self._swarms.realm.one_store else first, now)
         self._swarms.members.publishes(self, peer, author, now)
         if first > self.top(key):
             self.excuse(key, peer)

@@ -61,17 +61,29 @@ class Copier:
         # Without that run its places may have begun anew.
         if (last := self._last.get(key)) and [last] == list(map(_which, await other.read(topic, last[0] - 1, None, 1))):
             place = last[0]
+        whole = True
         while place < end and (runs := await other.read(topic, place, None)):
+            whole &= sum(run.events for run in runs) == runs[-1].end - place
             if lacking := [run for run in runs if await self._lacks(run)]:
                 if not (runs := await other.read(topic, lacking[0].place, AT_ONCE)):
-                    return
+                    break
                 for run in self._kept.checked(runs):
+                    whole &= bool(run.frames)
                     if run.frames and await self._lacks(run):
                         self._take(run)
             place, self._last[key] = runs[-1].end, _which(runs[-1])
             self._kept.put(KIND, key, self._last[key])
             if lacking:
                 await stored(self._kept)
+        if not whole or place < end:
+            await self._mind_gaps(other, topic, end)
+
+    async def _mind_gaps(self, other: History, topic: str, end: int) -> None:
+        """It has lost runs before they were looked at. Where they ended a sequence, no later number shows that."""
+        _, sequences = await other.snapshot(topic)
+        newest = self._topics.own_channel(topic).ring.newest
+        if any(one.place < end and one.newest > newest(*key) for key, one in sequences.items()):
+            self._topics.marks.missed(topic)
 
     async def _lacks(self, run: Run) -> bool:
         if (topic := self._kept.topics.get(run.topic)) is None:

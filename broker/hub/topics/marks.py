@@ -144,8 +144,16 @@ class Marks:
     def ended(self, channel: Channel) -> None:
         """A topic is ended for room; maybe once more, and with nothing new in it."""
         self.now()
-        self._ended[channel.topic] = max(self._ended.pop(channel.topic, -1), channel.ring.spoke - 1)
-        changed = [channel.topic]
+        self._forget(channel.topic, channel.ring.spoke - 1)
+
+    def missed(self, topic: str) -> None:
+        """Another hub had events of it that this one will never know."""
+        self._number = self.now() + 1
+        self._forget(topic, self._number - 1)
+
+    def _forget(self, name: str, mark: int) -> None:
+        self._ended[name] = max(self._ended.pop(name, -1), mark)
+        changed = [name]
         if len(self._ended) > MAX_ENDED:
             changed.append(next(iter(self._ended)))
             self._forgot = max(self._forgot, self._ended.pop(changed[-1]))
