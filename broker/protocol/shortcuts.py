@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from pydantic import Field, StrictInt
 
@@ -25,6 +25,8 @@ class ShortcutWanted(Shape):
     TYPE = "hub.shortcut"
     ref: Tag
     operation: str
+    addrs: Any = None
+    relays: Any = None
 
 
 @dataclass(frozen=True)

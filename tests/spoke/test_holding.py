@@ -12,6 +12,7 @@ import pytest
 
 from broker.clock import SystemClock
 from broker.protocol.gossip.holding import MOST, SLACK
+from broker.protocol.messages import Ack
 from broker.protocol.registration import Registration
 from broker.spoke.part import Welcome
 from broker.spoke.topics.publisher import Published, Publisher
@@ -65,7 +66,7 @@ class Author:
         return place
 
     async def acknowledge(self, place: Published) -> None:
-        self.publisher.acknowledged(TOPIC, place.epoch, place.seq, 512)
+        self.publisher.on_ack(Ack(TOPIC, place.epoch, place.seq, 512).to_json())
         await asyncio.sleep(0)
 
     async def is_late(self) -> Published:

@@ -348,6 +348,8 @@ class Sequences(Generic[T]):
 
     def next_due(self) -> float | None:
         """When `wanted` and `expire` have something to do."""
+        if not self._open:  # it is asked after each batch
+            return None
         return min((due for one in self._open.values() if (due := one.due()) is not None), default=None)
 
     # -- the truth

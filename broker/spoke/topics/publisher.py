@@ -145,7 +145,9 @@ class Publisher(Part):
         self._raise_refused()
         if not settled:
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
-        self._raise_too_large()
+        if self._too_large is not None:
+            error, self._too_large = self._too_large, None
+            raise error
 
     async def finish(self) -> None:
         """Takes no more events, and returns when the hub has acknowledged those that it took."""
@@ -157,11 +159,6 @@ class Publisher(Part):
         if self._store_fails is not None:
             message += f"\nthe hub's store fails: {self._store_fails.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
-
-    def _raise_too_large(self) -> None:
-        if self._too_large is not None:
-            error, self._too_large = self._too_large, None
-            raise error
 
     def _raise_refused(self) -> None:
         for box in self._boxes.open:
@@ -206,19 +203,17 @@ class Publisher(Part):
 
     def on_ack(self, detail: Any) -> None:
         said = Ack.read(detail)
-        self.acknowledged(said.topic, said.epoch, said.seq, said.window and max(0, said.window))
-
-    def acknowledged(self, topic: str, epoch: str, seq: int, window: int | None = None) -> None:
-        box = self._boxes.get(topic)
-        if box is None or epoch != box.publication.epoch:
+        box, seq, window = self._boxes.get(said.topic), said.seq, said.window and max(0, said.window)
+        if box is None or said.epoch != box.publication.epoch:
             return
         if not box.live:
             self._resume(box, seq)
         box.window = window
-        box.holding.acknowledged(seq, self._clock.monotonic())
+        if box.by_swarm:
+            box.holding.acknowledged(seq, self._clock.monotonic())
         if box.publication.ack(seq) or window == 0:  # 0: it has heard all that it let go, and others have not
             box.acked_at = self._clock.monotonic()
-            if self._store_fails is not None and self._store_fails.about == topic:
+            if self._store_fails is not None and self._store_fails.about == said.topic:
                 self._store_fails = None
         self._room_made(box)
         if box.by_swarm or box.held_from is not None:
