@@ -43,7 +43,7 @@ CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
 API_SINCE := c1526ad
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := faketime iproute2 nats-server nftables openssl prometheus redis-server valgrind
+SYSTEM_PACKAGES := chromium faketime iproute2 nats-server nftables openssl prometheus redis-server valgrind
 
 # --- Set-up: three stamps, each rebuilt only when what it depends on has changed -----------------------------------
 
@@ -185,7 +185,8 @@ wheels: $(WHEELS_STAMP)  ## An sdist and a manylinux wheel for PyPI, checked and
 	MAKEFLAGS= .venv/bin/python -m scripts.wheels --repository '$(REPOSITORY)' $(ARGS)
 
 .PHONY: pictures
-pictures: setup system-packages $(PICTURES_STAMP)  ## Draw what the dashboards show of a testbed into docs/images (2 min)
+pictures: setup system-packages $(PICTURES_STAMP)  ## Draw the console and the dashboards into docs/images (4 min)
+	.venv/bin/python -m scripts.console_pictures
 	.venv/bin/python -m grafana.pictures $(ARGS)
 
 .PHONY: sim

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import kept, line, transports
+from benchmarks.console import measure as measure_console
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
@@ -23,7 +24,19 @@ from benchmarks.report import goals, machine, markdown
 from benchmarks.servers import OURS, certificates
 
 RESULTS = Path(__file__).parent / "results"
-FIGURES = ("calls", "direct", "fanout", "native", "cost", "memory", "scrape", "kept", "transports", "instructions")
+FIGURES = (
+    "calls",
+    "direct",
+    "fanout",
+    "native",
+    "cost",
+    "memory",
+    "scrape",
+    "kept",
+    "transports",
+    "console",
+    "instructions",
+)
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
 LINE = "line"
@@ -82,6 +95,8 @@ def main(
                 asyncio.run(kept.measure(files, Path(directory), rounds, scale, tell))
             if LINE in chosen:
                 asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
+            if "console" in chosen:
+                asyncio.run(measure_console(spokes, rounds, tell))
             if "transports" in chosen:
                 asyncio.run(transports.measure(files, Path(directory) / "log", rounds, tell))
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))

@@ -14,6 +14,7 @@ from typing import Any
 
 import psutil
 
+from benchmarks.console import goals as console_goals
 from benchmarks.gossip_goals import READERS, gossip_rows
 from benchmarks.instructions import instruction_rows
 from benchmarks.kept import goals as kept_goals
@@ -108,7 +109,7 @@ NAMES = {
 
 def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     """(what, goal, reached, ratio) for each of the goals that the run has figures for."""
-    rows = [*line_goals(figures), *kept_goals(figures)]
+    rows = [*line_goals(figures), *kept_goals(figures), *console_goals(figures)]
 
     def compare(
         what: str, goal: str, key: str, least: bool, bound: float, peer: str, figure: str, **context: Any

@@ -18,6 +18,7 @@ from tests.builds import alone
 ROOT = Path(__file__).resolve().parent.parent
 MAX_WHEEL_BYTES = 10 * 1024 * 1024
 PLACE = "https://git.example.org/team/broker"
+CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 
@@ -33,7 +34,7 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     needed = {"pyproject.toml", "README.md", "gossip_ext/Cargo.lock", "gossip_ext/src/lib.rs", "broker/py.typed"}
-    assert sorted(needed - names) == []
+    assert sorted((needed | CONSOLE) - names) == []
     assert sorted(name for name in names if name.startswith("tests/") or name.endswith((".so", ".pyc"))) == []
 
 
@@ -51,7 +52,7 @@ def test_make_wheels_gives_what_pypi_takes(tmp_path: Path) -> None:
         names, metadata = archive.namelist(), archive.read("iroh_broker-0.1.0.dist-info/METADATA").decode()
         assert source.extractfile("iroh_broker-0.1.0/PKG-INFO").read().decode() == metadata
     assert {name.partition("/")[0] for name in names} == {"broker", "iroh_broker-0.1.0.dist-info"}
-    assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed"} <= set(names)
+    assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed", *CONSOLE} <= set(names)
     assert f"Project-URL: Source, {PLACE}\n" in metadata
     assert f"]({PLACE}/blob/" in metadata
 

@@ -136,7 +136,8 @@ class LiveView(View):
 
     async def begin(self) -> None:
         # Above what is drawn again, in one piece: a ticket is there to be copied.
-        self.live.console.print(Text("\n".join([*self._addresses(), ""])), soft_wrap=True)
+        link = f"console  {self._hub.console_link() or 'off'}"
+        self.live.console.print(Text("\n".join([*self._addresses(), link, ""])), soft_wrap=True)
 
     def _draw(self) -> Group:
         hint = Text(

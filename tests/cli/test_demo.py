@@ -92,7 +92,7 @@ def test_a_demo_on_a_terminal() -> None:
     status, shown = on_terminal("demo", "--spokes", 2, "--seconds", 3, *FREE, env=environment())
     assert status == 0
     assert "\x1b[" in shown
-    for word in ("ticket", "hub1", "/metrics", "host.host-2.load", "host.memory", "complete", "p50"):
+    for word in ("ticket", "hub1", "/metrics", "/#invite=", "host.host-2.load", "host.memory", "complete", "p50"):
         assert word in shown
     assert "Traceback" not in shown
 

@@ -10,6 +10,7 @@ import pytest
 from broker.hub.console import watch
 from broker.hub.console.health import RULES, Health
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
+from broker.hub.metrics.names import FAMILIES, NameMetrics
 from tests.rig import a_hub, a_peer, until
 
 
@@ -140,3 +141,28 @@ def test_rates_and_readiness():
         seen = health.look(now, now)
     assert seen["figures"]["published"] == [5, 20]
     assert [one["summary"] for one in seen["alerts"]] == ["draining"]
+
+
+async def test_alerts_of_the_store(tmp_path):
+    async with a_hub(data=tmp_path) as hub:
+        health, kept = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.kept
+        health.look(0, 0)
+        kept.errors += 1
+        kept.commits.add(2.0)
+        kept.retention.removed["room"] += 1
+        assert [one["name"] for one in health.look(1, 1)["alerts"]] == ["StoreFails", "StoreSlow", "StoreFull"]
+
+
+@pytest.mark.parametrize(
+    ("key", "name"),
+    [("lost", "NameLoses"), ("aged", "NameNearLoss"), ("waiting", "NameUnattended"), ("dead", "DeadLetters")],
+)
+def test_alerts_of_names(key, name):
+    registry, row = HubMetrics().registry, dict.fromkeys(FAMILIES, 0)
+    busy = {**row, "connected": 1, "waiting": 9}
+    registry.register(NameMetrics(lambda: {"mail": row, "busy": busy}))
+    health = Health(registry.collect, lambda: None)
+    health.look(0, 0)
+    row[key] = 1
+    health.look(10, 10)
+    assert [one["name"] for one in health.look(310, 310)["alerts"]] == [name]

@@ -44,7 +44,7 @@ RULES: Final = (
     Rule(
         "EventsLost", "page", 0,
         lambda _, grown: grown["lost"] and f"{grown['lost']:,.0f} events lost in three minutes",
-        "They left the hub's memory before a subscriber read them. Make it faster, or raise topics.ring_events.",
+        "They were gone before a subscriber read them. Make it faster, or raise topics.keep or topics.ring_events.",
         "spokes",
     ),
     Rule(
@@ -105,6 +105,53 @@ RULES: Final = (
         "Lower topics.log_bytes_total, and look for spokes with long queues.",
         "spokes",
     ),
+    Rule(
+        "StoreFails", "page", 0,
+        lambda _, grown: grown["store_errors"] and "the store fails",
+        "While commits fail nothing kept is acknowledged. The log says why; give the disk room, and the hub goes on.",
+    ),
+    Rule(
+        "StoreSlow", "warn", 0,
+        lambda now, grown: (now["commit_age"] > 1 or grown["slow_commits"] > 0.01 * grown["commits"])
+        and "commits take over a second",
+        "Publishers wait for the disk. Look at who else uses it, or stop keeping the busiest topics (topics.keep).",
+        "topics",
+    ),
+    Rule(
+        "StoreFull", "warn", 0,
+        lambda _, grown: grown["evicted"] and f"{grown['evicted']:,.0f} events removed early, for lack of room",
+        "The hub has met store.bytes, store.free_bytes or topics.most_topics.",
+        "topics",
+    ),
+    Rule(
+        "ClockJumped", "warn", 0,
+        lambda now, _: now["clock_jumped"] and "the hub's clock has jumped",
+        "Set it right within a day and before a restart: then the hub believes it, and removes what seems too old.",
+    ),
+    Rule(
+        "NameLoses", "page", 0,
+        lambda _, grown: grown["name_lost"] > 0 and f"names lost {grown['name_lost']:,.0f} events in three minutes",
+        "They were removed or expired before a member handled them. Add members, or raise topics.keep.",
+        "topics",
+    ),
+    Rule(
+        "NameNearLoss", "page", 0,
+        lambda now, _: now["aged"] > 0.5 and f"a name's oldest event has used {now['aged']:.0%} of its time",
+        "It will be removed unhandled. Add members, or raise topics.keep.",
+        "topics",
+    ),
+    Rule(
+        "NameUnattended", "warn", 300,
+        lambda now, _: now["unattended"] and f"{now['unattended']:,.0f} events wait for names without a member",
+        "Start their workers. A name that nobody needs any more is forgotten with “broker name”.",
+        "topics",
+    ),
+    Rule(
+        "DeadLetters", "warn", 0,
+        lambda _, grown: grown["dead"] > 0 and f"{grown['dead']:,.0f} events given up after their last try",
+        "Mend the handler, then have them tried again with “broker name”.",
+        "topics",
+    ),
 )  # fmt: skip
 
 
@@ -160,8 +207,9 @@ class Health:
 
         def above(name: str, edge: str) -> float:
             buckets = self.by("le", name)
-            return buckets["+Inf"] - buckets[edge]
+            return buckets["+Inf"] - buckets[edge] if buckets else 0
 
+        members, waiting = self.by("name", "broker_name_members"), self.by("name", "broker_name_waiting")
         return {
             "at": now,
             **{what: total(f"broker_events_{what}") for what in ("published", "delivered", "lost", "dropped")},
@@ -177,6 +225,16 @@ class Health:
             "refused": total("broker_refused"),
             "errors": total("broker_protocol_errors"),
             "memory": total("process_resident_memory_bytes"),
+            "store_errors": total("broker_store_errors") + total("broker_store_damaged"),
+            "commit_age": total("broker_store_commit_age_seconds"),
+            "commits": total("broker_store_commit_seconds", "_count"),
+            "slow_commits": above("broker_store_commit_seconds", "1.0"),
+            "evicted": self.by("why", "broker_store_removed").get("room", 0),
+            "clock_jumped": total("broker_store_clock_jumped"),
+            "name_lost": total("broker_name_lost"),
+            "dead": total("broker_name_dead"),
+            "aged": max(self.by("name", "broker_name_aged_ratio").values(), default=0),
+            "unattended": sum(count for name, count in waiting.items() if not members[name]),
         }
 
     def _judge(self, rule: Rule, summary: str | float, now: float, time: float) -> None:

@@ -53,7 +53,7 @@ function inviting(hub, refresh) {
     const { ticket, secret } = await hub.call("hub.invite", { scopes: scopes.value.match(/[^\s,]+/g), ttl: +ttl.value });
     return [
       h("p.good", "It admits one NodeId, and is shown only now."),
-      labelled("Link", "for a browser", toCopy(new URL(`#invite=${secret}`, location).href)),
+      labelled("Link", "for another browser: in this one its scopes would replace yours", toCopy(new URL(`#invite=${secret}`, location).href)),
       labelled("Ticket", "for a program", toCopy(ticket)),
     ];
   }

@@ -106,8 +106,8 @@ class Subscription {
   #held = 0; #link; #since; #marks; #match; #unsure; #forgot; #last;
   constructor(link, patterns, since) {
     for (const one of patterns.length ? patterns : [""]) check(one, PATTERN, "BAD_PATTERN");
-    if (since != null && since !== "start" && !(Number.isSafeInteger(since) && since >= 0)) {
-      throw failure("VALIDATION_ERROR", 'since is "start" or a seq');
+    if (since != null && !["start", "last"].includes(since) && !(Number.isSafeInteger(since) && since >= 0)) {
+      throw failure("VALIDATION_ERROR", 'since is "start", "last" or a seq');
     }
     const regex = one => one.replaceAll(".", "\\.").replaceAll("*", "[^.]+").replace(">", ".+");
     this.#match = new RegExp(`^(${patterns.map(regex).join("|")})$`);
@@ -299,7 +299,7 @@ class Hub extends EventTarget {
   /** Offers `handler(input, {identity, signal})`. A generator is a stream. */
   operation(id, handler, about) {
     check(id, TOPIC, "VALIDATION_ERROR");
-    const kind = /Generator/.test(handler.constructor.name) ? "subscription" : "query";
+    const kind = /Generator/.test(handler.constructor.name) ? "subscription" : "mutation";
     this.#operations.set(id, { kind, ...about, id, handler });
     this.#send("hub.register", this.#registration());
   }
@@ -322,7 +322,7 @@ class Hub extends EventTarget {
     } finally { this.#answers.delete(requestId); }
   }
 
-  /** @param {string | string[]} patterns @param {{since?: "start" | number}} options */
+  /** @param {string | string[]} patterns @param {{since?: "start" | "last" | number}} options */
   subscribe(patterns, { since } = {}) {
     if (this.state === "closed") throw this.error;
     const one = new Subscription(this.#link, [patterns].flat(), since);
@@ -332,14 +332,14 @@ class Hub extends EventTarget {
   }
 
   /** Resolves when the hub has the event. */
-  async publish(topic, detail) {
+  async publish(topic, detail, { key } = {}) {
     if (this.state === "closed") throw this.error;
     check(topic, TOPIC, "BAD_TOPIC");
     const boxes = this.#outboxes;
     const box = boxes.get(topic) ?? { epoch: random(), seq: 0, acked: 0, sent: 0, kept: [] };
     if (!box.seq && boxes.size >= KEPT) boxes.delete([...boxes].find(([, one]) => one.acked === one.seq)?.[0]);
     if ((box.seq ? box.seq - box.acked : boxes.size) >= KEPT) throw retryable("too many events wait for the hub");
-    const meta = { author: this.nodeId, epoch: box.epoch, seq: box.seq + 1, ts: Date.now() };
+    const meta = { author: this.nodeId, epoch: box.epoch, seq: box.seq + 1, ts: Date.now(), key };
     const text = this.#encode(topic, detail, meta);
     boxes.set(topic, box);
     let timer;
@@ -351,7 +351,7 @@ class Hub extends EventTarget {
   }
   #pump(box) {
     while (this.state === "open" && box.sent < Math.min(box.seq, box.acked + CREDIT)) {
-      this.#socket.send(box.kept.at(box.sent++ - box.seq).text);
+      this.#write(box.kept.at(box.sent++ - box.seq).text);
     }
   }
   #acked({ topic, epoch, seq }) {
@@ -450,7 +450,7 @@ class Hub extends EventTarget {
     const signature = token || hex(await crypto.subtle.sign("Ed25519", this.#key, text));
     const login = token ? { token } : { id: this.nodeId, host, signature };
     this.hubId = hub;
-    socket.send(this.#encode("hub.register", { ...this.#registration(), login, invite }));
+    this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite }), socket);
   }
   #up({ maxFrameBytes }) {
     [this.state, this.error, this.#limit, this.#tries] = ["open", null, maxFrameBytes, 0];
@@ -499,7 +499,10 @@ class Hub extends EventTarget {
     return text;
   }
   #send(type, detail) {
-    if (this.state === "open") this.#socket.send(this.#encode(type, detail));
+    if (this.state === "open") this.#write(this.#encode(type, detail));
+  }
+  #write(text, socket = this.#socket) {
+    if (socket.readyState === socket.OPEN) socket.send(text);
   }
   #sendUnwanted(type, patterns, others) {
     const topics = patterns.filter(pattern => !others.some(one => one.patterns.includes(pattern)));

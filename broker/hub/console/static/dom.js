@@ -61,6 +61,7 @@ export const numbers = (title, key, text = count, alarm = "") =>
   ({ title, value: row => row[key], text, kind: "number", tone: row => (row[key] ? alarm : "dim") });
 export const nodeIds = { title: "NodeId", value: row => row.node_id, text: short, kind: "mono", width: 1.2, href: row => link("access", row.node_id) };
 
+const AT_FIRST = 100; // rows of a table; searching and sorting take in all
 const words = new Intl.Collator("en", { numeric: true });
 const compare = (a, b) => (typeof (a ?? b) === "string" ? words.compare(a ?? "", b ?? "") : (a ?? -1) - (b ?? -1));
 
@@ -69,7 +70,7 @@ const compare = (a, b) => (typeof (a ?? b) === "string" ? words.compare(a ?? "",
  * A column is `{title, value(row), text?(value), tone?(row), href?(row), kind?, width?}`.
  */
 export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
-  let entries, order = (a, b) => rank(b) - rank(a) || compare(columns[0].value(a), columns[0].value(b));
+  let entries, most = AT_FIRST, order = (a, b) => rank(b) - rank(a) || compare(columns[0].value(a), columns[0].value(b));
   const heads = columns.map(({ title, value, kind }, at) => {
     function onclick() {
       const down = heads[at].ariaSort ? heads[at].ariaSort === "ascending" : kind === "number";
@@ -81,14 +82,20 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     return h(kind === "number" ? ".number" : "", { role: "columnheader" }, h("button", { onclick }, title));
   });
   const body = h("", { role: "rowgroup" }), note = h("p", "Asking the hub…"), fill = rows(body, () => tableRow(columns));
-  const element = h(".table", h("", { role: "table", ariaLabel }, h(".row.head", { role: "row" }, heads), body), note);
+  function showMore() {
+    most *= 10;
+    draw();
+  }
+  const more = h("button.more", { hidden: true, onclick: showMore });
+  const element = h(".table", h("", { role: "table", ariaLabel }, h(".row.head", { role: "row" }, heads), body), more, note);
   element.style.setProperty("--columns", columns.map(({ width = 1 }) => `${width}fr`).join(" "));
   function draw() {
     if (!entries) return;
     const wanted = search?.value.trim().toLowerCase();
     const has = row => columns.some(({ value }) => value(row)?.toLowerCase?.().includes(wanted));
     const found = [...entries].filter(([, row]) => !wanted || has(row));
-    fill(found.sort((a, b) => order(a[1], b[1])));
+    fill(found.sort((a, b) => order(a[1], b[1])).slice(0, most));
+    set(Object.assign(more, { hidden: found.length <= most }), `${count(most)} of ${count(found.length)}. Show more`);
     const cut = entries.cut ? `Only the first ${count(entries.size)} are here; “broker ls” lists all.` : "";
     set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty));
   }

@@ -24,7 +24,7 @@ export function now({ watch }) {
     },
   });
   watch("departures", { show: all => left.show([...all].slice(-5)), fail: left.fail });
-  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Left last"), left];
+  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Who left last"), left];
 }
 
 function alert() {
@@ -32,8 +32,8 @@ function alert() {
   const element = h("section", h(".bar", title, when), h("p", what, " ", where));
   function fill({ name, severity, summary, advice, page, since, until }) {
     element.className = `card alert ${until ? "dim" : severity === "page" ? "bad" : "warn"}`;
-    set(title, `${until ? "Over" : severity === "page" ? "Urgent" : "Warning"}: ${summary}`);
-    set(when, `${name} · ${until ? `${moment(since)} to ${moment(until)}` : `since ${moment(since)}`}`);
+    set(title, until ? `Over: ${name}` : `${severity === "page" ? "Urgent" : "Warning"}: ${summary}`);
+    set(when, until ? `${moment(since)} to ${moment(until)}` : `${name} · since ${moment(since)}`);
     set(what, advice);
     set(Object.assign(where, { href: `#${page}`, hidden: !page }), `See ${page} →`);
   }

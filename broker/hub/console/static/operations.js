@@ -53,7 +53,7 @@ function caller(hub, leaving, { operation, kind, description, input_schema }) {
     }
     stop.hidden = true;
   }
-  const buttons = h(".bar", h("button.primary", "Call"), stop, kind === "mutation" && h("span.warn", "This call changes something."));
+  const buttons = h(".bar", h("button.primary", "Call"), stop, kind === "mutation" && h("span.warn", "This call may change something."));
   return [h(".bar", h("h2", operation), h("span.pill.dim", kind)), h("p.dim", description), form(call, input.elements, buttons), status, output];
 }
 

@@ -57,7 +57,7 @@ function map(search) {
       Object.assign(pen, { fillStyle: colour(tone) }).fill();
     }
     const label = (text, x, y, tone) => Object.assign(pen, { fillStyle: colour(tone) }).fillText(text, x, y);
-    Object.assign(pen, { font: "12px system-ui, sans-serif", textAlign: "center", strokeStyle: colour("line"), lineWidth: 1.5 });
+    Object.assign(pen, { font: `12px ${getComputedStyle(canvas).fontFamily}`, textAlign: "center", strokeStyle: colour("line"), lineWidth: 1.5 });
     for (const { row, x, y } of dots) {
       if (few) {
         pen.stroke(new Path2D(`M${cx} ${cy}L${x} ${y}`));

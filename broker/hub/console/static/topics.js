@@ -1,19 +1,32 @@
 // Topics: which stands still or loses, and for whom.
-import { count, heading, link, numbers, searchField, table } from "./dom.js";
+import { count, duration, h, heading, link, numbers, searchField, table } from "./dom.js";
 
 export function topics({ watch, about }) {
-  const search = searchField("Search topics", about);
+  const search = searchField("Search topics and names", about);
   const all = table("Topics", [
     { title: "Topic", value: row => row.topic, href: row => link("tail", row.topic), width: 2.4 },
     { title: "Carrier", value: row => row.carrier },
     numbers("Events /s", "rate"),
     numbers("Events", "events"),
     numbers("In memory", "kept"),
+    numbers("Stored", "stored"),
     numbers("Subscribers", "subscribers"),
     numbers("Lost", "lost", count, "bad"),
     numbers("Behind", "behind", count, "warn"),
     { title: "Slowest", value: row => row.slowest, width: 1.6 },
   ], { search, empty: "No topic has events or subscribers yet.", rank: row => 2 * !!row.behind + !!row.lost });
+  const names = table("Names", [
+    { title: "Name", value: row => row.name, width: 1.6 },
+    { title: "Topics", value: row => row.patterns.join(", "), width: 1.8 },
+    { title: "Members", value: row => row.members.join(", ") || "nobody", tone: row => (row.connected ? "" : "warn"), width: 2 },
+    numbers("Waiting", "waiting"),
+    numbers("In work", "out"),
+    numbers("Oldest", "oldest", seconds => (seconds ? duration(seconds) : "")),
+    numbers("Failing", "failed", count, "warn"),
+    numbers("Dead", "dead", count, "bad"),
+    numbers("Lost", "lost", count, "bad"),
+  ], { search, empty: "No subscription has a name.", rank: row => !!(row.dead || row.lost) + !row.connected });
   watch("topics", all);
-  return [heading("Topics", search), all];
+  watch("names", names);
+  return [heading("Topics", search), all, h("h2", "Subscriptions with a name"), names];
 }

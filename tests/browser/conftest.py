@@ -1,0 +1,49 @@
+"""One Chromium a module, a fresh profile a test. Whatever a page logs as an error fails its test."""
+
+import pytest_asyncio
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from playwright.async_api import expect
+
+from broker.hub.console.files import routes
+from scripts.chromium import chromium
+from tests.rig import PATIENCE
+
+expect.set_options(timeout=PATIENCE * 1000)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser():
+    async with chromium() as one:
+        yield one
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(browser):
+    errors = []
+
+    def logged(message):
+        # Chromium's own line for each attempt while a hub is away; no script can prevent it.
+        if message.type == "error" and not message.text.startswith("WebSocket connection to"):
+            errors.append(message.text)
+
+    async with await browser.new_context() as context:
+        context.on("console", logged)
+        context.on("weberror", lambda error: errors.append(error.error.stack))
+        yield await context.new_page()
+    assert errors == []
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def site():
+    """The origin of an application: empty pages, and a copy of broker.js."""
+
+    async def empty(_):
+        return web.Response(
+            text='<!doctype html><link rel="icon" href="data:,"><title>app</title>', content_type="text/html"
+        )
+
+    app = web.Application()
+    app.add_routes([web.get("/app", empty), web.get("/elsewhere", empty), *routes(str)])
+    async with TestServer(app) as server:
+        yield f"http://127.0.0.1:{server.port}"

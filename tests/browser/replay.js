@@ -1,0 +1,40 @@
+// Plays histories of test_verdicts.py to broker.js, in place of its socket and its timers.
+async histories => {
+  let socket, tick, redial, asked;
+  window.WebSocket = class {
+    constructor() { socket = this; }
+    close() {}
+    send(text) {
+      const { type, detail } = JSON.parse(text);
+      if (type === "__subscribe") asked.push(detail);
+    }
+  };
+  window.setInterval = action => void (tick = action);
+  window.setTimeout = action => void (redial = action);
+  Date.now = () => 1;
+  const { connect } = await import("/broker.js"), results = [];
+  const say = message => socket.onmessage({ data: JSON.stringify(message) });
+  function up(hub) {
+    say({ type: "hub.challenge", detail: { nonce: "", hub } });
+    say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20 } });
+  }
+  for (const steps of JSON.parse(histories)) {
+    asked = [];
+    const connecting = connect(undefined, { token: "t" });
+    up("h");
+    const hub = await connecting, all = [], words = [], read = [];
+    for (const [step, what] of steps) {
+      if (step === "subscribe") all.push(hub.subscribe(what.pattern, what));
+      if (step === "say") say(what);
+      if (step === "answer") say({ type: "topic.begin", detail: { ...what, tag: asked[what.tag].tag } });
+      if (step === "down") socket.onclose({ code: 1006 });
+      if (step === "up") { redial(); up(what); }
+      if (step === "wait") for (let second = 0; second < what; second++) tick();
+      words.push(all.map(one => one.verdict));
+    }
+    hub.close();
+    for (const one of all) read.push((await Array.fromAsync(one)).map(event => event.detail));
+    results.push({ words, read, asked: asked.map(one => [one.since, one.again]) });
+  }
+  return JSON.stringify(results);
+}

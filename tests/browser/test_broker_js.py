@@ -1,0 +1,334 @@
+"""broker.js in a page of another origin, with a real hub and Python spokes over iroh."""
+
+import asyncio
+import re
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+from random import Random
+
+import orjson
+import pytest
+from playwright.async_api import Error
+
+from broker.errors import CallError
+from tests.browser.pages import IN_A_BROWSER, becomes, run
+from tests.docs.blocks import parse
+from tests.rig import Numbers, a_hub, conn_of, cut, details, serving, spokes, take, until
+
+pytestmark = IN_A_BROWSER
+
+MANUAL = (Path(__file__).parents[2] / "docs/browser.md").read_text()
+READ = (
+    "window.got = []; (async () => { for await (const e of events) got.push(e.detail); })().catch(e => window.end = e);"
+)
+
+
+def hub_for(site, **config):
+    return a_hub(**{"http": "127.0.0.1:0", "web": {"origins": [site]}, **config})
+
+
+async def join(page, site, hub, **options):
+    await page.goto(f"{site}/app")
+    code = """const { connect } = await import(given.script);
+        window.hub = await connect(undefined, { name: "page", ...given });
+        window.errors = [];
+        hub.addEventListener("__error", e => errors.push(e.detail.code));
+        return hub.nodeId;"""
+    return await run(page, code, {"script": f"http://{hub.http_address}/broker.js", **options})
+
+
+@asynccontextmanager
+async def joined(page, site, **config):
+    async with hub_for(site, **config) as hub, spokes(hub.ticket, "python") as (python,):
+        await join(page, site, hub)
+        yield hub, python
+
+
+async def subscribe(page, then=READ):
+    await run(page, f"window.events = hub.subscribe('t.*'); {then}")
+    await becomes(page, "events.verdict", "complete")
+
+
+async def publish(spoke, values, topic="t.a"):
+    for value in values:
+        await spoke.publish(topic, value)
+    await spoke.flush()
+
+
+async def accounted_for(page, count):
+    """Events 1 to ``count`` were each read once and in order, or are named lost. Returns those."""
+    await becomes(page, "got.length + events.lost", count)
+    got, verdict = await page.evaluate("[JSON.stringify(got.map(one => parseInt(one))), events.verdict]")
+    lost = {seq for a, b in re.findall(r"\[(\d+), (\d+)]", verdict) for seq in range(int(a), int(b) + 1)}
+    assert orjson.loads(got) == [seq for seq in range(1, count + 1) if seq not in lost]
+    return lost
+
+
+async def test_the_manual(page, site):
+    async def stock(sku: str):
+        return f"7 of {sku}"
+
+    async def follow():
+        yield "a line"
+
+    async with hub_for(site) as hub, serving(hub.ticket, "shop", stock__get=stock, log__follow=follow) as shop:
+        code = "\n".join(block.text for block in parse("browser.md", MANUAL) if block.tag == "js")
+        await page.goto(f"{site}/app")
+        await run(page, "window.shown = []; window.show = (...what) => shown.push(what);")
+        async with shop.subscribe("orders.seen", since="start") as seen:
+            await page.add_script_tag(content=code.replace("127.0.0.1:9464", hub.http_address), type="module")
+            assert details(await take(seen, 1)) == [{"id": 7}]
+        await becomes(page, "shown.length", 4)
+        shown = await page.evaluate("shown")
+        assert shown == [["7 of a1"], ["a line"], [{"id": 8}], [{"id": 8}, "complete"]]
+        assert await shop.call("page.title") == "app"
+
+
+async def test_a_page_answers_fails_streams_and_is_aborted(page, site):
+    async with joined(page, site) as (_, python):
+        await run(page, """
+            window.made = 0;
+            hub.operation("who", (input, { identity }) => [input, identity.id]);
+            hub.operation("broken", () => { throw new Error("no such tab"); });
+            hub.operation("huge", () => "x".repeat(2e6));
+            hub.operation("count", async function* () {
+                try { for (;;) yield made++; } finally { window.ended = true; }
+            });
+            await hub.call("who");""")  # fmt: skip
+        assert await python.call("who", "ü😀") == ["ü😀", python.node_id]
+        for id, why in [("broken", "no such tab"), ("huge", "more than 1048576 bytes")]:
+            with pytest.raises(CallError, match=why):
+                await python.call(id)
+        async with aclosing(aiter(python.stream("count"))) as items:
+            assert [await anext(items) for _ in range(1_000)] == list(range(1_000))
+        await becomes(page, "window.ended")
+        assert await page.evaluate("made") <= 1_000 + 257
+
+
+async def test_a_page_reads_streams_and_its_calls_end(page, site):
+    ended, waiting = [], []
+
+    async def count():
+        try:
+            for number in range(10**6):
+                yield number
+        finally:
+            ended.append(number)
+
+    async def never():
+        waiting.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    async with joined(page, site) as (hub, _), serving(hub.ticket, "service", count=count, never=never):
+        code = "let n = 0; for await (const item of hub.stream('count')) if (item !== n++ || n === 1000) return n;"
+        assert await run(page, code) == 1_000
+        await until(lambda: ended)
+        assert ended[0] <= 1_000 + 257
+        await run(page, """
+            window.stopping = new AbortController();
+            window.first = hub.call("never", null, { signal: stopping.signal }).catch(e => e.name);
+            window.second = hub.call("never").catch(e => e.details);""")  # fmt: skip
+        await until(lambda: len(waiting) == 2)
+        assert await run(page, "stopping.abort(); return first;") == "AbortError"
+        await until(waiting[0].done)
+        assert await page.evaluate("hub.call('never', null, { timeout: 20 }).catch(e => e.code)") == "TIMEOUT"
+        cut(hub, "page")
+        assert await page.evaluate("second") == {"retryable": True}
+
+
+async def test_mistakes_are_told_and_cost_no_connection(page, site):
+    scopes = {"default": ["some"], "scopes": {"some": {"call": [">"], "publish": ["t.>"], "subscribe": ["t.>"]}}}
+    async with joined(page, site, access=scopes) as (hub, _):
+        conn = conn_of(hub, "page")
+        for code, error in {
+            "hub.call('nothing')": "OPERATION_NOT_FOUND",
+            "hub.publish('hub.register', {})": "BAD_TOPIC",
+            "hub.publish(undefined)": "BAD_TOPIC",
+            "hub.publish('t.' + 'a'.repeat(300))": "BAD_TOPIC",
+            "hub.publish('t.a', 'ü'.repeat(6e5))": "LIMIT",
+            "hub.publish('t.a', '😀'[0])": "VALIDATION_ERROR",
+            "hub.publish('secret')": "ACCESS_DENIED",
+            "hub.operation('a b', () => 1)": "VALIDATION_ERROR",
+            "hub.subscribe([])": "BAD_PATTERN",
+            "hub.subscribe('t.(')": "BAD_PATTERN",
+            "hub.subscribe('t.a', { since: 'yesterday' })": "VALIDATION_ERROR",
+            "Array.fromAsync(hub.subscribe('t.*.*.*.*'))": "BAD_PATTERN",
+            "Array.fromAsync(window.denied = hub.subscribe('secret'))": "ACCESS_DENIED",
+        }.items():
+            assert await run(page, f"try {{ await {code}; }} catch (e) {{ return e.code; }}") == error, code
+        assert await page.evaluate("denied.verdict") == "pending"
+        await subscribe(page)
+        await run(page, r"await hub.publish('t.a', ['\\ud800', 1e20]);")
+        await becomes(page, "[got, events.verdict]", [[["\\ud800", 1e20]], "complete"])
+        assert conn_of(hub, "page") == conn
+
+
+async def test_listeners_subscribe_by_reference(page, site):
+    async with joined(page, site) as (hub, python):
+        await run(page, """
+            window.got = [];
+            window.stopping = new AbortController();
+            window.twice = e => got.push([e instanceof CustomEvent, e.topic, e.detail]);
+            hub.addEventListener("t.*", twice);
+            hub.addEventListener("t.*", twice);
+            hub.addEventListener("t.*", () => got.push("once"), { once: true });
+            hub.addEventListener("t.*", { handleEvent: e => got.push(e.detail) }, { signal: stopping.signal });
+            hub.dispatchEvent(new CustomEvent("t.a", { detail: 1 }));""")  # fmt: skip
+        await becomes(page, "got", [[True, "t.a", 1], "once", 1])
+        await run(page, "got.length = 0; hub.removeEventListener('t.*', twice);")
+        await python.publish("t.a", 2, carrier="datagram")
+        await becomes(page, "got", [2])
+        await run(page, "stopping.abort();")
+        await until(lambda: not Numbers(hub)("patterns"))
+
+
+async def test_an_invite_admits_all_tabs_until_a_ban(page, site):
+    async with hub_for(site, open=False) as hub:
+        with pytest.raises(Error, match="not admitted"):
+            await join(page, site, hub)
+        node_id = await join(page, site, hub, invite=hub.router.admission.invite((), 60)[0])
+        assert await join(await page.context.new_page(), site, hub) == node_id
+        await subscribe(page)
+        hub.router.admission.ban(node_id)
+        await becomes(page, "[hub.state, window.end?.details.code]", ["closed", 4033])
+
+
+async def test_a_token_in_place_of_a_key(page, site):
+    async with hub_for(site) as hub:
+        assert [await join(page, site, hub, token="tok_" + "ab" * 32)] == list(hub.router.sessions.by_node)
+        await run(page, "await hub.publish('t.a', 1);")
+
+
+async def test_a_foreign_page_is_told_what_to_configure(page, site):
+    async with a_hub(http="127.0.0.1:0") as hub:
+        with pytest.raises(Error, match=r"web\.origins"):
+            await join(page, site, hub)
+
+
+async def test_a_page_that_never_reads_holds_up_nobody(page, site):
+    async with joined(page, site, topics={"ring_events": 2_000}) as (hub, python):
+        await subscribe(page, then="")
+        await publish(python, range(1, 1_101))
+        await until(lambda: hub.router.topics.channels["t.a"].paused)
+        await publish(python, range(1_101, 6_001))
+        assert await page.evaluate("events.verdict") == "pending"
+        await run(page, READ)
+        assert 2_900 <= len(await accounted_for(page, 6_000)) < 4_900
+        assert "LOST" in await page.evaluate("errors")
+
+
+async def test_what_found_no_room_beside_a_reader_comes_again(page, site):
+    async with joined(page, site) as (_, python):
+        await subscribe(page, then="hub.addEventListener('t.*', e => window.last = e.detail);")
+        for first in range(1, 17_001, 1_000):
+            await publish(python, range(first, first + 1_000))
+            await becomes(page, "window.last", first + 999)
+        await run(page, READ)
+        assert not await accounted_for(page, 17_000)
+        await becomes(page, "events.verdict", f"repaired({17_000 - 16_384})")
+
+
+async def test_a_page_that_hangs_costs_the_hub_little(page, site):
+    async with joined(page, site, topics={"ring_events": 100}) as (hub, python):
+        await subscribe(page)
+        async with page.expect_event("dialog") as opened:
+            page.on("dialog", lambda _: None)
+            await run(page, "setTimeout(alert);")
+        await publish(python, (f"{seq:<20000}" for seq in range(1, 1_501)))
+        assert hub.router.transport.stats(conn_of(hub, "page")).queued_bytes < 3_000_000
+        await (await opened.value).dismiss()
+        assert await accounted_for(page, 1_500)
+
+
+async def test_cuts_lose_and_double_nothing_in_either_direction(page, site):
+    chance = Random(1)
+    async with joined(page, site) as (hub, python), python.subscribe("up", since="start") as up:
+        await subscribe(page)
+        for first in range(1, 3_001, 500):
+            await run(
+                page,
+                "window.sent = Promise.all(Array.from({length: 500}, (_, n) => hub.publish('up', given + n)));",
+                first,
+            )
+            middle = first + chance.randrange(min(first, 500))  # the first cut is ahead of any event
+            await publish(python, range(first, middle))
+            cut(hub, "page")
+            await publish(python, range(middle, first + 500))
+            assert not await accounted_for(page, first + 499)
+            await run(page, "await sent;")
+        assert details(await take(up, 3_000)) == list(range(1, 3_001))
+        await becomes(page, "events.verdict.startsWith('repaired')")
+
+
+async def test_ten_minutes_of_sleep(page, site):
+    """The lid closes: the hub gives the connection up, and the page never hears of that."""
+    await page.add_init_script(
+        "WebSocket = class extends WebSocket { constructor(...a) { window.socket = super(...a); } }"
+    )
+    await page.clock.install()
+    async with joined(page, site) as (hub, python):
+        await subscribe(page)
+        await publish(python, [1])
+        await becomes(page, "got", [1])
+        await run(page, "socket.onclose = socket.onmessage = socket.send = () => {};")
+        cut(hub, "page")
+        await publish(python, [2, 3])
+        await page.clock.fast_forward("10:00")
+        assert await page.evaluate("events.verdict") == "pending"
+        await page.clock.fast_forward("00:11")
+        await becomes(page, "[got, events.verdict]", [[1, 2, 3], "repaired(2)"])
+
+
+@pytest.mark.parametrize(("remembers", "word"), [(True, "complete"), (False, "unknown")])
+async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, word):
+    data = tmp_path if remembers else None
+    async with joined(page, site, data=data) as (hub, _):
+        await subscribe(page)
+        await run(page, "hub.operation('page.title', () => document.title); await hub.publish('t.a', 1);")
+        await becomes(page, "got", [1])
+    await becomes(page, "events.verdict", "pending")
+    await run(page, "window.sent = hub.publish('up', 'meanwhile');")
+    async with hub_for(site, data=data, http=hub.http_address) as hub, spokes(hub.ticket, "python") as (python,):
+        await run(page, "await sent; await hub.publish('t.a', 2);")
+        await becomes(page, "[got, events.verdict]", [[1, 2], word])
+        assert await python.call("page.title") == "app"
+        async with python.subscribe("t.a", since="start") as refilled:
+            assert details(await take(refilled, 2)) == [1, 2]
+
+
+async def test_the_back_button(page, site):
+    async with joined(page, site) as (hub, python):
+        await subscribe(page)
+        await run(
+            page,
+            "hub.addEventListener('ask', () => hub.publish('state', [got, events.verdict])); await hub.publish('up');",
+        )
+        await page.goto(f"{site}/elsewhere")
+        await until(lambda: len(hub.router.sessions) == 1)
+        await publish(python, [1, 2])
+        await run(page, "history.back();")
+        await until(lambda: Numbers(hub)("events_delivered_total") >= 2)
+        async with python.subscribe("state", since="start") as state:  # playwright loses sight of a restored page
+            await publish(python, [None], "ask")
+            assert details(await take(state, 1)) == [[[1, 2], "repaired(2)"]]
+
+
+async def test_nothing_wakes_what_was_closed(page, site):
+    await page.clock.install()
+    async with joined(page, site) as (hub, _):
+        await run(
+            page,
+            "hub.close(); WebSocket = function () { window.dialled = true; }; dispatchEvent(new Event('pageshow'));",
+        )
+        await page.clock.fast_forward("10:00")
+        assert await page.evaluate("[hub.state, window.dialled]") == ["closed", None]
+        await until(lambda: len(hub.router.sessions) == 1)
+
+
+async def test_last_values(page, site, tmp_path):
+    async with joined(page, site, data=tmp_path):
+        await run(page, "for (const one of ['old', 'last']) await hub.publish('t.a', one, { key: 'k' });")
+        await run(page, f"window.events = hub.subscribe('t.a', {{ since: 'last' }}); {READ}")
+        await run(page, "await hub.publish('t.a', 'new');")
+        await becomes(page, "[got, events.verdict]", [["last", "new"], "complete"])
+        assert await run(page, "for await (const e of hub.subscribe('t.a', { since: 1 })) return e.meta.key;") == "k"

@@ -1,0 +1,257 @@
+"""The console, used as a person uses it."""
+
+import os
+import pty
+import re
+import subprocess
+from contextlib import asynccontextmanager, contextmanager
+from typing import Literal
+from urllib.parse import quote
+
+import orjson
+import pytest
+from playwright.async_api import expect
+
+from benchmarks.console import CROWDED, crowd
+from tests.browser.pages import IN_A_BROWSER, run
+from tests.cli.processes import COMMAND, environment
+from tests.rig import Numbers, a_hub, a_peer, serving, spokes, until
+
+pytestmark = IN_A_BROWSER
+
+PAGES = ["Now", "Spokes", "Topics", "Operations", "Tail", "Access"]
+HTML = """"'><img src=x onerror=alert(1)><i>&amp;"""
+
+
+@asynccontextmanager
+async def console(page, **config):
+    async with a_hub(**{"http": "127.0.0.1:0", **config}) as hub:
+        await page.goto(hub.console_link())
+        await shows(page, "All is well")
+        yield hub
+
+
+async def shows(page, text):
+    await expect(page.get_by_text(text).first).to_be_visible()
+
+
+async def go(page, place):
+    await run(page, "location.hash = given; await new Promise(done => addEventListener('hashchange', done));", place)
+
+
+async def press(page, name):
+    await page.get_by_role("button", name=name, exact=True).click()
+
+
+def rows(page, table):
+    return page.locator(f"[aria-label={table}] [role=rowgroup] > *")
+
+
+async def test_a_page_offers_what_the_console_and_a_spoke_over_iroh_call(page):
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+    async with console(page) as hub, spokes(hub.ticket, "python") as (python,):
+        await run(page, """
+            const hub = await (await import("/broker.js")).connect(undefined, { name: "a tab" });
+            hub.operation("page.greet", name => `hello, ${name}`);""")  # fmt: skip
+        await go(page, "operations")
+        await page.get_by_role("link", name="page.greet").click()
+        assert await python.call("page.greet", "iroh") == "hello, iroh"
+        for typed, told in [("console", "input is not JSON"), ('"console"', "hello, console")]:
+            await page.get_by_label("input").fill(typed)
+            await press(page, "Call")
+            await shows(page, told)
+        assert {url.split("/")[2] for url in asked} == {hub.http_address}
+
+
+async def test_a_stranger_is_invited_and_banned(page, browser):
+    async with console(page, open=False) as hub, await browser.new_page() as other:
+        assert "invite" not in page.url
+        await page.reload()
+        await other.goto(f"http://{hub.http_address}/#access")
+        await shows(other, "This browser needs an invite")
+        await page.get_by_role("link", name="Access").click()
+        await press(page, "Invite")
+        await other.get_by_label("Invite link").fill(await page.get_by_label("Link").input_value())
+        await press(other, "Connect")
+        await shows(other, "This browser is no administrator")
+        await go(page, "spokes")
+        await rows(page, "Spokes").get_by_text(list(hub.router.sessions.by_node)[-1][:10]).click()
+        page.on("dialog", lambda dialog: dialog.accept())
+        await press(page, "Ban")
+        await shows(other, "The hub sent this browser away")
+        await expect(rows(page, "Admissions").first).to_contain_text("banned")
+        await press(page, "Unban")
+        await shows(page, "The ban is lifted")
+        await press(other, "Connect")
+        await expect(other.locator("#state")).to_have_text("live")
+
+
+async def test_by_keyboard_alone_and_back(page):
+    async def order(sku: str, count: int, size: Literal["s", "m"], gift: bool, tags: list[str], note: str = "none"):
+        return [sku, count, size, gift, tags, note]
+
+    async with console(page) as hub, serving(hub.ticket, "shop", order=order):
+        for key, name in enumerate(PAGES, 1):
+            await page.keyboard.press(str(key))
+            await expect(page.locator("h1")).to_have_text(name)
+        for name in ("Tail", "Operations"):
+            await page.go_back()
+            await expect(page.locator("[aria-current=page]")).to_have_text(name)
+        await page.keyboard.type("/shop")
+        await expect(rows(page, "Operations")).to_have_count(1)
+        for key in ["Tab"] * 5 + ["Enter"]:
+            await page.keyboard.press(key)
+        await expect(page.get_by_label("sku")).to_be_focused()
+        for typed in ("a/1", "3", "m", "f", '["x"]', ""):
+            await page.keyboard.type(typed)
+            await page.keyboard.press("Tab")
+        await page.keyboard.press("Enter")
+        await shows(page, "Answered in")
+        assert orjson.loads(await page.locator("pre").inner_text()) == ["a/1", 3, "m", False, ["x"], "none"]
+
+
+@pytest.mark.parametrize("width", [1280, 340])
+async def test_html_in_every_string_stays_text_and_within_the_screen(page, width):
+    async def harmless(times):
+        await expect(page.locator("main")).to_contain_text(re.compile(f"({re.escape(HTML)}.*){{{times}}}", re.S))
+        assert await page.locator("i, img[src=x]").count() == 0
+        assert await page.evaluate("document.documentElement.scrollWidth") == width
+
+    await page.set_viewport_size({"width": width, "height": 800})
+    async with console(page, name=HTML) as hub, a_peer(hub.ticket) as peer:
+        await expect(page.locator("#name")).to_have_text(HTML)
+        odd = {"a": None, "b": {"enum": 1, "description": {"innerHTML": HTML}}, "c": {"enum": [{"innerHTML": 1}]}}
+        schema = {"properties": {HTML: {"enum": [HTML], "description": HTML}, **odd}, "required": 7}
+        offer = {"id": "odd", "kind": "subscription", "description": HTML, "inputSchema": schema}
+        peer.say("hub.register", {"name": HTML + "w" * 80, "operations": [offer]})
+        await go(page, "spokes")
+        await harmless(1)
+        await go(page, "operations/odd")
+        await press(page, "Call")
+        call = {"requestId": (await peer.hears("call.requested"))["requestId"]}
+        peer.say("call.responded", {**call, "output": HTML})
+        peer.say("call.error", {**call, "code": HTML, "message": HTML})
+        await harmless(8)
+        await go(page, "tail/t")
+        await shows(page, "complete")
+        peer.say("__subscribe", {"topics": ["t"]})
+        peer.say("topic.pause", {"topics": ["t"]})
+        peer.say("t", {HTML: HTML + "w" * 500}, meta={"id": HTML})
+        await page.locator("summary").click()
+        await harmless(5)
+        for place in ("topics", f"operations/{quote(HTML)}%", f"tail/{quote(HTML)}"):
+            await go(page, place)
+            await harmless(1)
+        await go(page, f"access/{quote(HTML)}")
+        await page.get_by_label("Scopes “admin”").fill("<i>")
+        await press(page, "Invite")
+        await shows(page, "VALIDATION_ERROR")
+        await harmless(0)
+        peer.endpoint.close_connection(peer.conn, 0, HTML)
+        await go(page, "constructor")
+        await harmless(2)
+
+
+async def test_the_browser_itself_refuses_html(browser):
+    async with await browser.new_page() as page, console(page):
+        assert await run(page, "try { document.body.innerHTML = '<i>'; } catch (e) { return e.name; }") == "TypeError"
+
+
+async def test_a_loss_leads_to_who_had_it(page):
+    async with console(page, topics={"ring_events": 16}) as hub, a_peer(hub.ticket, name="sleepy") as peer:
+        peer.say("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
+        peer.say("topic.pause", {"topics": ["t"]})
+        for number in range(56):
+            peer.say("t", number)
+        peer.say("topic.resume", {"topics": ["t"]})
+        await shows(page, "Urgent: 40 events lost")
+        await expect(page.get_by_text("All is well")).to_be_hidden()
+        await page.get_by_role("link", name="See spokes").click()
+        await expect(rows(page, "Spokes").first).to_have_text(re.compile("^sleepy.*40$"))
+
+
+async def test_the_tail_counts_a_flood_and_filters(page):
+    async with console(page) as hub, spokes(hub.ticket, "author") as (author,):
+        await go(page, "tail/>")
+        await shows(page, "complete")
+        for number in range(3_000):
+            await author.publish("t", number)
+        await shows(page, re.compile(r"3,000 events, [\d,]{3,} not shown"))
+        await expect(page.locator("summary").first).to_contain_text("#3000")
+        await page.get_by_role("searchbox").fill("NEEDLE")
+        for word in ("hay", "needle", "hay"):
+            await author.publish("t", word)
+        await shows(page, "3,003 events")
+        await expect(page.locator("summary")).to_have_text([re.compile("needle")])
+        await go(page, "now")
+        await until(lambda: not Numbers(hub)("patterns"))
+
+
+async def test_it_says_that_the_hub_is_away_and_goes_on(page, tmp_path):
+    async with console(page, data=tmp_path) as hub, spokes(hub.ticket, "before"):
+        await go(page, "spokes")
+        await shows(page, "before")
+    await shows(page, "What you see is old")
+    async with a_hub(data=tmp_path, http=hub.http_address) as hub, spokes(hub.ticket, "after"):
+        await expect(rows(page, "Spokes")).to_have_text([re.compile("^after"), re.compile("^console")])
+        await expect(page.get_by_role("alert")).to_be_hidden()
+
+
+async def test_a_thousand_spokes_and_only_what_changes_is_touched(page):
+    async with console(page, **CROWDED) as hub, crowd(hub, 1_000) as sockets:
+        await go(page, "spokes")
+        await press(page, "100 of 1,001. Show more")
+        await press(page, "1,000 of 1,001. Show more")
+        await expect(rows(page, "Spokes")).to_have_count(1_001)
+        await run(page, """
+            window.moves = 0;
+            new MutationObserver(all => moves += all.length)
+                .observe(document.querySelector("[role=rowgroup]"), { childList: true });""")  # fmt: skip
+        await sockets[500].close()
+        await expect(rows(page, "Spokes")).to_have_count(1_000)
+        await expect(rows(page, "Departures")).to_contain_text("worker-500")
+        assert await page.evaluate("moves") == 1
+        await page.keyboard.type("/worker-99")
+        await expect(rows(page, "Spokes")).to_have_count(11)
+        await page.get_by_role("button", name="Name").first.dblclick()
+        await expect(rows(page, "Spokes").first).to_contain_text("worker-999")
+
+
+@contextmanager
+def in_a_terminal(*args):
+    """The link that `broker hub` shows. It is killed afterwards."""
+    ours, its = pty.openpty()
+    with open(ours) as shown, subprocess.Popen([*COMMAND, "hub", *args], stdout=its, env=environment()) as process:
+        os.close(its)
+        try:
+            yield next(found[0] for line in shown if (found := re.search(r"http\S+#invite=\w+", line)))
+        finally:
+            process.kill()
+
+
+async def test_a_newcomer_follows_the_link_and_the_hub_is_killed(page, tmp_path):
+    with in_a_terminal("--http", "127.0.0.1:0", "--data", tmp_path) as link:
+        await page.goto(link)
+        await page.get_by_role("link", name="Access").click()
+        await expect(rows(page, "Admissions").filter(has_text="(you)")).to_contain_text("admin")
+        await go(page, "tail/t")
+        await shows(page, "complete")
+        await run(page, "window.author = await (await import('/broker.js')).connect(); await author.publish('t', 1);")
+    await shows(page, "pending")
+    with in_a_terminal("--http", link.split("/")[2], "--data", tmp_path):
+        await run(page, "await author.publish('t', 2);")
+        await expect(page.locator("summary")).to_have_count(2)
+        await shows(page, re.compile("complete|repaired"))
+
+
+async def test_kept_topics_and_names(page, tmp_path):
+    async with console(page, data=tmp_path) as hub, spokes(hub.ticket, HTML) as (worker,):
+        await go(page, "topics")
+        async with worker.subscribe("jobs", name="mail"):
+            await expect(rows(page, "Names")).to_contain_text(HTML)
+        await expect(rows(page, "Names")).to_contain_text("nobody")
+        for number in range(3):
+            await worker.publish("jobs", number)
+        await expect(page.locator("[data-title=Waiting]")).to_have_text("3")
+        await expect(rows(page, "Topics").filter(has_text="jobs").locator("[data-title=Stored]")).to_have_text("3")

@@ -1,0 +1,200 @@
+"""broker.js says what a Python spoke says, after each of the same generated messages. That those words are true is the
+simulator's matter."""
+
+import json
+import os
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+from broker.events import Event
+from broker.protocol.codec import encode
+from broker.protocol.registration import Registration
+from broker.protocol.wire import BEGIN
+from broker.spoke.part import Welcome
+from broker.spoke.topics.subscription import Subscription
+from broker.spoke.topics.subscriptions import Subscriptions
+from tests.browser.pages import IN_A_BROWSER
+
+pytestmark = IN_A_BROWSER
+
+SEEDS = int(os.environ.get("SEEDS", 1_000))
+REPLAY = Path(__file__).with_name("replay.js").read_text()
+SEQUENCES = [("t.a", "ann", "1"), ("t.a", "ann", "2"), ("t.b", "bob", "1")]
+
+
+class History:
+    """A hub that says what chance has it say, and the clock of the Python subscriptions that hear it."""
+
+    def __init__(self, seed):
+        self.chance = chance = Random(seed)
+        self.steps, self.words, self.asked, self.all = [], [], [], []
+        self.now = self.answered = self.number = self.life = 0
+        self.newest = {key: chance.choice([0, 0, 3]) for key in SEQUENCES[: chance.randint(1, 3)]}
+        self.owner = Subscriptions(self.hear, self)
+        self.up("h")
+        self.subscribe()
+        faults = [self.skip, self.lose, self.tell, self.reconnect, self.wait, self.subscribe, self.old_event]
+        moves = [
+            self.event,
+            self.answer,
+            self.answer,
+            self.mark,
+            self.repair,
+            *chance.sample(faults, chance.randint(1, 7)),
+        ]
+        for _ in range(40):
+            chance.choice(moves)()
+
+    def monotonic(self):
+        return self.now
+
+    def call_later(self, *_):
+        return self
+
+    def cancel(self):
+        pass
+
+    def hear(self, type, detail):
+        if type == "__subscribe":
+            self.asked.append(json.loads(json.dumps(detail)))
+
+    def did(self, step, what=None):
+        self.steps.append([step, what])
+        self.words.append([one.verdict for one in self.all])
+
+    def say(self, type, detail):
+        self.owner.controls[type](detail)
+        self.did("say", {"type": type, "detail": detail})
+
+    def up(self, hub):
+        self.answered = len(self.asked)
+        self.owner.hub_up(Welcome(hub, Registration(capabilities=(BEGIN,)), 1 << 20))
+
+    def some(self):
+        key = self.chance.choice(list(self.newest))
+        return key, self.chance.randint(1, self.newest[key] + 1)
+
+    def rows(self):
+        pick = self.chance.choice
+        return [[*key, pick([1, n // 2 + 1, n + 1]), n] for key, n in self.newest.items() if pick([1, 1, 0])]
+
+    def send(self, key, seq):
+        self.newest[key] = max(self.newest[key], seq)
+        event = Event(key[0], [*key, seq], {"author": key[1], "epoch": key[2], "seq": seq})
+        self.owner.on_event(event, [encode(*event)], 0)
+        self.did("say", event._asdict())
+
+    # Moves.
+
+    def subscribe(self):
+        if len(self.all) < 3:
+            pattern, since = self.chance.choice(["t.a", "t.*", ">"]), self.chance.choice([None, None, "start", 2])
+            one = Subscription(
+                (pattern,),
+                since=since,
+                policy="drop_oldest",
+                patience=0,
+                bound=1_024,
+                owner=self.owner,
+                gap_patience={},
+            )
+            self.all.append(one)
+            self.owner.begin(one)
+            self.did("subscribe", {"pattern": pattern, "since": since})
+
+    def answer(self):
+        if self.answered < len(self.asked):
+            detail = {"at": self.rows(), "mark": [str(self.life), self.number - self.chance.randint(0, 1)]}
+            if self.asked[self.answered]["since"] and self.chance.random() < 0.3:
+                detail["gap"] = self.chance.choice(["life", "forgot"])
+            if self.chance.random() < 0.2:
+                detail["more"] = True
+            self.owner.controls["topic.begin"]({**detail, "tag": self.asked[self.answered]["tag"]})
+            self.did("answer", {**detail, "tag": self.answered})
+            self.answered += "more" not in detail
+
+    def event(self):
+        key, _ = self.some()
+        self.send(key, self.newest[key] + 1)
+
+    def old_event(self):
+        self.send(*self.some())
+
+    def skip(self):
+        self.newest[self.some()[0]] += self.chance.randint(1, 2)
+
+    def repair(self):
+        for one in self.chance.choice(self.all).verdicts:
+            for first, last in one.missing[:1]:
+                for seq in range(first, last + 1):
+                    self.send((one.topic, one.author, one.epoch), seq)
+
+    def lose(self):
+        (topic, author, epoch), first = self.some()
+        last = first + self.chance.randint(0, 2)
+        self.say("topic.lost", {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last})
+
+    def tell(self):
+        self.say("topic.begin", {"at": self.rows(), "asked": self.chance.random() < 0.5})
+
+    def mark(self):
+        self.number += 1
+        self.say("topic.begin", {"mark": [str(self.life), self.number]})
+
+    def reconnect(self):
+        self.owner.hub_down()
+        self.did("down")
+        if self.chance.random() < 0.3:
+            self.life, self.number = self.life + 1, 1
+        self.up(hub := self.chance.choice(["h", "h", "h", "another"]))
+        self.did("up", hub)
+
+    def wait(self):
+        """Nobody answers for holes."""
+        if self.answered == len(self.asked):
+            self.mark()
+            for _ in range(8):
+                self.now += 15
+                for one in self.all:
+                    one.wanted(self.now)
+            self.did("wait", 120)
+
+
+def by_sequence(details):
+    """There is no order between sequences."""
+    return sorted(details, key=lambda detail: detail[:3])
+
+
+async def test_words_events_and_marks_are_those_of_python(page, site):
+    histories = [History(seed) for seed in range(SEEDS)]
+    await page.goto(f"{site}/app")
+    results = json.loads(await page.evaluate(REPLAY, json.dumps([one.steps for one in histories])))
+    for seed, (history, result) in enumerate(zip(histories, results, strict=True)):
+        for at, words in enumerate(history.words):
+            assert result["words"][at] == words, "\n".join(map(str, [seed, *history.steps[: at + 1]]))
+        assert result["asked"] == [[one["since"], one["again"]] for one in history.asked], seed
+        for one, read in zip(history.all, result["read"], strict=True):
+            one.finish(None)
+            assert by_sequence(read) == by_sequence([event.detail async for event in one]), seed
+    last = Counter(word.partition("(")[0] for one in histories for word in one.words[-1])
+    assert all(last[word] > SEEDS / 20 for word in ("complete", "repaired", "pending", "unknown", "lost")), last
+
+
+async def words_after(page, site, rows, *steps):
+    begin = [["subscribe", {"pattern": "t"}], ["answer", {"tag": 0, "mark": ["l", 1], "at": rows}]]
+    await page.goto(f"{site}/app")
+    (result,) = json.loads(await page.evaluate(REPLAY, json.dumps([[*begin, *steps]])))
+    return [word for (word,) in result["words"][1:]]
+
+
+async def test_with_more_sequences_than_it_remembers_nobody_knows(page, site):
+    rows = [["t", str(author), "1", 1, 0] for author in range(65_537)]
+    one_more = ["say", {"type": "topic.begin", "detail": {"at": rows[:1]}}]
+    assert await words_after(page, site, rows[1:], one_more) == ["complete", "unknown"]
+
+
+async def test_a_late_beginning_ahead_of_the_answer_stays_in_doubt(page, site):
+    late = ["say", {"type": "topic.begin", "detail": {"at": [["t", "ann", "1", 4, 3]], "asked": True}}]
+    answer = ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]
+    assert (await words_after(page, site, [], ["down"], ["up", "h"], late, late, answer))[-1] == "unknown"
