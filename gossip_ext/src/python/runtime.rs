@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::Interest;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
@@ -205,16 +206,26 @@ async fn turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bool> 
         Some(watch) => watch,
         None => fd::watch(fd)?,
     };
+    seen(&watch); // what the program has read since the last turn is not to end this wait
     wait(&watch, timeout).await?;
     let readable = seen(&watch);
-    if keep && !readable {
+    if keep {
+        // To watch an epoll instance anew the kernel walks all its descriptors: 0.1 ms for each 1,000 sockets.
         *kept() = Some(watch);
-    } // Else it is watched anew: readiness is told by its edge, and the program may leave something unread.
+    }
     Ok(readable)
 }
 
+/// Whether it is readable. tokio is told the edge alone, and remembers it until a look here finds nothing.
 fn seen(watch: &Watch) -> bool {
-    watch.try_io(Interest::READABLE, |_| Ok(())).is_ok()
+    let look = |_: &_| {
+        let mut fds = [PollFd::new(watch, PollFlags::IN)];
+        match poll(&mut fds, Some(&Timespec::default())) {
+            Ok(0) => Err(std::io::ErrorKind::WouldBlock.into()),
+            _ => Ok(()),
+        }
+    };
+    watch.try_io(Interest::READABLE, look).is_ok()
 }
 
 async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
