@@ -233,7 +233,9 @@ class Hub:
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
         if isinstance(store.store, RedisStore):
-            await self._stack.enter_async_context(sharing(router, store.store, config.topics.most_topics))
+            await self._stack.enter_async_context(
+                sharing(store.store, router.topics, router.swarms, router.dealers, config.topics.most_topics)
+            )
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._say_mark)

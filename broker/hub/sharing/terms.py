@@ -8,20 +8,22 @@ import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import orjson
 
 from broker.errors import ConfigError
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.realm.realm import Realm
 from broker.hub.sharing.copying import Copier, stored
+from broker.hub.sharing.dealers import Dealers
 from broker.hub.sharing.moving import Move
+from broker.hub.store.kept import Kept
 from broker.hub.store.opening import all_stored
 from broker.hub.store.redis import DEALER, LEASE, NAME, TERM, History, RedisStore
+from broker.hub.topics.topics import Topics
 from broker.redis import lease
 from broker.redis.server import RedisFails, Server, first_of
-
-if TYPE_CHECKING:
-    from broker.hub.wiring import HubRouter
 
 __all__ = ["sharing"]
 
@@ -32,10 +34,13 @@ LOOK: Final = 0.25
 
 
 @asynccontextmanager
-async def sharing(router: HubRouter, store: RedisStore, most_topics: int) -> AsyncIterator[None]:
+async def sharing(
+    store: RedisStore, topics: Topics, swarms: Swarms, dealers: Dealers, most_topics: int
+) -> AsyncIterator[None]:
     """Begins when the hub has the whole history."""
     async with aclosing(Server(store.url)) as server:
-        terms = _Terms(server, router, store, most_topics)
+        copier = Copier(server, swarms.realm.hub, topics, swarms, most_topics)
+        terms = _Terms(server, store, swarms.realm, topics.kept, dealers, copier)
         await terms.refuse_strangers()
         await terms.catch_up()
         tasks = [asyncio.create_task(_again(work)) for work in (terms.look, terms.deal)]
@@ -43,7 +48,7 @@ async def sharing(router: HubRouter, store: RedisStore, most_topics: int) -> Asy
             await terms.tried.wait()
             yield
         finally:
-            await all_stored(router.topics.kept)
+            await all_stored(topics.kept)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -64,10 +69,11 @@ async def _again(work: Callable[[], Awaitable[None]]) -> None:
 
 
 class _Terms:
-    def __init__(self, server: Server, router: HubRouter, store: RedisStore, most_topics: int) -> None:
-        self._server, self._store, self._realm, self._hub = server, store, router.realm, router.realm.hub
-        self._kept, self._dealers = router.topics.kept, router.dealers
-        self._copier = Copier(server, self._hub, router.topics, router.swarms, most_topics)
+    def __init__(
+        self, server: Server, store: RedisStore, realm: Realm, kept: Kept, dealers: Dealers, copier: Copier
+    ) -> None:
+        self._server, self._store, self._realm, self._hub = server, store, realm, realm.hub
+        self._kept, self._dealers, self._copier = kept, dealers, copier
         self.lease = lease.Lease(server, LEASE, self._hub)
         self.tried = asyncio.Event()
         """It deals, or it is not this hub's turn."""
