@@ -58,7 +58,8 @@ async def work(
             await wait_for_either(working, stop, seconds)
             await events.drain(DRAIN)
     finally:
-        working.cancel()
+        if not working.cancelling():
+            working.cancel()
         await asyncio.wait([working])
         if over.done():
             over.result()

@@ -94,7 +94,7 @@ def sub(
         ),
     ] = None,
     in_order: Annotated[bool, typer.Option("--in-order", help="One event of the name at a time.")] = False,
-    execute: Annotated[
+    exec: Annotated[
         str | None,
         typer.Option(
             "--exec",
@@ -119,13 +119,13 @@ def sub(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
     start = _since(since)
-    if name is None and (in_order or execute is not None):
+    if name is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec are for a subscription with a --name")
-    if at_once > 1 and (in_order or execute is None):
+    if at_once > 1 and (in_order or exec is None):
         raise UsageError("--at-once goes with --exec, and not with --in-order")
     if name is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
         raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
-    command = None if execute is None else Command.of(str(name), execute, "--exec")
+    command = None if exec is None else Command.of(str(name), exec, "--exec")
     common = Common.start(
         json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
     )

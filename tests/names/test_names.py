@@ -271,6 +271,21 @@ async def test_draining_finishes_what_is_begun_and_closing_gives_it_back():
         assert [(one.detail, one.again, one.tries) for one in await handle(admin, 2)] == [(1, True, 0), (2, False, 0)]
 
 
+async def test_who_is_cancelled_while_it_leaves_has_left():
+    async def work(event):
+        try:
+            handling.cancel()
+            await asyncio.Event().wait()
+        finally:
+            handling.cancel()
+
+    async with stage() as (hub, admin), admin.subscribe("jobs", name="w") as events:
+        handling = asyncio.create_task(events.handle(work))
+        await publish(admin, [1])
+        await until(lambda: not row(hub)["members"])
+        assert (row(hub)["waiting"], row(hub)["failed"]) == (1, 0)
+
+
 async def test_a_listener_may_close_its_spoke():
     closed = asyncio.Event()
 

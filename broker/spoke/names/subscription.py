@@ -193,7 +193,13 @@ class NamedSubscription:
         except TimeoutError:
             log.warning("name %s: the hub has not confirmed the last outcomes; these events may come again", self.name)
         finally:
-            self.finish(None)
+            self._go()
+
+    def _go(self) -> None:
+        """Who cannot wait still says that it leaves, or its events would count a try."""
+        self.member.leave()
+        self._report()
+        self.finish(None)
 
     def finish(self, error: BrokerError | None) -> None:
         if not self._last_verdict:
@@ -234,9 +240,7 @@ class NamedSubscription:
             self._owner.begin(self)
             await self.stored(timeout)
         except BaseException:
-            self.member.leave()
-            self._report()
-            self.finish(None)
+            self._go()
             raise
 
     def _report(self) -> None:
