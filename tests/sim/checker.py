@@ -89,6 +89,8 @@ class Reading:
     """The connection over which it was last answered."""
     few: bool = False
     """It knows few sequences at a time: of the others it has no verdict."""
+    torn: bool = False
+    """Its connection broke between the answers to its first subscribe, so it came back without a mark."""
     judged: int = 0
     """How much of its hub's log its word was judged by."""
     over: bool = False

@@ -61,6 +61,8 @@ class FanOut(Intake):
         """By peer, what has to be said before anything newer."""
         self.moved: dict[Channel, None] = {}
         """Those that had events since the last mark (marks.py)."""
+        self.held: dict[Channel, None] = {}
+        """Those that a reader holds up, whose patience runs."""
         self.bytes = 0
         """Of all rings."""
 
@@ -151,6 +153,10 @@ class FanOut(Intake):
                     self._demoted(reader, channel.topic, channel.ring.behind(reader))
                 case Disconnect(reader, pending):
                     self.disconnect(reader, f"{pending} events behind on {channel.topic}")
+        if channel.ring.held:
+            self.held[channel] = None
+        else:
+            self.held.pop(channel, None)
         self.account(channel)
 
     def released(self, channel: Channel) -> None:

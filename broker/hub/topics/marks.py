@@ -237,7 +237,7 @@ class Marks:
     def pay(self) -> None:
         """Tells those who have read everything, with the mark that they have: of what came by gossip since then the hub
         does not know whether they heard it."""
-        behind = self._behind()
+        behind = self._readers.behind
         for peer in [peer for peer in self.owed if peer not in behind]:
             owed, number = self.owed[peer], self._readers.marked.get(peer, self._number)
             self._late = self._late or number < self._number
@@ -245,10 +245,6 @@ class Marks:
             details = [{"mark": mark, "tag": tag} if tag else {"mark": mark} for tag in owed]
             if self._readers.tell(peer, [encode("topic.begin", detail) for detail in details]):
                 del self.owed[peer]
-
-    def _behind(self) -> set[int]:
-        """Who has something left to read."""
-        return {peer for channel in self._readers.channels for peer in channel.leftover}
 
     # -- time
 
@@ -265,7 +261,7 @@ class Marks:
     def tell(self, *, swarms: bool) -> tuple[str, int]:
         """The same at once. Returns the mark."""
         in_swarms = [channel for channel in self._fan_out.channels.values() if channel.by_gossip]
-        number, left_out, marked = self.now(), self._behind(), self._readers.marked
+        number, left_out, marked = self.now(), set(self._readers.behind), self._readers.marked
         for channel in in_swarms:
             members = [peer for peer in channel.by_gossip if peer in marked and peer not in left_out]
             after = channel.ring.after(min((marked[peer] for peer in members), default=number))

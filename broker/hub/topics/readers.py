@@ -72,6 +72,8 @@ class Readers:
         """By the place of the first and their number."""
         self.channels: dict[Channel, None] = {}
         """Those that have readers: the ones to look after as time passes."""
+        self.behind: dict[int, set[Channel]] = {}
+        """Who has something left to read, and where."""
         self.moved: dict[Channel, None] = {}
         """Those whose readers have read, or have gone, in this batch: what they held up is looked at once after it."""
 
@@ -153,14 +155,29 @@ class Readers:
 
     def add(self, channel: Channel, peer: int) -> None:
         channel.leftover.setdefault(peer, None)
+        self.behind.setdefault(peer, set()).add(channel)
         self.channels[channel] = None
 
     def end(self, channel: Channel, peer: int) -> None:
         channel.ring.forget(peer)
         channel.paused.discard(peer)
         channel.leftover.pop(peer, None)
+        self._not_behind(channel, peer)
         if not channel.ring.readers:
             self.channels.pop(channel, None)
+
+    def closed(self, channel: Channel) -> None:
+        """The topic has ended."""
+        self.channels.pop(channel, None)
+        self.moved.pop(channel, None)
+        for peer in channel.leftover:
+            self._not_behind(channel, peer)
+
+    def _not_behind(self, channel: Channel, peer: int) -> None:
+        if (channels := self.behind.get(peer)) is not None:
+            channels.discard(channel)
+            if not channels:
+                del self.behind[peer]
 
     def rejoin(self, channel: Channel, peer: int) -> None:
         self.end(channel, peer)

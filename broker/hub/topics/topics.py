@@ -316,8 +316,8 @@ class Topics(Part, Listener):
         self._fan_out.bytes -= victim.accounted
         del self.channels[victim.topic]
         self._names.remove(victim.topic)
-        self.readers.channels.pop(victim, None)
-        self.readers.moved.pop(victim, None)
+        self.readers.closed(victim)
+        self._fan_out.held.pop(victim, None)
 
     def _last_acks(self, channel: Channel) -> None:
         for head in channel.ring.last_heads():
@@ -435,7 +435,7 @@ class Topics(Part, Listener):
         if self.marks.owed:
             self.marks.pay()
         due = now + ACK_DELAY if self._fan_out.ack_due else self.marks.due()
-        for channel in self.readers.channels:
+        for channel in self._fan_out.held:
             due = earliest(due, channel.ring.next_deadline())
         return due
 
@@ -623,7 +623,7 @@ class Topics(Part, Listener):
 
     def tick(self, now: float) -> None:
         """Patience that has run out, and acknowledgements that have waited."""
-        for channel in list(self.readers.channels):
+        for channel in self.readers.channels | self._fan_out.held:
             self._fan_out.mind(channel)
             self._fan_out.released(channel)
         for channel in list(self._fan_out.ack_due.values()):
