@@ -31,6 +31,7 @@ from broker.keys import HubState
 from broker.protocol.calls.table import CallTable, Effect, Ended
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.topics.authors import AuthorLimits
+from broker.protocol.topics.positions import MARKS
 from broker.protocol.wire import CloseCode
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker
@@ -274,7 +275,10 @@ class RecordedMarks(Marks):
     def answer(self, peer: int, channels: Sequence[Channel], since: Any, tag: str | None, **more: Any) -> None:
         super().answer(peer, channels, since, tag, **more)
         spoke = self._hub.endpoint.wires[peer].spoke.name
-        self._checker.answered(spoke, (tag or "").partition(":")[0], self.life, self.number)
+        name = (tag or "").partition(":")[0]
+        if isinstance(since, dict) and since.get(MARKS) == {} and (one := self._checker.by_tag.get((spoke, name))):
+            one.torn = True
+        self._checker.answered(spoke, name, self.life, self.number)
 
 
 class RecordedCalls(CallTable):

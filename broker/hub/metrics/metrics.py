@@ -52,6 +52,7 @@ CLOSED_FOR: Final = tuple(
 """Close codes that say what a peer did wrong."""
 COMPLAINTS: Final = (
     *("access_denied", "validation_error", "bad_topic", "bad_pattern", "reserved_topic", "no_swarm", "unknown_type"),
+    "not_kept",
 )
 """Codes of ``hub.error`` that are no close code besides."""
 EVENT_COUNTS: Final = {
