@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import orjson
 
-from broker.errors import CallTimeout, EventTooLarge, FrameError, NotJson, TopicError
+from broker.errors import CallTimeout, Closed, EventTooLarge, FrameError, NotJson, TopicError
 from broker.protocol.codec import encode
 from broker.protocol.topics.names import matches
 from broker.redis.channels import Channels
@@ -124,10 +124,8 @@ class Bridge:
             if self._outward:
                 subscription = self._spoke.subscribe(*self._outward, since=orjson.loads(self._out_at))
                 events = await stack.enter_async_context(subscription)
-                while not events.begun:
-                    await events.settle(LOOK)
-                await self._send([], events)
-                group.create_task(self._carry_out(events))
+                group.create_task(self._carry_out(events, placed := asyncio.Event()))
+                await placed.wait()
             if self._inward and self._history:
                 self._in_at = Position(*orjson.loads(in_at)) if in_at else self._in_at
                 await self._take_page(wait=False)
@@ -163,26 +161,36 @@ class Bridge:
 
     # Out.
 
-    async def _carry_out(self, events: Subscription) -> None:
-        lost, why = 0, ""
+    async def _carry_out(self, events: Subscription, placed: asyncio.Event) -> None:
+        """``placed``: Redis has a position, so whatever comes from now on will go out."""
+        lost, why, words = 0, "", list[Word]()
+        await events.settle(LOOK)
         while True:
-            words: list[Word] = []
-            size = 0
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK):
-                    async for event in events:
-                        if not str(event.meta.get("id")).startswith(self._mark):
-                            words += event.type, (payload := encode(*event))
-                            size += len(payload)
-                        if not events.queued or size >= PAGE_BYTES or len(words) >= 2 * PAGE_EVENTS:
-                            break
+            if events.placed:
+                if words or not placed.is_set() or orjson.dumps(events.positions()) != self._out_at:
+                    await self._send(words, events)
+                placed.set()
+            words = await self._gather(events)
             if (more := events.summary.lost - lost) > 0:  # of which the subscription tells the log
                 lost += more
                 self.counts["lost"] += more
-            if why != (why := events.why):
+            if why != events.why:
+                why = events.why
                 self._missed(Missed(f"events may be missing on their way out: {why}"))
-            if words or orjson.dumps(events.positions()) != self._out_at:
-                await self._send(words, events)
+
+    async def _gather(self, events: Subscription) -> list[Word]:
+        """Topic and payload of each event that is there, or comes soon."""
+        words, size = list[Word](), 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOK):
+                async for event in events:
+                    if not str(event.meta.get("id")).startswith(self._mark):
+                        words += event.type, (payload := encode(event.type, event.detail, event.meta))
+                        size += len(payload)
+                    if not events.queued or size >= PAGE_BYTES or len(words) >= 2 * PAGE_EVENTS:
+                        return words
+                raise Closed("the bridge's spoke was closed")
+        return words
 
     async def _send(self, words: list[Word], events: Subscription) -> None:
         at = orjson.dumps(events.positions())

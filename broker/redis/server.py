@@ -11,7 +11,7 @@ import math
 import random
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -125,6 +125,19 @@ def first_of(error: BaseException) -> BaseException:
     return error
 
 
+@contextmanager
+def _cancellable() -> Iterator[None]:
+    """redis-py sends by ``wait_for``, which in Python 3.11 swallows a cancellation that comes as it ends."""
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    finally:
+        if task.cancelling() > before:
+            raise asyncio.CancelledError
+
+
 class Server:
     """Of a URL, or of a client that stays its owner's."""
 
@@ -152,29 +165,23 @@ class Server:
 
     @staticmethod
     async def say(connection: AbstractConnection, commands: Sequence[Command]) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        cancelled = task.cancelling()
-        await connection.send_packed_command(connection.pack_commands(commands), check_health=False)
-        if task.cancelling() > cancelled:  # Python 3.11's wait_for, which redis-py sends by, can swallow that
-            raise asyncio.CancelledError
+        with _cancellable():
+            await connection.send_packed_command(connection.pack_commands(commands), check_health=False)
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[AbstractConnection]:
         """One of the pool. It goes back closed unless all went well: there may be answers that nobody has read."""
         from redis.exceptions import AuthenticationError, NoPermissionError, RedisError
 
+        connection = None
         try:
             async with asyncio.timeout(ANSWER):
-                connection = await self._pool.get_connection()  # type: ignore[no-untyped-call]
-            try:
-                yield connection
-            except BaseException:
+                with _cancellable():
+                    connection = await self._pool.get_connection()  # type: ignore[no-untyped-call]
+            yield connection
+        except BaseException as errors:
+            if connection is not None:
                 await connection.disconnect(nowait=True)
-                raise
-            finally:
-                await self._pool.release(connection)
-        except Exception as errors:
             if not isinstance(error := first_of(errors), RedisError | OSError):
                 raise
             why = str(error) or f"no answer within {ANSWER:g} s"
@@ -182,6 +189,9 @@ class Server:
             # A server repeats a command that it does not know, and redis-py lists the options of sentinels.
             why = re.split(r", with args| : <", why)[0]
             raise RedisFails(f"{self.name}: {why}", retryable=not refuses) from None
+        finally:
+            if connection is not None:
+                await self._pool.release(connection)
 
     async def aclose(self) -> None:
         await asyncio.gather(*(pool.disconnect() for pool in self._own), return_exceptions=True)

@@ -192,6 +192,16 @@ async def test_what_finds_no_room_on_its_way_in_is_counted(scene, server, monkey
     assert "does not keep up" in caplog.text
 
 
+@pytest.mark.parametrize("way", ["--out", "--in"])
+async def test_what_the_hub_forbids_ends_it(server, start, way):
+    async with a_hub(access={"scopes": {"nobodys": {}}}) as hub:
+        bridge = start("bridge", hub.ticket, server.url, way, "t", "--history", 9)
+        if way == "--in":
+            await says(bridge, "working")
+            server.client.xadd(KEY, {"event": encode("t", 1)})
+        assert (await asyncio.to_thread(bridge.end), "ACCESS_DENIED" in bridge.errors) == (1, True), bridge.errors
+
+
 async def test_nobody_at_the_url_is_said_at_once(scene, server):
     server.kill()
     bridge = scene.start("bridge", scene.ticket, server.url, "--in", "t", "--log-level", "debug")

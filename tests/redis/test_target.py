@@ -1,10 +1,13 @@
 """The event target while Redis is killed, emptied, full and slow. The contract: tests/contract/test_redis.py."""
 
+import asyncio
+
 import pytest
+from redis.asyncio import Redis
 
 from broker.errors import ConnectionLost, FrameError
 from broker.protocol.codec import encode
-from broker.redis import Missed, RedisFails, channels
+from broker.redis import Missed, RedisFails, Server, channels
 from broker.redis.stream import KEY
 from broker.targets import CLOSE, DRAIN, ERROR, Event, create_redis_event_target
 from tests.contract.links import Ear, dispatch
@@ -165,3 +168,17 @@ async def test_what_strangers_add_is_an_error_and_not_the_end(server):
             server.client.xadd(KEY, fields)
         add(server, [1])
     assert (ear.details, [type(error) for error in errors.details]) == ([0, 1], [FrameError] * 3)
+
+
+async def test_a_command_can_be_cancelled_at_every_turn_of_the_loop(server):
+    """Also while a client with a socket timeout connects, or closing a target would wait for ever."""
+    for turns in range(100):
+        async with Redis.from_url(server.url, socket_timeout=20) as client:
+            asking = asyncio.create_task(Server(client).ask(("PING",)))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+                server.client.ping()  # so Redis has answered by the next turn
+            in_time = asking.cancel()
+            await asyncio.wait([asking])
+            assert asking.cancelled() == in_time, turns
+    assert not in_time
