@@ -208,7 +208,8 @@ class Dealers(Part):
         if self._way is not None and self._way.crowded:
             self._rejoin(peer)
         elif self._way is not None:
-            detail = adapter(type(said)).dump_python(said, mode="json", by_alias=True)
+            shape: Any = type(said)
+            detail = adapter(shape).dump_python(said, mode="json", by_alias=True)
             self._way.say(word, number, peer.node_id, peer.label, detail)
 
     def _rejoin(self, peer: Peer) -> None:
