@@ -11,7 +11,7 @@ from broker.protocol.codec import decode, encode
 from broker.protocol.names import dealing, progress
 from broker.protocol.names.dealing import Rules
 from broker.protocol.names.member import Member
-from broker.protocol.names.messages import Join, Report, Standing, Work, work_frames
+from broker.protocol.names.messages import Failure, Join, Report, Standing, Work, work_frames
 from broker.protocol.names.name import Name, restore
 from broker.protocol.names.progress import Places, Stored
 
@@ -248,3 +248,26 @@ def test_places_are_a_set():
             assert places.edges == [n for n in range(40) if (n in plain) != (n - 1 in plain)]
             assert places.lacks(low, high) == len(set(range(low, high)) - plain)
             assert places.skip(low) == min(set(range(low, 40)) - plain)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_member_that_reports_nonsense_leaves_nothing_stuck(seed):
+    world = World(seed)
+    chance, read = world.chance, world.read
+
+    def some():
+        return [(chance.choice(TOPICS), 7, chance.randrange(world.end("a") + 2)) for _ in range(chance.randrange(3))]
+
+    def babble():
+        dealer = world.name.dealer
+        if world.now < 15:
+            failed = [Failure(id, chance.randrange(3), "", chance.choice([None, 0])) for id in some()]
+            holds = [(id, chance.choice([None, "x", "q"])) for id in some()]
+            flags = {flag: chance.random() < 0.3 for flag in ("only", "leaves", "more")}
+            report = Report("", 1, some()[1:], failed, holds, drains=True, **flags)
+            dealer.report(dealer.join("babbler", 3, world.now), report, world.now)
+        read()
+
+    world.read, world.check = babble, lambda job: None
+    world.run()
+    assert (world.name.progress.waiting, world.name.progress.failed) == (0, 0)

@@ -439,3 +439,15 @@ async def test_a_topic_that_ends_for_room_is_lost_and_may_begin_anew():
         await publish(admin, [0], "other")
         await publish(admin, ["new"])
         assert (details(await handle(admin, 1)), row(hub)["lost"]) == (["new"], 1)
+
+
+async def test_a_damaged_run_is_lost_and_no_other(tmp_path):
+    async with stage(data=tmp_path) as (_, admin):
+        await handle(admin, 0)
+        for word in ("before", "flipped", "after"):
+            await publish(admin, [word])
+    file = tmp_path / "topics.db"
+    file.write_bytes(file.read_bytes().replace(b"flipped", b"glipped"))
+    async with stage(data=tmp_path) as (hub, admin):
+        assert details(await handle(admin, 2)) == ["before", "after"]
+        assert row(hub)["losses"] == [{"topic": "jobs", "why": "damaged", "events": 1}]
