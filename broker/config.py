@@ -51,6 +51,7 @@ from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
 from broker.protocol.topics.keeping import Keep
 from broker.protocol.values import as_utf8
+from broker.redis import SCHEMES
 from broker.toml_lines import key_lines
 
 __all__ = [
@@ -87,7 +88,7 @@ MAX_ADVERTISED: Final = 8
 class Table(BaseModel):
     """Of keys: each has a type and a default, and none other is taken."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True, hide_input_in_errors=True)
 
 
 class AdmissionConfig(Table):
@@ -528,7 +529,8 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
     if kind == "value_error":
         return message.removeprefix("Value error, ")
     text = message[:1].lower() + message[1:]
-    return f"{text}, not {orjson.dumps(value, default=str).decode():.80}"
+    given = orjson.dumps(value, default=str).decode()
+    return text if any(scheme in given for scheme in SCHEMES) else f"{text}, not {given:.80}"  # it may have a password
 
 
 def _suggestion(names: list[str], model: type[Table]) -> str:

@@ -1,9 +1,11 @@
 """URLs of Redis: which there are, and that no message has their password."""
 
 import sys
+import tomllib
 
 import pytest
 
+from broker.config import ENVIRONMENT_PREFIX, HubConfig, load
 from broker.errors import UsageError
 from broker.redis import Server, shown
 
@@ -35,6 +37,16 @@ def test_a_wrong_url_is_refused_and_not_repeated(url):
     with pytest.raises(UsageError) as caught:
         Server(url)
     assert "sesame" not in str(caught.value)
+
+
+@pytest.mark.parametrize("line", ['store = "redis://:sesame@x"', 'store.engine = "redis://:sesame/@x"'])
+def test_a_mistake_in_a_config_does_not_show_the_password(line, tmp_path):
+    (tmp_path / "hub.toml").write_text(line)
+    with pytest.raises(UsageError, match="store") as from_file:
+        load(HubConfig, ENVIRONMENT_PREFIX, tmp_path / "hub.toml")
+    with pytest.raises(ValueError, match="store") as from_program:
+        HubConfig(**tomllib.loads(line))
+    assert "sesame" not in f"{from_file.value} {from_program.value}"
 
 
 def test_without_the_extra_it_says_what_to_install(monkeypatch):
