@@ -26,6 +26,7 @@ from broker.protocol.wire import DIRECT, DIRECT_STREAMS, PROTOCOL_VERSION, Close
 from broker.spoke.calls.answers import Answers
 from broker.spoke.calls.calls import Report
 from broker.spoke.calls.operations import DirectCall
+from broker.transport import CALLS
 
 if TYPE_CHECKING:
     from broker.spoke.direct.directs import Directs
@@ -69,7 +70,10 @@ class DirectLink:
         self.answers = Answers(home.offers, self._answer, self._last, home.clock, home.ended, call=DirectCall)
         self._told: tuple[Operation, ...] | None = None
         # Sending.
-        self._most = home.max_frame_bytes
+        assert home.hub.transport is not None
+        self._transport = home.hub.transport
+        self._most = self._most_short = home.max_frame_bytes
+        """Bytes of a frame; on a shortcut no more than the hub takes."""
         self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
         """Frames, and between them what the later ones wait for."""
         self._changes = 0
@@ -91,7 +95,7 @@ class DirectLink:
         self.calls += 1
         if self.report is None:
             return self._send(self._sized("call.requested", detail, self._most))
-        if self._shortcut(self._sized("call.requested", detail, min(self._most, self._hub.max_frame_bytes))):
+        if self._shortcut(self._sized("call.requested", detail, self._most_short)):
             return True
         # By way of the hub it would overtake those that wait here.
         raise ExecutionFailed(f"{detail['operationId']} was not asked: the queue to its spoke is full", retryable=True)
@@ -158,7 +162,7 @@ class DirectLink:
         """A call's answer, or an item of a stream."""
         request_id = detail["requestId"]
         short = self.peer.short
-        frame = self._sized(type, detail, min(self._most, self._hub.max_frame_bytes) if short else self._most)
+        frame = self._sized(type, detail, self._most_short if short else self._most)
         asked = None if self.life is None else self.life.calls.get(request_id)
         if asked is None or not asked.stream:
             if self.ended:
@@ -228,6 +232,7 @@ class DirectLink:
                 self.close(CloseCode.LIMIT, "this spoke remembers as many direct connections as it may")
                 return
         self._most = min(self._home.max_frame_bytes, registration.max_frame_bytes or self._most)
+        self._most_short = min(self._most, self._hub.max_frame_bytes)
         if not self.registered:
             self.answers.connected(credited=True, max_frame_bytes=self._most)
         self.registered, self.name = True, registration.name
@@ -287,7 +292,7 @@ class DirectLink:
                 self._backlog.popleft()
                 continue
             frame, request_id = first
-            if not self._home.connections.send(self.conn, [frame]):
+            if not self._transport.send(self.conn, [frame], CALLS):
                 break
             self._backlog.popleft()
             self._backlog_bytes -= len(frame)
@@ -321,14 +326,14 @@ class DirectLink:
             self.hold(self._home.confirmed())
         if self._backlog and self._backlog_bytes + len(frame) <= HELD_BYTES:
             self._queue(frame, request_id)
-        elif not self._send(frame):
+        elif self._backlog or not self._transport.send(self.conn, [frame], CALLS):
             return False
-        elif request_id is not None:
-            self._sent(request_id)
+        elif request_id is not None and self.life is not None:
+            self._outcomes.sent(self.life, request_id)
         return True
 
     def _send(self, frame: bytes) -> bool:
-        return not self._backlog and self._home.connections.send(self.conn, [frame])
+        return not self._backlog and self._transport.send(self.conn, [frame], CALLS)
 
     def _queue(self, frame: bytes, request_id: str | None = None) -> None:
         """One that waits for room, in order. ``requestId``: it is an answer."""
