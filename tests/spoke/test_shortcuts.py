@@ -365,3 +365,21 @@ async def test_a_renewal_that_was_refused_leaves_the_grant_to_be_taken_back():
             await all.asks._life.shortcuts._ask("shop.get")
         all.hub.router.kick(all.asks.node_id, "a test")
         await until(lambda: all.sells.direct_counts().get("cut"))
+
+
+async def test_a_call_into_a_connection_whose_end_is_still_to_be_told_goes_on():
+    async with short() as all:
+        with not_reading(all.asks):
+            cut(all.sells)
+            await until(lambda: not all.asks.endpoint.send(link(all.asks).conn, [b'{"type":"hub.ping"}']))
+            call = asyncio.create_task(all.asks.call("shop.get", SKU))
+            await asyncio.sleep(0)
+        assert (await call, all.asks.direct_counts()["again"]) == ("A", 1)
+
+
+async def test_no_more_calls_wait_than_there_is_room_for(monkeypatch):
+    monkeypatch.setattr("broker.spoke.direct.connection.HELD_BYTES", 1_000)
+    async with short() as all, held_up(all.asks), all.asks.subscribe("t"):
+        with pytest.raises(CallError, match="queue to its spoke is full") as full:
+            await all.asks.call("shop.get", {"sku": "a" * 1_000})
+        assert full.value.retryable

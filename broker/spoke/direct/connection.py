@@ -324,10 +324,10 @@ class DirectLink:
         if self._changes != self._hub.changes and self._home.hub_confirms:
             self._changes = self._hub.changes
             self.hold(self._home.confirmed())
-        if self._backlog and self._backlog_bytes + len(frame) <= HELD_BYTES:
-            self._queue(frame, request_id)
-        elif self._backlog or not self._transport.send(self.conn, [frame], CALLS):
-            return False
+        if self._backlog or not self._transport.send(self.conn, [frame], CALLS):
+            if self._backlog_bytes + len(frame) > HELD_BYTES:
+                return False
+            self._queue(frame, request_id)  # also if the connection has ended, and that is still to be told
         elif request_id is not None and self.life is not None:
             self._outcomes.sent(self.life, request_id)
         return True
