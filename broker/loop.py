@@ -74,22 +74,27 @@ class DrivingSelector(selectors.BaseSelector):
 
     def drive(self, timeout: float | None) -> bool:
         """The network's turn. True: a descriptor may be ready, which the next turn says again if nobody reads it."""
-        readable = ext.drive(self._inner.fileno(), 0 if self._arrived else timeout, True)
-        for endpoint in ext.arrived(self.inboxes):
-            self._arrived[endpoint] = None
-        self._woke = bool(self._arrived)
-        if self._woke:
+        readable = ext.drive(self._inner.fileno(), timeout, True)
+        arrived = ext.arrived(self.inboxes)
+        if arrived and not self._arrived:
             self.call_soon(self._wake)  # from `select` it runs in this turn, like a descriptor's callback
+        for endpoint in arrived:
+            self._arrived[endpoint] = None
+        self._woke = bool(arrived)
         return readable
 
     def _wake(self) -> None:
         arrived, until = self._arrived, monotonic() + WAKE_SECONDS
-        while arrived:
-            endpoint, _ = arrived.popitem(last=False)
-            if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
-                wake()
-            if arrived and monotonic() > until:
-                break
+        try:
+            while arrived:
+                endpoint, _ = arrived.popitem(last=False)
+                if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
+                    wake()
+                if arrived and monotonic() > until:
+                    break
+        finally:
+            if arrived:
+                self.call_soon(self._wake)
 
     def close(self) -> None:
         ext.forget(self._inner.fileno())
