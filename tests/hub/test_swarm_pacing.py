@@ -153,3 +153,14 @@ async def test_who_does_not_block_and_who_does_not_subscribe_hold_nobody_up() ->
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
         assert swarm.pacing.followed((x.node_id, EPOCH)) == {}
+
+
+async def test_an_author_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
+    async with a_hub(topics={"carrier": "gossip"}) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+        swarm = hub.router.swarms.by_topic["a"]
+        await publishes(x, swarm, 100)
+        says(x, x, 600)
+        says(x, y, 1)
+        await until(lambda: swarm.pacing.followed((y.node_id, EPOCH)))
+        assert not swarm.channel.announced
+        assert not swarm.pacing.followed((x.node_id, EPOCH))

@@ -41,11 +41,11 @@ def test_what_was_lost_long_ago_says_nothing():
         assert not line.look(dict.fromkeys(PEERS, Reading(0, lost, 0)), AHEAD, now)
 
 
-def test_room_doubles_with_the_quickest_and_is_small_again_after_a_rest():
+def test_room_doubles_with_the_middle_one_and_is_small_again_after_a_rest():
     line, sent, room = Line(), 0, 0
     for turn in range(6):
         sent += room
-        line.look({1: Reading(0, 0, 0), 2: Reading(sent, 0, 0)}, room, 0.0)
+        line.look({1: Reading(0, 0, 0), 2: Reading(sent, 0, 0), 3: Reading(9 * sent, 0, 0)}, room, 0.0)
         room = line.room
         assert room == AHEAD * 2**turn
     line.look({2: Reading(sent, 0, 0)}, 0, 10.0)

@@ -10,6 +10,7 @@ import pytest
 
 from broker.hub.gossip import valve
 from broker.protocol.gossip.line import PROOF
+from broker.protocol.gossip.pacing import GROWTH, LEAST_AHEAD
 from tests.sim.network import Weather
 from tests.sim.runner import Run
 from tests.sim.scenario import Action, Rings, Scenario, SpokeSpec, SubSpec
@@ -95,6 +96,15 @@ def test_subscribers_that_hang_are_no_full_line():
 
 def test_who_does_not_come_to_hear_the_swarm_is_not_waited_for_long():
     assert in_the_ring_at(made(Action(1.0, "deaf", "s1", (30.0,)), FLOOD), 4.0 + valve.JOIN) == [EVENTS]
+
+
+@pytest.mark.parametrize(("gossips", "at"), [(True, 4.9), (False, 5.6)])
+def test_a_backlog_waits_for_a_member_that_has_not_said_a_word_yet(gossips, at):
+    """Neither its author nor the hub runs ahead: what members then ask for would fill the line."""
+    flood, hangs = replace(FLOOD, args=("t", 1_600, 20)), Action(2.9, "freeze", "s1", (4.0,))
+    run = made(flood, hangs, authors=(replace(AUTHOR, gossips=gossips),))
+    before, held = in_the_ring_at(run, 2.9, at)
+    assert LEAST_AHEAD <= held - before < LEAST_AHEAD * GROWTH + 50
 
 
 def test_what_an_author_sent_is_taken_when_it_goes():

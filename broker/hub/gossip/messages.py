@@ -195,11 +195,7 @@ class SwarmMessages(Part):
         if session.hub:
             swarm.head(author, epoch, seq)
         elif swarms.members.connection(author) is not None:
-            options = swarms.topics.subscriptions.match(topic).get(session.peer)
-            if options is None or options.policy != "block":
-                return
-            if swarm.pacing.heard(key, session.peer, seq, options.patience, self._clock.monotonic()):
-                swarms.topics.pace(swarm.channel, author, epoch)
+            swarm.follows(session.peer, key, seq)
         else:  # its author would send again what the hub does not have
             swarm.repairs.reported(key, session.peer, seq, swarm.top(key), self._clock.monotonic())
             swarms.touched(swarm)

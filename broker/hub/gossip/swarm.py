@@ -368,9 +368,16 @@ class TopicSwarm(Intake):
         """The newest numbers of sequences that have holes: the hub knows of more than its ring has."""
         return {(author, epoch): known for author, epoch, known in self.sequences.ahead()}
 
-    def has_brought(self, author: str, epoch: str, seq: int) -> bool:
-        """Whether the swarm has had an event, so that the hub will not put it there."""
-        return seq <= self._heard.get((author, epoch), 0)
+    def follows(self, peer: int, key: Key, seq: int) -> None:
+        """A member has another's sequence up to a number. If it blocks, its author goes no further than it can."""
+        topics, now = self._swarms.topics, self._clock.monotonic()
+        options = topics.subscriptions.match(self.topic).get(peer)
+        if options and options.policy == "block" and self.pacing.heard(key, peer, seq, options.patience, now):
+            topics.pace(self.channel, *key)
+
+    def heard(self, key: Key) -> int:
+        """Up to which number the swarm has had a sequence: the hub will not put those there."""
+        return self._heard.get(key, 0)
 
     def _hear(self, key: Key, seq: int) -> None:
         known = self._heard.get(key)

@@ -26,6 +26,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel, Intake
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS
 from broker.protocol.gossip.line import AHEAD, PROOF, QUICK, Line, Reading
+from broker.protocol.gossip.pacing import LEAST_AHEAD
 from broker.transport import Transport
 
 __all__ = ["Valve"]
@@ -43,7 +44,9 @@ JOIN: Final = 3.0
 JOIN_MOST: Final = 20.0
 """Seconds that subscribers have to hear the swarm, once the line is free and in all. The others are fed by stream."""
 OWN: Final = 1.0
-"""Seconds that an author in the swarm has to put its next event there itself."""
+OWN_NEXT: Final = 30.0
+"""Seconds that an author in the swarm has to put its first event there itself, and each further one: members may hold
+it up. If the hub ran ahead of it, they would all ask for what lies between, and fill the line."""
 COPIES: Final = 3
 """Of an event that the hub is the first in a swarm to have, so many cross its line."""
 LEAST_WIDTH: Final = 125_000.0
@@ -52,10 +55,12 @@ LEAST_WIDTH: Final = 125_000.0
 
 @dataclass(slots=True)
 class _Queue:
-    """One author's: peer, epoch, seq and frame. Before ``own_until`` the swarm is expected to bring them."""
+    """One author's: peer, epoch, seq and frame. Before ``own_until`` the swarm is expected to bring them,
+    which has ``heard`` up to a number."""
 
     events: deque[tuple[int, str, int, bytes]] = field(default_factory=deque)
     own_until: float = 0.0
+    heard: int = 0
 
 
 @dataclass(slots=True)
@@ -96,8 +101,12 @@ class Valve(Part, Intake):
             channel.credit -= len(frame)
             channel.intake.take(channel, peer, author, epoch, seq, frame)
             return
-        queue = backlog.queues.get(author) or backlog.queues.setdefault(author, _Queue())
+        if (queue := backlog.queues.get(author)) is None:
+            swarm = self._swarms.by_topic.get(channel.topic)
+            queue = backlog.queues[author] = _Queue(heard=swarm.heard((author, epoch)) if swarm else 0)
         queue.events.append((peer, epoch, seq, frame))
+        if 0 < queue.heard < seq:  # it may be back on the stream
+            queue.own_until = min(queue.own_until, self._clock.monotonic() + OWN)
         self.bytes += len(frame)
         if self.bytes > MAX_WAITING_BYTES:
             self._metrics.limited("line")
@@ -207,20 +216,38 @@ class Valve(Part, Intake):
         if swarm.overlay.gathered or now >= backlog.until:
             swarm.gather(False)
             backlog.until, backlog.channel.line = now, None
-            for author in backlog.queues.keys() & self._swarms.members.node_ids(swarm.overlay.joined()):
-                backlog.queues[author].own_until = now + OWN
+            for author, queue in backlog.queues.items():
+                self._start(swarm, author, queue, now)
+
+    def _start(self, swarm: TopicSwarm, author: str, queue: _Queue, now: float) -> None:
+        """Members are waited for from the first event on: a backlog would be in the swarm before their first word."""
+        _, epoch, seq, _ = queue.events[0]
+        its = self._sessions.by_node.get(author, ())
+        for peer in swarm.overlay.joined():
+            if peer in its:
+                queue.own_until = now + OWN
+            elif len(queue.events) > LEAST_AHEAD:
+                swarm.follows(peer, (author, epoch), seq - 1)
 
     def _feed_swarm(self, backlog: _Backlog, swarm: TopicSwarm, now: float) -> None:
-        for author, queue in list(backlog.queues.items()):
-            while queue.events and swarm.has_brought(author, *queue.events[0][1:3]):
-                queue.own_until = now + OWN
-                self._let_in(backlog, author, 1)
+        authors = [author for author in list(backlog.queues) if self._is_ours(backlog, swarm, author, now)]
         rate = backlog.width / COPIES
         begin = max(backlog.until, now - 2 * POLL_SWARM)
-        authors = [author for author, queue in backlog.queues.items() if queue.own_until <= now]
         backlog.until = begin + self._share(backlog, authors, (now - begin) * rate) / rate
         if not backlog.queues:
             self._end(backlog, 0)
+
+    def _is_ours(self, backlog: _Backlog, swarm: TopicSwarm, author: str, now: float) -> bool:
+        """Lets in what the swarm has had. True: the hub puts the next there, and the members have room for it."""
+        queue = backlog.queues[author]
+        while queue.events:
+            _, epoch, seq, _ = queue.events[0]
+            if (heard := swarm.heard((author, epoch))) > queue.heard:
+                queue.heard, queue.own_until = heard, now + OWN_NEXT
+            if seq > heard:
+                return queue.own_until <= now and swarm.window((author, epoch), seq - 1) != 0
+            self._let_in(backlog, author, 1)
+        return False
 
     def _share(self, backlog: _Backlog, authors: list[str], room: float) -> int:
         """Authors take turns at the room. Returns the bytes that were let in."""

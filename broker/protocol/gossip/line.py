@@ -1,8 +1,8 @@
 """What the hub's line takes of one topic's streams, read from the connections of a few subscribers.
 
 Rules:
-1. The streams are given `AHEAD` more than the quickest of those has sent, and what it sends in `SPAN`. So that one
-   never waits, and what is given doubles with each round trip while the line takes it.
+1. The streams are given `AHEAD` more than the middle one of those has sent, and what it sends in `SPAN`. So what is
+   given doubles with each round trip while the line takes it. The quickest would not do: it has the share of four.
 2. The line is full when half of them have been behind for `SPAN` and have lost packets meanwhile. Loss alone is a bad
    path, and being behind alone a busy subscriber: gossip helps neither.
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from statistics import median_high
 from typing import Final, NamedTuple
 
 __all__ = ["AHEAD", "PROOF", "QUICK", "Line", "Reading"]
@@ -64,7 +65,7 @@ class Line:
     @property
     def room(self) -> int:
         """Bytes that the streams may be given now."""
-        return AHEAD + round(max((one.carried - one.unsent for one in self._probes.values()), default=0))
+        return AHEAD + round(median_high([one.carried - one.unsent for one in self._probes.values()] or [0.0]))
 
     @property
     def rate(self) -> float:
