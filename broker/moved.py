@@ -55,6 +55,8 @@ MOVED: Final = {
     for name in names.split()
 }
 RENAMED: Final = {
+    "broker.protocol.named": {"Named": "References"},
+    "broker.protocol.parts": {"parts": "chunks"},
     "broker.lab.hands": {"LabHands": "LabFaults"},
     "broker.protocol.announcing": {"Announcing": "HeadSchedule"},
     "broker.protocol.beats": {"Beats": "Heartbeat"},

@@ -16,13 +16,13 @@ from typing import Any, Final
 
 from broker.protocol.codec import encode
 
-__all__ = ["MORE", "Gathered", "parts"]
+__all__ = ["MORE", "Gathered", "chunks"]
 
 MORE: Final = {"more": True}
 """What all parts but the last say."""
 
 
-def parts(
+def chunks(
     type: str,
     detail: Mapping[str, Any],
     most: int,
@@ -41,7 +41,7 @@ def parts(
     emptied = {key: {} if isinstance(detail[key], dict) else detail[key][:0] for key in cut}
     before = {**detail, longest: left, **(first or {})}
     after = {**detail, **emptied, longest: right, **(rest or {})}
-    return [one for half in (before, after) for one in parts(type, half, most, cut=cut, first=first, rest=rest)]
+    return [one for half in (before, after) for one in chunks(type, half, most, cut=cut, first=first, rest=rest)]
 
 
 def _halves(value: Any) -> tuple[Any, Any]:

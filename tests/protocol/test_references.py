@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker.protocol.codec import decode
 from broker.protocol.gossip import references as named
-from broker.protocol.gossip.references import Frame, Named, runs
+from broker.protocol.gossip.references import Frame, References, runs
 
 AUTHOR, EPOCH = "a" * 64, "e" * 16
 PLACE = ("t", AUTHOR, EPOCH, 7)
@@ -29,7 +29,7 @@ def reference(frame: bytes) -> named.Reference:
 
 
 def test_what_was_named_is_taken_and_nothing_else_however_often_it_comes() -> None:
-    one = Named(hash_of)
+    one = References(hash_of)
     one.batch("t", AUTHOR, EPOCH, 6, [event("whole", 6), reference(event("right"))])
     for wrong in (event("wrong"), event("lefty"), b"", event("right") + b" "):
         assert not one.holds(PLACE, wrong)
@@ -40,7 +40,7 @@ def test_what_was_named_is_taken_and_nothing_else_however_often_it_comes() -> No
 
 
 def test_another_number_author_epoch_and_topic_are_not_meant() -> None:
-    one = Named(hash_of)
+    one = References(hash_of)
     one.name(PLACE, reference(event("right")))
     others = [("u", *PLACE[1:]), ("t", "b" * 64, EPOCH, 7), ("t", AUTHOR, "f" * 16, 7), ("t", AUTHOR, EPOCH, 8)]
     assert all(one.holds(other, event("wrong")) for other in others)
@@ -50,7 +50,7 @@ def test_another_number_author_epoch_and_topic_are_not_meant() -> None:
 
 
 def test_of_two_names_for_one_event_the_first_counts() -> None:
-    one = Named(hash_of)
+    one = References(hash_of)
     one.name(PLACE, reference(event("right")))
     one.name(PLACE, reference(event("wrong")))
     assert not one.holds(PLACE, event("wrong"))
@@ -59,7 +59,7 @@ def test_of_two_names_for_one_event_the_first_counts() -> None:
 
 def test_it_is_bounded_and_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(named, "MOST", 10)
-    one = Named(hash_of)
+    one = References(hash_of)
     for seq in range(1, 13):
         one.name(("t", AUTHOR, EPOCH, seq), reference(event("right")))
     assert [place[3] for place in one.known] == list(range(3, 13))

@@ -18,7 +18,7 @@ from broker import _gossip_ext as real
 from broker.errors import FrameError
 from broker.events import Event as Handed
 from broker.protocol.codec import decode, encode
-from broker.protocol.gossip.references import Named
+from broker.protocol.gossip.references import References
 from broker.protocol.registration import GossipPlace, Operation, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
@@ -61,7 +61,7 @@ class SimLink:
         self._process, self.endpoint = process, endpoint
         self.wire: Wire | None = None
         self.up = False
-        self.references = Named(real.event_hash)
+        self.references = References(real.event_hash)
 
     def control(self, type: str, detail: Any) -> None:
         if self.wire is not None:

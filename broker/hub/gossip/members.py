@@ -20,7 +20,7 @@ from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
-from broker.protocol.chunks import parts
+from broker.protocol.chunks import chunks
 from broker.protocol.gossip import overlay
 from broker.protocol.topics.names import matches
 
@@ -215,7 +215,7 @@ class SwarmMembers(Part):
                 if swarm is not None and peer in swarm.overlay:
                     self.peers.tell(peer)
                     detail = self._invitation(swarm, bootstrap)
-                    for frame in parts("topic.swarm", detail, self._frame_bytes, cut=("bootstrap",)):
+                    for frame in chunks("topic.swarm", detail, self._frame_bytes, cut=("bootstrap",)):
                         self._sessions.queue(peer, frame)
 
     def _invitation(self, swarm: TopicSwarm, bootstrap: tuple[str, ...]) -> dict[str, Any]:

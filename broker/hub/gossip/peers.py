@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from broker import _gossip_ext as ext
 from broker.hub.session import Session
-from broker.protocol.chunks import parts
+from broker.protocol.chunks import chunks
 from broker.protocol.registration import GossipPlace
 from broker.protocol.wire import CloseCode
 from broker.transport import Transport
@@ -220,4 +220,4 @@ class Peers:
 
     def _frames(self, add: list[str], remove: list[str], *, full: bool) -> list[bytes]:
         detail = {"add": add, "remove": remove, "full": full}
-        return parts("hub.peers", detail, self._most, cut=("add", "remove"), rest={"full": False})
+        return chunks("hub.peers", detail, self._most, cut=("add", "remove"), rest={"full": False})

@@ -26,7 +26,7 @@ from broker.protocol.gossip.carrier import Carrier
 from broker.protocol.gossip.heartbeat import Heartbeat
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.pacing import Pacing
-from broker.protocol.gossip.references import Frame, Named, runs
+from broker.protocol.gossip.references import Frame, References, runs
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import Sequences
 
@@ -73,7 +73,7 @@ class TopicSwarm(Intake):
         self.handles: dict[int, ext.Swarm] = {}
         """By generation, the present one last."""
         self.sequences = make_sequences(since="start", patience={self.topic: REORDERED})
-        self.references = Named(ext.event_hash)
+        self.references = References(ext.event_hash)
         self.pacing = Pacing()
         self.gathering = False
         """Authors wait until the subscribers hear the swarm (valve.py)."""

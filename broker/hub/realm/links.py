@@ -24,7 +24,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
-from broker.protocol.chunks import MORE, Gathered, parts
+from broker.protocol.chunks import MORE, Gathered, chunks
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import REALM, REALM_SCOPE, CloseCode
@@ -134,7 +134,7 @@ class RealmLinks(Part):
     def _tell(self, session: Session, *, secret: bool = False) -> None:
         detail = {**self._realm.told(self.own, secret=secret), **self._admission.told()}
         most = self._sessions.max_frame_bytes
-        for frame in parts("hub.realm", detail, most, cut=LISTS, first=MORE):
+        for frame in chunks("hub.realm", detail, most, cut=LISTS, first=MORE):
             self._sessions.queue(session.peer, frame)
 
     def registered(self, session: Session) -> None:

@@ -22,7 +22,7 @@ from broker.hub.names.names import SEND_AGAIN, Names, Peer
 from broker.hub.part import Agenda, Part
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.protocol.chunks import MORE, parts
+from broker.protocol.chunks import MORE, chunks
 from broker.protocol.messages import Shape
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing
 from broker.protocol.values import adapter
@@ -63,7 +63,7 @@ class _Link:
 
     def say(self, *words: Any) -> None:
         detail = {"text": orjson.dumps(words).decode()}
-        for frame in parts(TYPE, detail, self.sessions.max_frame_bytes, cut=("text",), first=MORE):
+        for frame in chunks(TYPE, detail, self.sessions.max_frame_bytes, cut=("text",), first=MORE):
             self.sessions.queue(self.session.peer, frame)
 
 

@@ -20,7 +20,7 @@ from broker.hub.topics.channel import Channel, begin_frame
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
 from broker.keys import HubState
-from broker.protocol.chunks import MORE, parts
+from broker.protocol.chunks import MORE, chunks
 from broker.protocol.codec import encode
 from broker.protocol.topics.keeping import keeps_all
 from broker.protocol.topics.names import Subscriptions
@@ -209,7 +209,7 @@ class Marks:
             detail["gap"] = "life" if known is None else "forgot"
         self.owe(peer)
         self._fan_out.answers.setdefault(peer, []).extend(
-            parts("topic.begin", detail, self._most, cut=("at",), first=MORE)
+            chunks("topic.begin", detail, self._most, cut=("at",), first=MORE)
         )
 
     def say(self) -> None:

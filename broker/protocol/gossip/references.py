@@ -14,7 +14,7 @@ from typing import Any, Final
 from broker.protocol.codec import Message
 from broker.protocol.topics.positions import origin
 
-__all__ = ["Frame", "Named", "Reference", "runs"]
+__all__ = ["Frame", "Reference", "References", "runs"]
 
 MOST: Final = 4_096
 """Events named that have not come: as many as an author may have unacknowledged."""
@@ -27,7 +27,7 @@ Place = tuple[str, str, str, int]
 """Topic, author, epoch and number."""
 
 
-class Named:
+class References:
     """``hash_of`` is the hash that batches use."""
 
     def __init__(self, hash_of: Callable[[bytes], bytes]) -> None:

@@ -14,7 +14,7 @@ import orjson
 from pydantic import FailFast, Field, StrictInt
 
 from broker.errors import TopicError
-from broker.protocol.chunks import MORE, parts
+from broker.protocol.chunks import MORE, chunks
 from broker.protocol.codec import Message, compact, decode, encode
 from broker.protocol.messages import Shape
 from broker.protocol.topics.keeping import MAX_KEY
@@ -105,7 +105,7 @@ class Report(Shape):
 
     def frames(self, most: int) -> list[bytes]:
         detail = vars(self) | {"failed": list(map(tuple, self.failed))}
-        return parts(self.TYPE, detail, most, cut=("done", "failed", "holds"), first=MORE)
+        return chunks(self.TYPE, detail, most, cut=("done", "failed", "holds"), first=MORE)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from broker import _gossip_ext as ext
-from broker.protocol.chunks import MORE, parts
+from broker.protocol.chunks import MORE, chunks
 from broker.protocol.codec import MAX_FRAME_BYTES, encode
 from broker.protocol.messages import Question, SignedBatch
 from broker.protocol.topics.publication import Publication
@@ -106,7 +106,7 @@ class Repairs(Part):
                 self._lose(asker, wanted, at, a - 1)
                 at = max(at, b + 1)
             batch = {"topic": wanted.topic, "data": b64encode(data).decode()}
-            if not self._give(asker, parts("topic.batch", batch, asker.most, cut=("data",), first=MORE)):
+            if not self._give(asker, chunks("topic.batch", batch, asker.most, cut=("data",), first=MORE)):
                 return
         if size <= ANSWER_BYTES // 2:  # else there may be more that did not fit
             self._lose(asker, wanted, at, wanted.b)

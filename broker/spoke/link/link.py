@@ -22,9 +22,9 @@ from broker.border import SwarmHandler, explain
 from broker.clock import Clock
 from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
 from broker.events import Event
-from broker.protocol.chunks import parts
+from broker.protocol.chunks import chunks
 from broker.protocol.codec import decode, encode
-from broker.protocol.gossip.references import Named
+from broker.protocol.gossip.references import References
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPICS, RESERVED_PREFIXES, CloseCode
@@ -93,7 +93,7 @@ class Link:
         self.configure(secret, options)
         self.controls: Mapping[str, Control] = {"hub.register": self.registered, "hub.realm": self._realm}
         self.others = Connections(lambda: self.transport, Incoming(self._lets_in), clock, chance)
-        self.references = Named(ext.event_hash)
+        self.references = References(ext.event_hash)
         self._bound: Bound | None = None
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
@@ -260,7 +260,7 @@ class Link:
         elif self._conn is not None:
             self._pay()
             self.changes += 1
-            for frame in parts(type, detail, self.max_frame_bytes, cut=("topics",), first={"tag": None}):
+            for frame in chunks(type, detail, self.max_frame_bytes, cut=("topics",), first={"tag": None}):
                 self.in_order(frame)
 
     def in_order(self, frame: bytes) -> None:
