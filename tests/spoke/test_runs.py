@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from contextlib import closing
 
 import orjson
 import pytest
@@ -12,8 +13,10 @@ from hypothesis import strategies as st
 from broker import _gossip_ext as ext
 from broker.errors import FrameError
 from broker.events import Event
+from broker.loop import DrivingLoop
 from broker.protocol.codec import decode, decode_parts, encode
 from tests.counting import functions_in
+from tests.rig import until
 from tests.spoke.test_subscriptions import A, E, Hub, T
 
 
@@ -72,3 +75,16 @@ async def test_a_hundred_events_take_no_more_functions_than_two():
     take(hub, frames[:1])
     assert functions_in(lambda: take(hub, frames[1:3])) == functions_in(lambda: take(hub, frames[3:]))
     assert (events.queued, events.verdict) == (103, "complete")
+
+
+@pytest.mark.parametrize(("seconds", "order"), [(-1.0, "aAbBcC"), (60.0, "abcABC")])
+def test_readers_get_a_turn_between_inboxes_that_take_long(monkeypatch, seconds, order):
+    loop, done, arrivals = DrivingLoop(), [], [list("abc")]
+    monkeypatch.setattr("broker.loop.WAKE_SECONDS", seconds)
+    monkeypatch.setattr(ext, "drive", lambda *_: False)
+    monkeypatch.setattr(ext, "arrived", lambda _: arrivals.pop() if arrivals else [])
+    for name in "abc":
+        loop.driving.inboxes[name] = lambda name=name: (done.append(name), loop.call_soon(done.append, name.upper()))
+    with closing(loop):
+        loop.run_until_complete(until(lambda: len(done) == len(order)))
+    assert "".join(done) == order

@@ -1,0 +1,75 @@
+"""Who may know whom: what docs/architecture.md says of hub, spoke and simulator."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from broker.config import HubConfig
+from broker.hub.part import Part
+from tests.clock import ManualClock
+from tests.fuzz.endpoint import FakeEndpoint
+from tests.fuzz.hub import router_on
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGE = ROOT / "broker"
+OUTSIDE = {
+    "hub/hub.py", "hub/http.py", "hub/relay_watch.py", "hub/whereabouts.py", "hub/realm/joining.py",
+    "hub/metrics/metrics.py", "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
+    "hub/sharing/copying.py", "hub/sharing/terms.py",
+}  # fmt: skip
+"""What stands between the hub's parts and the machine."""
+
+
+def imports(path):
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def importers(folder, pattern):
+    paths = list((PACKAGE / folder).rglob("*.py"))
+    assert paths
+    wanted = re.compile(rf"({pattern})\b").match
+    return {path.relative_to(PACKAGE).as_posix() for path in paths if any(map(wanted, imports(path)))}
+
+
+def test_no_part_knows_the_router():
+    assert importers("hub", r"broker\.hub\.(router|wiring)") == {"hub/hub.py", "hub/wiring.py"}
+
+
+def test_parts_are_given_clock_and_chance():
+    assert importers("hub", r"time|datetime|secrets|uuid|asyncio|random(?!\.Random)") - OUTSIDE == set()
+
+
+@pytest.mark.parametrize(
+    ("folder", "others"),
+    [("hub", "spoke|cli|lab"), ("spoke", "hub|cli|lab"), ("transport", "hub|spoke"), ("hub/topics", "hub.gossip")],
+)
+def test_a_folder_does_not_know(folder, others):
+    assert importers(folder, rf"broker\.({others})") == set()
+
+
+def test_each_part_is_in_the_table_once_and_each_message_has_one():
+    router = router_on(FakeEndpoint(), HubConfig(open=True), ManualClock())
+    assert len(set(router.parts)) == len(router.parts)
+    assert {one for one in vars(router).values() if isinstance(one, Part)} <= set(router.parts)
+    types = [type for part in router.parts for type in part.controls]
+    assert sorted(set(types)) == sorted(types)
+
+
+def test_only_faults_that_are_put_in_on_purpose_patch_anything():
+    paths = [path for folder in ("sim", "fuzz") for path in (ROOT / "tests" / folder).glob("*.py")]
+    patching = {path.name for path in paths if re.search(r"setattr\(|sys\.modules|mock", path.read_text())}
+    assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}
+
+
+def test_the_architecture_names_each_folder():
+    page = (ROOT / "docs/architecture.md").read_text()
+    folders = {path.parent.name for path in PACKAGE.rglob("__init__.py")}
+    assert sorted(name for name in folders if not re.search(rf"[`/]{name}/", page)) == []
