@@ -56,9 +56,9 @@ async def at(hub):
         yield spoke
 
 
-async def publish(spoke, numbers, patience=PATIENCE, **more):
+async def publish(spoke, numbers, patience=PATIENCE):
     for number in numbers:
-        await spoke.publish("jobs", number, **more)
+        await spoke.publish("jobs", number)
     await spoke.flush(patience)
 
 
@@ -142,17 +142,14 @@ async def test_a_stranger_is_refused_beside_a_hub_and_has_all_of_it_after_its_en
     first = await hubs.start("a")
     async with at(first) as spoke, spoke.subscribe("jobs", name="w") as work:
         await publish(spoke, range(2000))
-        await spoke.publish("brief", "gone", ttl=5)
         await handle(work, 3)
-    assert await asyncio.to_thread((refused := hubs.begin("b")).end) == 2  # which takes longer than that
+    assert await asyncio.to_thread((refused := hubs.begin("b")).end) == 2
     assert "another realm" in refused.errors
     assert await asyncio.to_thread(first.end, signal.SIGTERM) == 0
     second = await hubs.start("b")
     assert await history(second, 2000) == (list(range(2000)), "complete")
     async with at(second) as spoke, spoke.subscribe("jobs", name="w") as work:
         assert await handle(work, 2) == [3, 4]
-        async with spoke.subscribe("brief", since="last") as last:
-            assert (await last.settle(PATIENCE), last.queued) == ("complete", 0)
 
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])

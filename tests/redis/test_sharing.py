@@ -15,12 +15,12 @@ from tests.store.contract import ANN, BOB, EPOCH
 pytestmark = pytest.mark.system
 
 
-def leave(server, hub, events, **more):
+def leave(server, hub, events, *, ago=0, **more):
     """A hub has stored these (author, seq) of the topic t, and has died before it passed them on."""
-    runs, now = [], float(server.client.time()[0])
+    runs, now = [], float(server.client.time()[0]) - ago
     for at, (author, seq) in enumerate(events):
-        frame = encode("t", seq, {"author": author, "epoch": EPOCH, "seq": seq})
-        runs.append(Run("t", at, author, EPOCH, seq, 1, len(frame), 1, now, 0.0, [frame]))
+        frame = encode("t", seq, {"author": author, "epoch": EPOCH, "seq": seq, "ttl": 3600})
+        runs.append(Run("t", at, author, EPOCH, seq, 1, len(frame), 1, now, now + 3600, [frame]))
     with closing(RedisStore(server.url, hub=hub)) as store:
         store.load()
         store.write(Batch(topics={"t": Topic(next=runs[-1].end)}, runs=runs, **more))
@@ -55,6 +55,13 @@ async def test_an_author_of_whom_nothing_is_left_there_keeps_the_verdict_from_be
         for since, verdict in (("start", "unknown"), (None, "complete")):
             async with spoke.subscribe("t", since=since) as events:
                 assert await events.settle(PATIENCE) == verdict
+
+
+async def test_a_copied_event_is_as_old_as_it_was(server, hub_on):
+    leave(server, "x", [(ANN, 1)], ago=7200)
+    leave(server, "y", [(ANN, 2)])
+    async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("t", since="start") as events:
+        assert details(await take(events, 1)) == [2]
 
 
 async def test_events_of_forgotten_authors_are_not_copied_twice(server, hub_on, monkeypatch):
