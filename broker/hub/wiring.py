@@ -137,7 +137,7 @@ class HubRouter(Router):
             make_sequences=machines.sequences,
         )  # fmt: skip
         self.swarms = swarms
-        topics.restore(store.state, last)
+        topics.restore(store, last)
         metrics.registry.register(StoreMetrics(topics.kept, clock))
         self.datagrams = Datagrams(transport, subscriptions, limits, metrics)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, machines.open_batch)

@@ -4,6 +4,7 @@ What a kill takes is what was not committed: a process's timers end with it. Not
 """
 
 from broker.hub.store import StoreError
+from broker.hub.store.early import EARLY
 from broker.hub.store.kept import Opened
 from broker.hub.store.memory import MemoryStore
 
@@ -25,6 +26,8 @@ class Disk(MemoryStore):
 
     def write(self, batch):
         super().write(batch)
+        for *key, seq in (name.split() for (kind, name), value in batch.records.items() if kind == EARLY and value):
+            self._checker.stored.setdefault(tuple(key), set()).add(int(seq))
         for run in batch.runs:
             key, numbers = (run.topic, run.author, run.epoch), range(run.first, run.last + 1)
             self.ever.update((key, seq) for seq in numbers)

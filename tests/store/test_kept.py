@@ -10,9 +10,11 @@ from broker.errors import TopicError
 from broker.hub.spokes import registrations
 from broker.hub.store import Batch, StoreLost, retention
 from broker.hub.store.sqlite import SqliteStore
+from broker.protocol.codec import encode
 from broker.protocol.topics import authors
 from broker.protocol.wire import LASTING, CloseCode
 from tests.rig import PATIENCE, Numbers, a_hub, a_peer, details, not_reading, spokes, take, until
+from tests.store.contract import EPOCH
 
 SMALL = {"ring_events": 16}
 
@@ -295,3 +297,27 @@ async def test_an_older_hub_is_not_asked_for_what_it_does_not_know(monkeypatch):
             await take(events, 1)
         with pytest.raises(TopicError, match="no ttl"):
             await new.publish("t", ttl=1)
+
+
+@pytest.mark.parametrize("filled", [False, True])
+async def test_what_waits_for_another_hub_is_acknowledged_once_it_would_outlive_a_kill(tmp_path, filled):
+    data = tmp_path / "data"
+    async with a_hub(data=data, topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as peer:
+        key = peer.endpoint.node_id, EPOCH
+        frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
+        peer.raw(frames[1])
+        await peer.hears("topic.ack", seq=1)
+        swarm, kept = hub.router.swarms.by_topic["t"], hub.router.topics.kept
+        swarm.from_gossip(*key, 3, [frames[3], frames[4]])
+        swarm.spare(key, 2, 2)
+        await peer.hears("topic.ack", seq=4)
+        if filled:
+            peer.raw(frames[2])
+            await until(lambda: kept.topics["t"].stored == 4)
+            assert not kept.records("early")
+        shutil.copytree(data, tmp_path / "killed")
+    for _ in range(2):
+        async with a_hub(data=tmp_path / "killed") as hub:
+            sequence = {"topic": "t", "author": key[0], "epoch": EPOCH}
+            assert await repair(hub, sequence, 1, 4) == [1, 2 if filled else (2, 2, None), 3, 4]
+            assert hub.router.topics.kept.topics["t"].stored == 3 + filled

@@ -19,6 +19,7 @@ from broker.errors import FrameError, TopicError
 from broker.hub.gossip.forwards import Forwards, Heads
 from broker.hub.gossip.repairs import Key, Repairs
 from broker.hub.part import earliest
+from broker.hub.store.early import Early
 from broker.hub.topics.channel import Channel, Found, Intake
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip import overlay
@@ -83,6 +84,7 @@ class TopicSwarm(Intake):
         """The newest number of each sequence that was heard by gossip."""
         self._spared: dict[Key, int] = {}
         """Up to which number authors have given all that they have, of what waits behind a hole."""
+        self._early = Early(swarms.topics.kept, self.topic)
         self._again: dict[Key, None] = {}
         """Sequences whose authors are told again what the hub has, and their window."""
         self._most_authors = channel.ring.authors.limits.current
@@ -254,26 +256,31 @@ class TopicSwarm(Intake):
 
     def spare(self, key: Key, first: int, last: int) -> None:
         """Its author does not have a range. Another hub may, and what came after it waits here: its author does not
-        wait for that, unless the topic is kept: what waits is not in the store."""
-        if self.channel.ring.kept:
-            return
+        wait for that."""
         _, acked, _ = self.channel.announced.get(key, (0, 0, 0))  # by another hub
         had = max(self.channel.ring.newest(*key), acked, self._spared.get(key, 0))
         if len(self._spared) >= self._most_authors:
             del self._spared[next(iter(self._spared))]
         self._spared[key] = max(had, last) if first <= had + 1 else had
-        self._spare_waiting(key)
+        self._spare_waiting(key, anew=True)
 
-    def _spare_waiting(self, key: Key) -> None:
+    def _spare_waiting(self, key: Key, *, anew: bool = False) -> None:
         if (had := self._spared.get(key)) is None:
             return
         if had <= self.channel.ring.newest(*key):
             del self._spared[key]
             return
-        had += len(self.sequences.waiting(self.topic, *key, had + 1, self.top(key)))
-        self._spared[key] = had
+        waiting = self.sequences.waiting(self.topic, *key, had + 1, self.top(key))
+        self._spared[key] = had = had + len(waiting)
+        if not self.channel.kept:
+            self._acknowledge(key, had)
+        elif waiting or anew:
+            self._early.put(waiting)
+            self._swarms.topics.kept.when_stored(lambda: self._acknowledge(key, had))
+
+    def _acknowledge(self, key: Key, seq: int) -> None:
         if (peer := self.channel.authors.get(key)) is not None:
-            self._swarms.ack(peer, self.topic, key[1], had)
+            self._swarms.ack(peer, self.topic, key[1], seq)
 
     def from_gossip(self, author: str, epoch: str, first: int, frames: list[Frame], *, asked: bool = False) -> int:
         """A batch of consecutive events, signed by or for their author. Returns how many events it had; 0: one is no
@@ -404,6 +411,7 @@ class TopicSwarm(Intake):
                 if seq > heard:
                     forward(key, seq, frame)
         newest = items[-1][1]
+        self._early.placed(key, newest)
         if author != self._swarms.node_id:
             self._heads.moved(key, newest, now, gossips=newest <= heard)
 

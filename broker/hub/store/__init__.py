@@ -6,6 +6,7 @@ kept                    what the hub writes and when; what its parts use
 topic                   one kept topic: its ring as runs and rows
 opening                 the engine of a config
 retention               what goes
+early                   events that have no place yet
 backlog                 subscribers that read what has left the ring
 
 The hub numbers the events of a topic 0, 1, 2, ... in the order in which it took them: an event's *place*, the same in

@@ -23,8 +23,9 @@ from broker.hub.part import Agenda, Part, earliest
 from broker.hub.realm.realm import Realm
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.store import Run, State, Topic
+from broker.hub.store import Run, Topic
 from broker.hub.store.backlog import Backlog
+from broker.hub.store.early import place_early
 from broker.hub.store.kept import Kept, Listener, Opened
 from broker.hub.store.topic import any_expires
 from broker.hub.topics.channel import Channel, Intake, begin_frame, head_frames, lost_frame
@@ -340,14 +341,16 @@ class Topics(Part, Listener):
 
     # Kept topics.
 
-    def restore(self, state: State, last: HubState) -> None:
+    def restore(self, store: Opened, last: HubState) -> None:
         """Before anybody connects: goes on from what the store has, and the process before. Raises StoreError."""
         if not self.kept.lasting:
             if last.port is not None:
                 self.marks.restarted(last.mark)
             return
+        state = store.state
         newest = max((one.mark for one in state.sequences.values()), default=0)
         self.marks.restore(last, newest, alone=not self._realm.shared)
+        place_early(store, self.kept, self.marks.number - 1)
         sequences: dict[str, list[Any]] = {}
         while state.sequences:
             (topic, author, epoch), one = state.sequences.popitem()
