@@ -95,7 +95,7 @@ def decode(frame: bytes, into: type[Message] = Message) -> Message:
 def decode_batch(frames: list[bytes], into: type[M]) -> list[M]:
     """The messages of a signed batch's events, read as one JSON text, which costs two thirds of reading each. Only for
     frames of which the extension has seen that each, if it is JSON, is one object with a type and an object as meta
-    (gossip_ext/src/event.rs). FrameError 19 or 20 when one is no JSON, or too nested."""
+    (gossip_ext/src/wire/event.rs). FrameError 19 or 20 when one is no JSON, or too nested."""
     return [new_tuple(into, (value["type"], value.get("detail"), value["meta"])) for value in check_batch(frames)]
 
 
@@ -112,7 +112,7 @@ def check_batch(frames: list[bytes]) -> list[dict[str, Any]]:
 def decode_parts(parts: Parts, topic: str, author: str, epoch: str, first_seq: int, into: type[M]) -> Run[M]:
     """The same of events that came in parts: without what their batch says of them, which is half of what there is to
     read. Of each the extension has seen that it is one value and one object, if the list is JSON, and no deeper than 64
-    levels (gossip_ext/src/event.rs). FrameError 19 or 20 when the list is none."""
+    levels (gossip_ext/src/wire/event.rs). FrameError 19 or 20 when the list is none."""
     count, text = parts
     values = _list(text, 2 * count, count)
     seqs = range(first_seq, first_seq + count)

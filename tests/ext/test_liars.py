@@ -27,7 +27,7 @@ STARTED = slice(82, 90)
 PREVIOUS = slice(90, 122)
 """The hash of the batch before."""
 RATE, BURST = 400_000, 800_000
-"""Points a second that an author may spend, and those that it may have saved (gossip_ext/src/chain.rs)."""
+"""Points a second that an author may spend, and those that it may have saved (gossip_ext/src/wire/chain.rs)."""
 MANY = 6_400
 """Events of 10 bytes that fill a message: 6,408 points."""
 

@@ -107,7 +107,7 @@ def test_who_joined_to_count_is_told_how_many_came_and_which_are_only_named() ->
 
 
 def test_what_was_opened_for_one_of_a_process_is_told_to_each_in_its_way() -> None:
-    """More batches than a process keeps opened (gossip_ext/src/opening.rs); most of these hear each as the third or a
+    """More batches than a process keeps opened (wire/verify.rs); most of these hear each as the third or a
     later one."""
     ways: list[Literal["frames", "parts", "count"]] = ["frames", "parts", "count"] * 3
     with peers(1 + len(ways)) as (author, *others):

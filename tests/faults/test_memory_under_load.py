@@ -35,7 +35,7 @@ RING_EVENTS = 1_000
 """More than a publisher sends before it is acknowledged (8 MiB): else the ring could not wait for anybody."""
 LANE, SEND_WINDOW, TURN = LimitsConfig().topics_queue_bytes, MIB, 64 * 1024
 """Of each connection: the hub's queue, what QUIC holds until it is acknowledged, and what is on its way from the one to
-the other (gossip_ext/src/bind.rs and outbox.rs)."""
+the other (gossip_ext/src/net/bind.rs and wire/outbox.rs)."""
 LOOSE = 32 * MIB
 """What an allocator holds back, batches that are being handled, and a connection that comes back."""
 GIVEN_BACK = {"MALLOC_MMAP_THRESHOLD_": str(SIZE)}

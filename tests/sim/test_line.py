@@ -114,7 +114,7 @@ def test_what_an_author_sent_is_taken_when_it_goes():
 
 
 def test_beyond_the_bound_a_backlog_is_let_in(monkeypatch):
-    monkeypatch.setattr(valve, "MAX_WAITING_BYTES", 50_000)
+    monkeypatch.setattr(valve, "MAX_BACKLOG", 50_000)
     run = made(FLOOD)
     assert in_the_ring_at(run, 2.2) == [EVENTS]
     registry = run.hubs["h1"].router.metrics.registry

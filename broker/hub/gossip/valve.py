@@ -33,7 +33,7 @@ __all__ = ["Valve"]
 
 log = logging.getLogger("broker.hub")
 
-MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
+MAX_BACKLOG: Final = 64 * 1024 * 1024
 """Of all topics: the full windows of eight authors. A topic that brings more is let in."""
 UNWATCHED: Final = 4 * 1024 * 1024
 """Bytes until the next look where the line is not what is short: who is slow is a reader of the ring by then."""
@@ -108,7 +108,7 @@ class Valve(Part, Intake):
         if 0 < queue.heard < seq:  # it may be back on the stream
             queue.own_until = min(queue.own_until, self._clock.monotonic() + OWN)
         self.bytes += len(frame)
-        if self.bytes > MAX_WAITING_BYTES:
+        if self.bytes > MAX_BACKLOG:
             self._metrics.limited("line")
             self._end(backlog, UNWATCHED)
 

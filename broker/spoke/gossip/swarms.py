@@ -41,7 +41,7 @@ MAX_HEADS: Final = 256
 """Of them, those that a hub is told of after a reconnect: the last that spoke."""
 GAP_PATIENCE: Final = (0.25, 0.5)
 """Seconds before a gap is asked for, drawn once by topic: a swarm brings batches out of order, mends what its tree
-missed in 0.2 s (gossip.rs), and a thousand spokes that miss the same one should not ask at once."""
+missed in 0.2 s (overlay.rs), and a thousand spokes that miss the same one should not ask at once."""
 NOW: Final = ("neighbours", "queued_events", "kept_bytes")
 """Counters of a swarm that are no totals."""
 HEARD_EVERY: Final = 0.25
