@@ -49,6 +49,15 @@ class _Probe:
     unsent: int = 0
     carried: float = 0.0
 
+    @property
+    def hurt(self) -> bool:
+        return self.last.lost > self.first.lost
+
+    @property
+    def room(self) -> float:
+        """After a loss little: invitations to a swarm would wait behind it."""
+        return self.carried / (8 if self.hurt else 1) - self.unsent
+
 
 class Line:
     """See the module. All bytes are those of one subscriber."""
@@ -65,7 +74,7 @@ class Line:
     @property
     def room(self) -> int:
         """Bytes that the streams may be given now."""
-        return AHEAD + round(median_high([one.carried - one.unsent for one in self._probes.values()] or [0.0]))
+        return AHEAD + round(median_high([one.room for one in self._probes.values()] or [0.0]))
 
     @property
     def rate(self) -> float:
@@ -95,7 +104,7 @@ class Line:
             self._since, self._given = now, 0
             for one in probes:
                 one.first = one.last
-        hurt = sum(one.last.lost > one.first.lost for one in behind)
+        hurt = sum(one.hurt for one in behind)
         sent = sum(one.last.sent - one.first.sent for one in probes) / len(probes)
         seconds = now - self._since
         narrow = seconds >= SPAN and 2 * hurt >= len(probes) and sent < QUICK * seconds
