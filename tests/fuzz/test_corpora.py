@@ -14,7 +14,7 @@ from broker.hub.access.limits import Limits
 from broker.hub.topics.readers import Readers
 from broker.protocol import codec, registration, ticket
 from broker.protocol.access import policy as access
-from broker.protocol.calls import outcomes
+from broker.protocol.calls import choosing, outcomes
 from broker.protocol.calls import table as calls
 from broker.protocol.calls.caller import Caller
 from broker.protocol.topics import names as routing
@@ -32,7 +32,7 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("frames", "cut-short"): (codec.FrameReader, "finish", lambda _reader: None),
     ("batches", "other-events"): (place, "origin", lambda _meta: None),
     ("details", "no-request-id"): (calls, "request_id_of", lambda detail, _type: str(detail["requestId"])),
-    ("offers", "never-balanced"): (registration._Offer, "pick", lambda offer: offer.peers[0]),
+    ("offers", "never-balanced"): (choosing, "MAX_SCANNED", 1),
     ("calls", "late-children"): (calls.CallTable, "_remember_aborted", lambda _table, _id: None),
     ("calls", "unbounded"): (calls.CallLimits, "check_room", lambda *_: None),
     ("streams", "no-credit"): (Caller, "consumed", lambda *_: []),

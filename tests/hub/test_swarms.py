@@ -383,7 +383,7 @@ async def test_members_are_told_how_far_a_topic_was_that_is_ended_for_room() -> 
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
         await until(lambda: len(hub.router.topics.channels["a"].by_gossip) == 2)
-        y.say("hub.ping", {})
+        y.say("hub.nonsense", {})
         await y.hears("hub.error")  # what came before is here
         y.received.clear()
         x.say("b", 1)
