@@ -135,7 +135,7 @@ class Store(Protocol):
         """All or nothing; when it returns, a power cut takes none of it."""
 
     def read(self, topic: str, place: int, most: int) -> list[Run]:
-        """Whole runs that end after a place, in order, until they have ``most`` bytes; of hundreds it may give fewer."""
+        """Whole runs that end after a place, in order, until they have ``most`` bytes or are hundreds."""
 
     def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
         """The same of one sequence: runs whose last number is ``first`` or more."""

@@ -35,6 +35,7 @@ from broker.clock import Clock, Timer
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
+from broker.protocol.topics.names import matches
 from broker.protocol.topics.positions import MARKS, Beginning, Positions
 from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
 from broker.spoke.topics.unread import Unread
@@ -151,6 +152,8 @@ class Subscription:
         """A hub has said where it begins."""
         self.begun = False
         """It has said so of all patterns: of those that share one with other subscriptions it is asked apart."""
+        self.unanswered: dict[str, str] = {}
+        """Until then the other patterns, each with the tag of its first question; kept by the owner."""
         self.questions: set[str] = set()
         """What the hub has still to answer on this connection; kept by the owner."""
         self._early: dict[tuple[str, str, str], int] = {}
@@ -316,7 +319,7 @@ class Subscription:
 
     def receive(self, topic: str, author: str, epoch: str, first: int, events: Sequence[Event], now: float) -> None:
         """Events that match and follow each other in a sequence. Follow a batch of these by :meth:`wake`."""
-        if self._ended or not self.placed:
+        if self._ended or not (self.begun or self.takes(topic)):
             return
         room = self._hard_bound if self.policy == "block" else self._bound
         if len(self._unread) + len(events) < room:
@@ -427,10 +430,16 @@ class Subscription:
             return {**self._sequences.positions(topics=None if exact else self._by_gossip), MARKS: marks}, True
         return ({MARKS: self.marks} if self.marks else self.since), False
 
+    def takes(self, topic: str) -> bool:
+        """Whether it knows where it begins in a topic. Before that, what comes of it is for other subscriptions."""
+        if not (self.placed and self.unanswered):
+            return self.placed
+        return any(matches(pattern, topic) for pattern in self.patterns if pattern not in self.unanswered)
+
     def listed(self, topic: str, row: Beginning, now: float, *, answer: bool, asked: bool) -> None:
         """Where a sequence begins, and how far it is. ``answer``: to this subscription, not to all; ``asked``: for what
         comes before."""
-        if answer or self.placed:
+        if answer or self.takes(topic):
             # Ahead of an answer nobody knows whether that tells of a gap.
             ahead = self.begun and not answer and bool(self.questions)
             new, missed = not (answer and self.begun), self.placed and (ahead or bool(self.why))
@@ -448,9 +457,9 @@ class Subscription:
         if not self.placed:
             self.placed = True
             self._sequences.told()
-            early, self._early = self._early, {}
-            for key, seq in early.items():
-                self._sequences.announced(*key, seq, now)
+        early, self._early = self._early, {}
+        for key, seq in early.items():
+            self.announced(*key, seq, now=now)
         # Of several answers the first counts: what came between them may still be on its way.
         self._answer = min(self._answer or mark, mark)
         if not self.questions:
@@ -497,7 +506,7 @@ class Subscription:
 
     def announced(self, topic: str, author: str, epoch: str, seq: int, *, now: float) -> None:
         """The newest seq that the swarm knows, or has brought."""
-        if self.placed:
+        if self.takes(topic):
             self._sequences.announced(topic, author, epoch, seq, now)
         elif len(self._early) < TRACKERS or (topic, author, epoch) in self._early:
             key = topic, author, epoch
@@ -505,7 +514,7 @@ class Subscription:
 
     def lost(self, topic: str, author: str, epoch: str, first: int, last: int, now: float, why: str = "") -> None:
         """Nobody has this range any more."""
-        if self.placed:
+        if self.takes(topic):
             self._removed_for = why
             self._release(self._sequences.lost(topic, author, epoch, first, last, now))
             self._mind_losses()

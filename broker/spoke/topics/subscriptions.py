@@ -218,6 +218,7 @@ class Subscriptions(Part):
         now = self.clock.monotonic()
         for subscription in list(self._all):
             subscription.questions.clear()
+            subscription.unanswered.clear()
             if subscription.placed:
                 subscription.resumed(now, anew=True)
             self._go_on(subscription)
@@ -276,7 +277,7 @@ class Subscriptions(Part):
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
         for subscription in (route := self._route(topic)):
-            if subscription.placed:
+            if subscription.begun or subscription.takes(topic):
                 subscription.receive(
                     topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
                 )
@@ -339,6 +340,7 @@ class Subscriptions(Part):
             raise FrameError("topic.begin: an answer has a mark", close_code=CloseCode.BAD_MESSAGE)
         del self._questions[tag]
         asker.questions.discard(tag)
+        asker.unanswered = {pattern: of for pattern, of in asker.unanswered.items() if of != tag}
         asker.answered(mark, self._named.pop(tag), now, gap=gap)
         self._woken[asker] = None
 
@@ -395,6 +397,8 @@ class Subscriptions(Part):
             tag = f"{tag}:{self._asked}"
             subscription.questions.add(tag)
             self._questions[tag] = subscription
+            if not subscription.placed:
+                subscription.unanswered = dict.fromkeys(detail["topics"], tag) | subscription.unanswered
         self._send(type, {**detail, "tag": tag})
 
     def _subscribe(self, subscription: Subscription, more: dict[str, Any], some: Iterable[str] | None) -> None:
