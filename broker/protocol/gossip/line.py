@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from statistics import median_high
 from typing import Final, NamedTuple
 
 __all__ = ["AHEAD", "PROOF", "QUICK", "Line", "Reading"]
@@ -74,7 +73,8 @@ class Line:
     @property
     def room(self) -> int:
         """Bytes that the streams may be given now."""
-        return AHEAD + round(median_high([one.room for one in self._probes.values()] or [0.0]))
+        rooms = sorted(one.room for one in self._probes.values()) or [0.0]
+        return AHEAD + round(rooms[len(rooms) // 2])
 
     @property
     def rate(self) -> float:
