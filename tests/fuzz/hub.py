@@ -16,7 +16,7 @@ from broker.errors import FrameError
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.realm.realm import Realm
 from broker.hub.wiring import HubRouter
-from broker.protocol.codec import decode
+from broker.protocol.codec import Message, decode
 from broker.protocol.gossip.references import Frame
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.names import check_topic, is_reserved, matches
@@ -26,7 +26,7 @@ from tests.fuzz.peers import EPOCHS, NODES, Peers, event
 from tests.fuzz.script import MAX_STEPS, Script
 from tests.unlogged import unlogged
 
-__all__ = ["FEW", "RINGS", "Play", "hub", "router_on"]
+__all__ = ["FEW", "OPEN", "RINGS", "SCOPED", "Play", "Watch", "hub", "router_on"]
 
 MOST_PEERS: Final = 6
 READER: Final = ("a.>", "b")
@@ -59,6 +59,7 @@ class Watch:
 
     def __init__(self, config: HubConfig, endpoint: FakeEndpoint, peers: Peers) -> None:
         self.scoped, self.endpoint, self.peers = bool(config.access.scopes), endpoint, peers
+        self.frame_bytes = config.limits.max_frame_bytes
         self.asked: Counter[tuple[int, str]] = Counter()
         self.ended: Counter[tuple[int, str]] = Counter()
         self.node_of: dict[int, str] = {}
@@ -74,18 +75,21 @@ class Watch:
     def look(self) -> None:
         sent, self.endpoint.sent = self.endpoint.sent, []
         for conn, frame in sent:
-            assert len(frame) <= FEW.max_frame_bytes
-            type, detail, meta = decode(frame)
-            if not is_reserved(type):
-                self._event(conn, type, detail, meta)
-            elif type == "call.requested":
-                assert detail["identity"]["id"] in NODES, "a forged identity"
-                if isinstance(detail["input"], dict) and "by" in detail["input"]:
-                    assert detail["identity"]["id"] == detail["input"]["by"], "somebody else's identity"
-                self.peers.legs.setdefault(conn, []).append(detail["requestId"])
-            elif type in ("call.completed", "call.error"):
-                self.ended[conn, detail["requestId"]] += 1
-                assert self.ended[conn, detail["requestId"]] <= self.asked[conn, detail["requestId"]]
+            assert len(frame) <= self.frame_bytes
+            self.heard(conn, decode(frame))
+
+    def heard(self, conn: int, message: Message) -> None:
+        type, detail, meta = message
+        if not is_reserved(type):
+            self._event(conn, type, detail, meta)
+        elif type == "call.requested":
+            assert detail["identity"]["id"] in NODES, "a forged identity"
+            if isinstance(detail["input"], dict) and "by" in detail["input"]:
+                assert detail["identity"]["id"] == detail["input"]["by"], "somebody else's identity"
+            self.peers.legs.setdefault(conn, []).append(detail["requestId"])
+        elif type in ("call.completed", "call.error"):
+            self.ended[conn, detail["requestId"]] += 1
+            assert self.ended[conn, detail["requestId"]] <= self.asked[conn, detail["requestId"]]
 
     def _event(self, conn: int, topic: str, detail: Any, meta: dict[str, Any] | None) -> None:
         check_topic(topic)
@@ -104,12 +108,15 @@ class Watch:
 class Play:
     """One hub, and the steps of a script."""
 
+    CONFIGS: tuple[HubConfig, ...] = (OPEN, SCOPED)
+    PEERS, WATCH = Peers, Watch
+
     def __init__(self, script: Script) -> None:
         self.script, self.clock = script, ManualClock()
-        config = SCOPED if script.flag() else OPEN
-        self.endpoint, self.peers = FakeEndpoint(), Peers(script)
+        config = script.one(self.CONFIGS)
+        self.endpoint, self.peers = FakeEndpoint(), self.PEERS(script)
         self.router = router_on(self.endpoint, config, self.clock)
-        self.watch = Watch(config, self.endpoint, self.peers)
+        self.watch = self.WATCH(config, self.endpoint, self.peers)
         self.last = 0
 
     def run(self) -> None:

@@ -29,6 +29,7 @@ from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
 from tests.fuzz.hub import hub
+from tests.fuzz.lasting import lasting
 from tests.fuzz.script import Script
 from tests.protocol import (
     test_access,
@@ -328,6 +329,7 @@ TARGETS: Final[dict[str, Target]] = {
         access,
         tickets,
         hub,
+        lasting,
         batches,
     )
 }
