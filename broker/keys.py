@@ -87,7 +87,7 @@ def _parse(path: Path, content: bytes) -> bytes:
     if not text:
         raise KeyFileError(f"the identity file {path} is empty\nmake a new one with `broker key new --force {path}`")
     with contextlib.suppress(ValueError):
-        return secret_of(text.decode())
+        return secret_of(text.split()[0].decode())  # `broker key token` prints the NodeId after it
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
         raise KeyFileError(f"{path} is not an identity file, which is one line of 64 hex digits, or a token")
     return bytes.fromhex(text.decode())

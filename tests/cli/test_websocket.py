@@ -17,6 +17,7 @@ def test_a_token_comes_in_by_a_link(start, tmp_path):
     assert broker("ls", url, "--key", key).returncode == 3
     link = broker("invite", url, "--web", page, "--key", tmp_path / "data/admin.key").stdout.strip()
     assert link.startswith(f"{page}/#invite=")
+    key.write_text(f"{token}\n{node_id}\n")  # as `broker key token > FILE` leaves it
     (row,) = json.loads(broker("call", link, "hub.spokes", "--key", key).stdout)
     assert (row["node_id"], row["transport"]) == (node_id, "websocket")
     wrong = broker("invite", url, "--web", "nowhere")
