@@ -263,7 +263,7 @@ class Retry(BrokerError):
         if after is not None and not after >= 0:
             raise ValueError(f"after {after!r}: seconds, 0 or more")
         super().__init__(why)
-        self.after = after
+        self.after = None if after is None else float(after)
 
 
 class Closed(BrokerError):

@@ -85,6 +85,7 @@ def _faults(opened: SqliteStore, state: State) -> Iterator[str]:
 
 def _copy(opened: SqliteStore, target: Path) -> None:
     """The copy lacks the hub's life: a hub that starts from it says that it may have forgotten something."""
+    from broker.hub.names.names import STORE
     from broker.hub.store import Batch
     from broker.hub.store.sqlite import SqliteStore
     from broker.hub.topics.marks import LIFE
@@ -97,7 +98,7 @@ def _copy(opened: SqliteStore, target: Path) -> None:
             part.touch(0o600)
             opened.copy(part)
             with contextlib.closing(SqliteStore(part)) as other:
-                other.write(Batch(records={LIFE: None}))
+                other.write(Batch(records={LIFE: None, STORE: None}))
             part.rename(target)
     except OSError as error:
         raise UsageError(f"{target} cannot be written: {error.strerror}") from None

@@ -32,12 +32,14 @@ from broker.protocol.topics.keeping import keeps_some
 from broker.protocol.topics.names import matches
 from broker.protocol.wire import DEAD
 
-__all__ = ["KIND", "Names", "Peer"]
+__all__ = ["KIND", "STORE", "Names", "Peer"]
 
 log = logging.getLogger("broker.hub")
 
 KIND: Final = "name"
-"""Of its records in the store. That with the empty key tells this store from any other."""
+"""Of its records in the store."""
+STORE: Final = KIND, ""
+"""The record that tells this store from any other. A backup lacks it."""
 MAX_MEMBERS: Final = 1_000
 """Of one name, with those that are expected back; and on one connection."""
 SHOWN_MEMBERS: Final = 20
@@ -78,6 +80,8 @@ class _Member:
     stored: int = 0
     owed: bool = False
     """It is to hear how the name stands."""
+    idle: bool = False
+    """For all that it knows, nothing waits."""
 
 
 class Names(Part, Listener):
@@ -86,7 +90,7 @@ class Names(Part, Listener):
     def __init__(
         self, config: HubConfig, topics: Topics, author: Author, agenda: Agenda, clock: Clock, chance: Random
     ) -> None:
-        self._kept, self._covered = topics.kept, topics.covered
+        self._kept, self._covered, self._given_up = topics.kept, topics.covered, topics.given_up
         self._author, self._agenda, self._clock, self._chance = author, agenda, clock, chance
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
@@ -110,10 +114,21 @@ class Names(Part, Listener):
         self._store = records.get("", "")
         for name, members in restore(records, self._rules, now, self._kept.now()):
             served = self._add(name)
+            for topic in filter(partial(_follows, name), self._given_up):
+                name.progress.grow(name.track(topic), self._given_up[topic])
             for topic in [topic for topic in name.progress.tracks if topic not in self._kept.topics]:
                 name.ended(topic)
             self._catch_up(served)
+            if not self._store:
+                name.from_backup(self._chance.getrandbits(40))
             name.dealer.expect(members, now)
+        if self._all:
+            self._name_store()
+        self._given_up.clear()
+
+    def _name_store(self) -> None:
+        self._store = self._store or self._chance.randbytes(8).hex()
+        self._kept.put(*STORE, self._store)
 
     def stop(self) -> None:
         """It forgets all, and writes nothing."""
@@ -177,9 +192,7 @@ class Names(Part, Listener):
             raise TopicError(f"name {join.name} was forgotten while this member was away", code="NAME_FORGOTTEN")
         if len(self._all) >= self._most:
             raise TopicError(f"the hub has {self._most} names, which is names.most", code="LIMIT")
-        if not self._store:
-            self._store = self._chance.randbytes(8).hex()
-            self._kept.put(KIND, "", self._store)
+        self._name_store()
         if not self._kept.lasting:
             log.warning("name %s is in memory and ends with this hub: give it --data", join.name)
         name = Name(join.name, join.topics, self._rules, self._chance.getrandbits(40), in_order=join.in_order)
@@ -336,10 +349,11 @@ class Names(Part, Listener):
             _flush(member)
         for seat, events in dealer.deal(now, self._kept.now()).items():
             members[seat].unsent.extend(work_frames(members[seat].id, seat.heard, events, self._frame_bytes))
+            members[seat].idle = False
             _flush(members[seat])
         lost, served.told = progress.lost > served.told, progress.lost
         for member in list(members.values()):
-            member.owed |= lost
+            member.owed |= lost or (member.idle and progress.waiting > 0)
             if member.owed and member.stored and not member.unsent:
                 self._answer(member)
         if not served.reading and (wanted := progress.wanted(hungry=dealer.hungry)) is not None:
@@ -357,7 +371,7 @@ class Names(Part, Listener):
         said = Standing(
             member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why
         )
-        member.owed = not member.peer.send([said.frame()])
+        member.owed, member.idle = not member.peer.send([said.frame()]), not said.waiting
         if not member.owed and not _seated(member) and member.stored == member.seat.heard:
             self._detach(member)
 

@@ -105,6 +105,8 @@ class Topics(Part, Listener):
         self.kept = Kept(store, config, clock, mark=lambda: self.marks.number, touched=self.touch, wanted=self._wanted)
         self.kept.listen(self)
         self._sessions = sessions
+        self.given_up: dict[str, int] = {}
+        """Topics that the rules have removed at this start, and how far each had come."""
         self._warned: set[int] = set()
         """Authors that know that the store fails."""
         self._least: list[tuple[Channel, tuple[bool, int, bool]]] = []
@@ -358,6 +360,7 @@ class Topics(Part, Listener):
         for topic, row in state.topics.items():
             if self.kept.keep_of(topic) is None:
                 log.warning("%s is not kept any more: its %d events are removed", topic, row.next - row.first)
+                self.given_up[topic] = row.next
                 self.kept.end(topic)
                 continue
             ring = self._ring()

@@ -84,6 +84,8 @@ class Member:
         self._handled: deque[float] = deque(maxlen=MAX_AHEAD)
         self._due = self._lease = -math.inf
         self.drains = self._leaves = False
+        self._dealt = False
+        """Since the hub's last word, which is out of date by that."""
 
     # The hub.
 
@@ -102,6 +104,7 @@ class Member:
 
     def work(self, work: Work, most: int, now: float) -> None:
         """``most``: bytes of an event. FrameError if the hub keeps to no bound, or sends what is no event."""
+        self._dealt = True
         if work.heard < self._since:
             return
         self._part_size += len(work.part)
@@ -125,7 +128,7 @@ class Member:
 
     def answered(self, standing: Standing) -> None:
         self.unsure |= self.standing is not None and self.standing.store != standing.store
-        self.standing = standing
+        self.standing, self._dealt = standing, False
         while self._unstored and self._unstored[0][0] <= standing.ref:
             self._unstored.popleft()
         while self._sent and self._sent[0][0] <= standing.ref:
@@ -213,7 +216,7 @@ class Member:
             return f"lost({self.standing.lost})"
         if self.standing is None or self.standing.waiting or now >= self._lease or self.running or self._came:
             return "pending"
-        return "pending" if self._fresh or self._unstored else "unknown" if self.unsure else "complete"
+        return "pending" if self._dealt or self._fresh or self._unstored else "unknown" if self.unsure else "complete"
 
     def _end(self, job: Job, outcome: Id | Failure) -> bool:
         if self.running.pop(job.order, None) is None:

@@ -42,6 +42,12 @@ class Name:
         self.progress.drop(self.track(topic))
         self.dealer.sweep()
 
+    def from_backup(self, generation: int) -> None:
+        """Members may have begun any of its events, and others at places that will now be given again."""
+        self._generation = generation
+        for track in self.progress.tracks.values():
+            track.generation, track.dealt = generation, track.end
+
     def records(self) -> Iterator[str]:
         """Of all records that it may have."""
         progress = self.progress

@@ -44,7 +44,7 @@ class Will:
         """What the hub is told."""
         if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL:
             raise EventTooLarge(f"a will of {size} bytes, the limit is {MAX_WILL}", size=size, limit=MAX_WILL)
-        return Presence(after=self.after, will=frame.decode())
+        return Presence(after=float(self.after), will=frame.decode())
 
 
 class Attendance(Part):

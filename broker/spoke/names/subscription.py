@@ -6,6 +6,7 @@ Not here: what may begin and what is reported (protocol/names/member.py), which 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -19,7 +20,7 @@ from broker.events import Event
 from broker.protocol.names.member import Job, Member
 from broker.protocol.names.messages import Join, Report, Standing
 
-__all__ = ["NamedSubscription"]
+__all__ = ["NamedSubscription", "check_handler"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -31,6 +32,19 @@ BREATH: Final = 0.005
 ASK_AGAIN: Final = 0.1
 TELL_AGAIN: Final = 60.0
 """Seconds between two lines in the log about losses."""
+
+
+def check_handler(function: Callable[..., object]) -> None:
+    """One that cannot be called would make a dead letter of every event."""
+    try:
+        with suppress(ValueError):  # it has no signature
+            inspect.signature(function, follow_wrapped=False).bind(None)
+    except TypeError:
+        raise _no_handler(function) from None
+
+
+def _no_handler(function: object) -> TypeError:
+    return TypeError(f"a name needs an async function that takes an event; {function!r:.80} is none")
 
 
 class Owner(Protocol):
@@ -78,7 +92,7 @@ class NamedSubscription:
         self._entered = self._reading = False
         self._last_verdict = ""
         """Empty until it has ended."""
-        self._error: BrokerError | None = None
+        self._error: Exception | None = None
         self._breathed = self._told_at = -math.inf
         self._told = 0
 
@@ -137,6 +151,7 @@ class NamedSubscription:
         """Gives events to a coroutine function, ``at_once`` at a time, until the spoke ends. What it returns from is
         handled; what it raises for is tried again. Who cancels this cancels those that run, and leaves the name."""
         try:
+            check_handler(function)
             while (job := await self._next()) is not None:
                 task = asyncio.create_task(self._run(function, job), name=f"broker-name-{self.name}")
                 self._tasks.add(task)
@@ -277,7 +292,12 @@ class NamedSubscription:
 
     async def _run(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
         try:
-            await function(self._event(job))
+            work: object = function(self._event(job))
+            if not inspect.isawaitable(work):
+                self._error = _no_handler(function)
+                await self.drain(0)
+                return
+            await work
         except (Exception, asyncio.CancelledError) as error:
             if self.member.drains and (task := asyncio.current_task()) is not None and task.cancelling():
                 return  # in doubt: it comes again when this member has left

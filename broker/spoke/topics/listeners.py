@@ -11,7 +11,7 @@ from functools import partial
 
 from broker.errors import BrokerError
 from broker.events import Event
-from broker.spoke.names.subscription import NamedSubscription
+from broker.spoke.names.subscription import NamedSubscription, check_handler
 from broker.spoke.part import Part, Welcome
 from broker.spoke.topics.subscription import Subscription
 
@@ -42,6 +42,8 @@ class Listeners(Part):
         """``named`` gives its subscription, if that has a name."""
         if not inspect.iscoroutinefunction(listener):
             raise TypeError(f"a listener is an async function; {listener!r} is not")
+        if named is not None:
+            check_handler(listener)
         hear = partial(self._hear, pattern, listener, named)
         self._all.append((pattern, hear))
         self._start(pattern, hear)
