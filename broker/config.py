@@ -178,7 +178,7 @@ class TopicsConfig(Table):
     carriers: dict[TopicPattern, CarrierChoice] = {}
     """The same by pattern; of several that match the longest counts."""
     uplink_bytes: Annotated[float, Field(ge=KIB, le=1e12, allow_inf_nan=False)] = 1_250_000_000
-    """Bytes a second that streams of one topic may cost before ``auto`` moves it to gossip."""
+    """Bytes a second that the streams of all topics may cost before ``auto`` moves the costliest to gossip."""
     cpu_deliveries: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 1_500_000.0
     """The same in deliveries a second."""
 
@@ -201,7 +201,7 @@ class LimitsConfig(Table):
     calls_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 8 * MIB
     """A connection's outgoing calls and control messages."""
     topics_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = MIB
-    """A connection's outgoing events; beyond it the subscriber is read from the topic's ring."""
+    """A connection's outgoing events; beyond it the subscriber is fed from the topic's ring or the store."""
     inbox_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 4 * MIB
     """What a connection may have sent ahead of the hub's reading."""
     connections: Count = 20_000
@@ -286,7 +286,7 @@ class HubConfig(Table):
     key: Path | None = None
     """Identity file. Without it ``data``'s is used; without either, a new identity each start."""
     data: Path | None = None
-    """Directory for what lasts: the identity, the port."""
+    """Directory for what lasts: the identity, the port, admissions, kept topics and names."""
     bind: UdpAddress = "127.0.0.1:0"
     advertise: Annotated[tuple[DialledAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
     """Where others dial this hub, if not at an address of its machine: behind a port mapping of Docker's, a router's or
@@ -311,7 +311,7 @@ class HubConfig(Table):
     open: bool = False
     """Admits every NodeId that is not denied."""
     name: Annotated[str, Field(min_length=1, max_length=128)] | None = None
-    """How the hub is shown: where it says that it is ready, and on its status page."""
+    """How the hub is shown: where it says that it is ready, on its status page and in the console."""
     realm: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")] | None = None
     """Without effect: ``join`` makes a realm of hubs. It is taken so that configs that have it still load."""
     drain_timeout: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 10.0

@@ -1,4 +1,4 @@
-"""Draws the dashboards of boards.py with Grafana's own builders.
+"""Draws the dashboards of boards/ with Grafana's own builders.
 
     python -m grafana.draw           writes dashboards/*.json
     python -m grafana.draw --check   exits with 1 when they are not current

@@ -1,4 +1,4 @@
-"""Draws what the dashboards of boards.py show, from the same queries, for readers who have no Grafana at hand.
+"""Draws what the dashboards of boards/ show, from the same queries, for readers who have no Grafana at hand.
 
     python -m grafana.pictures [--seconds 120]      writes docs/images/*.png
 

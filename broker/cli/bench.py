@@ -134,7 +134,7 @@ class _Load:
             seconds: list[float] = []
             failures: dict[str, int] = {}
             left = iter(range(self._calls))
-            value = {"x": "x" * 150}  # with its envelope about the 200 B that figures.md compares at
+            value = {"x": "x" * 150}  # with its envelope about 200 B
 
             async def caller() -> None:
                 for _ in left:
