@@ -127,6 +127,15 @@ async def test_a_mark_comes_each_second_with_events_and_to_nobody_who_is_behind(
         await until(lambda: events.marks[hub.node_id] == (life, number + 2))
 
 
+async def test_the_answer_to_a_subscribe_that_is_refused_in_part_has_a_gap() -> None:
+    access = {"default": ["a"], "scopes": {"a": {"subscribe": ["a"]}}}
+    async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
+        peer.say("hub.register", {"operations": [], "protocol": 1, "capabilities": ["topic.begin"]})
+        for topics, gap in (("aa", None), ("ab", "refused")):
+            peer.say("__subscribe", {"topics": list(topics), "tag": topics})
+            assert (await peer.hears("topic.begin", tag=topics)).get("gap") == gap
+
+
 async def test_who_hears_a_swarm_gets_its_mark_also_when_nothing_more_comes() -> None:
     async with (
         a_hub() as hub,

@@ -151,6 +151,8 @@ class Checker:
         self.taken_by: dict[str, int] = {}
         """Events, by the hub's process."""
         self.stored: dict[Key, set[int]] = {}
+        self.unlisted: set[Key] = set()
+        """Forgotten while their events are kept: those come to all subscriptions of a spoke (docs/guarantees.md)."""
         self.stores_all = False
         """Every topic is kept, and none ended for room."""
         self.acked: dict[Key, int] = {}
@@ -277,7 +279,8 @@ class Checker:
             raise Failure(f"{one.name}: {_name(event.key)} {event.seq} was delivered and never came")
         if self.content[event.key, event.seq] != event.detail:
             raise Failure(f"{one.name}: {_name(event.key)} {event.seq} has another content than was published")
-        if self.whole.is_history(one, event.key, event.seq):
+        shared = event.key in self.unlisted and any(it.host == one.host and it is not one for it in self.readings)
+        if self.whole.is_history(one, event.key, event.seq) and not shared:
             raise Failure(f"{one.name}: {_name(event.key)} {event.seq} is from before it began, which was from now on")
         read.append(event.seq)
 

@@ -423,7 +423,7 @@ class Run:
         """A hub that keeps everything has no gap, and to a spoke that waits for all names nothing lost that it has."""
         hasty = {one.host for one in self.checker.readings if one.policy != "block"}
         for one in self.checker.readings:
-            if one.sub.why and not one.torn:
+            if one.sub.why and not one.torn and "refused" not in one.sub.why:
                 raise Failure(f"{one.name}: all is kept, and it says that {one.sub.why}")
             for key, numbers in one.told_lost.items() if one.host not in hasty else ():
                 if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):

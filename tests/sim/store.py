@@ -28,6 +28,7 @@ class Disk(MemoryStore):
         super().write(batch)
         for *key, seq in (name.split() for (kind, name), value in batch.records.items() if kind == EARLY and value):
             self._checker.stored.setdefault(tuple(key), set()).add(int(seq))
+        self._checker.unlisted.update(key for key, row in batch.sequences.items() if row is None)
         for run in batch.runs:
             key, numbers = (run.topic, run.author, run.epoch), range(run.first, run.last + 1)
             self.ever.update((key, seq) for seq in numbers)

@@ -192,6 +192,7 @@ class Marks:
         *,
         again: bool,
         patterns: Sequence[str],
+        refused: bool,
     ) -> None:
         """Tells a subscriber where it begins in each sequence. ``again``: it knows those that were there at its
         mark."""
@@ -205,7 +206,9 @@ class Marks:
         if tag is not None:
             detail["tag"] = tag
         whole = () if since == "last" else channels  # of a last value it does not matter who spoke before
-        if since is not None and (known is None or self._forgot_since(peer, patterns, whole, known)):
+        if refused:  # the complaint takes another lane, and may come later
+            detail["gap"] = "refused"
+        elif since is not None and (known is None or self._forgot_since(peer, patterns, whole, known)):
             detail["gap"] = "life" if known is None else "forgot"
         self.owe(peer)
         self._fan_out.answers.setdefault(peer, []).extend(

@@ -165,7 +165,16 @@ class TopicMessages(Part):
         options = SubscribeOptions(policy=policy, patience=float(patience))
         patterns = self._limits.subscriptions(session, self.subscribable(session, patterns))
         begins, again = BEGIN in session.registration.capabilities, said.again
-        taken = self.topics.subscribe(session.peer, patterns, options, since, tag, begins=begins, again=again)
+        taken = self.topics.subscribe(
+            session.peer,
+            patterns,
+            options,
+            since,
+            tag,
+            begins=begins,
+            again=again,
+            denied=len(patterns) < len(said.topics),
+        )
         for pattern, error in taken:
             self._sessions.complain(session.peer, error.code, str(error), pattern)
         self._gossip.subscribed(session, patterns)

@@ -455,9 +455,11 @@ class Topics(Part, Listener):
         *,
         begins: bool = False,
         again: bool = False,
+        denied: bool = False,
     ) -> list[tuple[str, TopicError]]:
         """Returns the patterns that were refused; the others count. ``tag`` comes back in the answer. ``begins``: the
-        subscriber wants to be told where sequences begin; ``again``: it knows those that were there at its mark."""
+        subscriber wants to be told where sequences begin; ``again``: it knows those that were there at its mark;
+        ``denied``: it asked for more patterns than these."""
         taken: list[str] = []
         refused: list[tuple[str, TopicError]] = []
         for pattern in patterns:
@@ -472,7 +474,7 @@ class Topics(Part, Listener):
         for channel in covered:
             self._fan_out.flush(channel)
         if begins:
-            self.marks.answer(peer, covered, since, tag, again=again, patterns=taken)
+            self.marks.answer(peer, covered, since, tag, again=again, patterns=taken, refused=denied or bool(refused))
         for channel in covered:
             start = self.marks.start(channel, since)
             if not begins:

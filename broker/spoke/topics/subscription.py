@@ -68,6 +68,7 @@ PASSED_AT_ONCE = 64
 GAPS = {
     "life": "the hub was killed, or is another one than before: an author that spoke only then cannot be ruled out",
     "forgot": "the hub has forgotten some of what came: it was restarted, or had too many authors or topics",
+    "refused": "the hub has refused a pattern",
     "old": "this hub does not say where sequences begin",
 }
 """Why nobody can say whether something was missed, by the hub's word for it."""
