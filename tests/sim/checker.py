@@ -229,14 +229,14 @@ class Checker:
         self.by_tag[spoke, tag] = reading
         return reading
 
-    def answered(self, spoke: str, tag: str, life: str, number: int) -> None:
+    def answered(self, spoke: str, tag: str, life: str, number: int, conn: int) -> None:
         """A hub answers the subscribe of a spoke's process with this mark. Until an answer has come the spoke asks
         again, and begins with the one that it gets."""
         if (one := self.by_tag.get((spoke, tag))) is not None and not one.sub.begun:
             one.answer = self.whole.answer(life, number)
             one.due.clear()
-            if not one.sub.placed:
-                one.began = one.answer
+            if not one.sub.placed and (one.began is None or one.told_on != conn):
+                one.began, one.told_on = one.answer, conn
 
     def arrived(self, one: Reading, key: Key, seq: int) -> None:
         """An event was handed to its sequences."""

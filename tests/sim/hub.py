@@ -278,7 +278,7 @@ class RecordedMarks(Marks):
         name = (tag or "").partition(":")[0]
         if isinstance(since, dict) and since.get(MARKS) == {} and (one := self._checker.by_tag.get((spoke, name))):
             one.torn = True
-        self._checker.answered(spoke, name, self.life, self.number)
+        self._checker.answered(spoke, name, self.life, self.number, peer)
 
 
 class RecordedCalls(CallTable):

@@ -242,6 +242,9 @@ class Topics(Part, Listener):
         gone, channel.ring.authors.gone = channel.ring.authors.gone, []
         if channel.kept:
             self.kept.changed(channel.kept, gone)
+        for one in gone:  # what it had announced and has sent is not still to come
+            if (said := channel.announced.get((one.author, one.epoch))) and said[-1] <= one.newest:
+                del channel.announced[one.author, one.epoch]
         rows = [Beginning(one.author, one.epoch, one.first, one.newest) for one in gone]
         self.readers.tell_of(channel, {*channel.leftover, *channel.by_gossip}, rows)
 
