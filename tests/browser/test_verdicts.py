@@ -198,3 +198,8 @@ async def test_a_late_beginning_ahead_of_the_answer_stays_in_doubt(page, site):
     late = ["say", {"type": "topic.begin", "detail": {"at": [["t", "ann", "1", 4, 3]], "asked": True}}]
     answer = ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]
     assert (await words_after(page, site, [], ["down"], ["up", "h"], late, late, answer))[-1] == "unknown"
+
+
+async def test_a_gap_that_the_hub_tells_unasked(page, site):
+    gap = ["say", {"type": "topic.begin", "detail": {"gap": "forgot"}}]
+    assert await words_after(page, site, [], gap) == ["complete", "unknown"]

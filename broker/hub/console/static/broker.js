@@ -197,8 +197,8 @@ class Subscription {
   }
   _begin({ at, tag, mark, gap, asked, more }, hub) {
     const answer = this.#questions.has(tag), placed = !!this.#marks;
+    if (gap && (answer || !tag)) this.why ||= gap === "life" ? "the hub was killed or replaced" : "the hub forgot some events";
     if (!answer && (!placed || (tag && at))) return;
-    if (answer && gap) this.why ||= gap === "life" ? "the hub was killed or replaced" : "the hub forgot some events";
     // After a gap, a sequence may have begun earlier than this hub knows.
     const missed = placed && (!!this.why || (!answer && this.#questions.size > 0));
     for (const [topic, author, epoch, first, newest] of at ?? []) {
