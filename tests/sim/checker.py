@@ -83,6 +83,8 @@ class Reading:
     """That of the process before, from whose positions it goes on."""
     began: Answer | None = None
     """With the first of several answers it takes what comes."""
+    began_on: int | None = None
+    """The connection of that answer."""
     answer: Answer | None = None
     """A hub has taken its subscribe: what a hub takes from now on is due."""
     told_on: int = 0
@@ -235,8 +237,8 @@ class Checker:
         if (one := self.by_tag.get((spoke, tag))) is not None and not one.sub.begun:
             one.answer = self.whole.answer(life, number)
             one.due.clear()
-            if not one.sub.placed and (one.began is None or one.told_on != conn):
-                one.began, one.told_on = one.answer, conn
+            if not one.sub.placed and one.began_on != conn:
+                one.began, one.began_on = one.answer, conn
 
     def arrived(self, one: Reading, key: Key, seq: int) -> None:
         """An event was handed to its sequences."""

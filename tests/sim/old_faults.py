@@ -92,14 +92,7 @@ def a_number_is_for_authors_that_begin_later_too(patch: pytest.MonkeyPatch) -> N
 
 def what_comes_before_the_answer_is_taken(patch: pytest.MonkeyPatch) -> None:
     """One from the start begins beside one from now on."""
-    receive = Subscription.receive
-
-    def at_once(self: Subscription, *args: Any) -> None:
-        placed, self.placed = self.placed, True
-        receive(self, *args)
-        self.placed = placed
-
-    patch.setattr(Subscription, "receive", at_once)
+    patch.setattr(Subscription, "takes", lambda _subscription, _topic: True)
 
 
 def a_first_answer_that_was_cut_off_counts(patch: pytest.MonkeyPatch) -> None:
