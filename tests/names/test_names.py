@@ -318,7 +318,7 @@ async def test_rewind_and_forget(tmp_path):
         await admin.call("hub.name", {"name": "w", "forget": True})
     async with stage(data=tmp_path) as (hub, admin):
         assert await admin.call("hub.names") == []
-        (store,) = hub.router.topics.kept.records("name").values()
+        [(store, _)] = hub.router.topics.kept.records("name").values()
         async with a_peer(hub.ticket) as sleeper:
             sleeper.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "store": store})
             await sleeper.hears("topic.standing", code="NAME_FORGOTTEN")

@@ -15,15 +15,15 @@ from tests.store.contract import ANN, BOB, EPOCH
 pytestmark = pytest.mark.system
 
 
-def leave(server, hub, events, *, ago=0, **more):
-    """A hub has stored these (author, seq) of the topic t, and has died before it passed them on."""
+def leave(server, hub, events, *, ago=0, topic="t", **more):
+    """A hub has stored these (author, seq) of a topic, and has died before it passed them on."""
     runs, now = [], float(server.client.time()[0]) - ago
     for at, (author, seq) in enumerate(events):
-        frame = encode("t", seq, {"author": author, "epoch": EPOCH, "seq": seq, "ttl": 3600})
-        runs.append(Run("t", at, author, EPOCH, seq, 1, len(frame), 1, now, now + 3600, [frame]))
+        frame = encode(topic, seq, {"author": author, "epoch": EPOCH, "seq": seq, "ttl": 3600})
+        runs.append(Run(topic, at, author, EPOCH, seq, 1, len(frame), 1, now, now + 3600, [frame]))
     with closing(RedisStore(server.url, hub=hub)) as store:
         store.load()
-        store.write(Batch(topics={"t": Topic(next=runs[-1].end)}, runs=runs, **more))
+        store.write(Batch(topics={topic: Topic(next=runs[-1].end)}, runs=runs, **more))
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ log = logging.getLogger("broker.hub")
 KIND: Final = "name"
 """Of its records in the store."""
 STORE: Final = KIND, ""
-"""The record that tells this store from any other. A backup lacks it."""
+"""The record that tells this store from any other, and how far it is. A backup lacks it."""
 MAX_MEMBERS: Final = 1_000
 """Of one name, with those that are expected back; and on one connection."""
 SHOWN_MEMBERS: Final = 20
@@ -77,7 +77,10 @@ class _Member:
     seat: Seat
     unsent: deque[bytes] = field(default_factory=deque)
     """One deal at most: it is dealt nothing while this waits."""
+    unsure: bool = False
+    """It was told of a commit that the store lacks."""
     stored: int = 0
+    commit: int = 0
     owed: bool = False
     """It is to hear how the name stands."""
     idle: bool = False
@@ -94,7 +97,9 @@ class Names(Part, Listener):
         self._author, self._agenda, self._clock, self._chance = author, agenda, clock, chance
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
-        self._store = ""
+        self._store, self._commit, self._writing = "", 0, 0
+        self._leapt = range(0)
+        """Each start leaps to the time, so that the numbers of commits that the store has lost are not given again."""
         self._all: dict[str, _Served] = {}
         self._readers: dict[str, list[_Served]] = {}
         """By kept topic, as far as it was asked for."""
@@ -111,7 +116,9 @@ class Names(Part, Listener):
 
     def start(self) -> None:
         records, now = self._kept.records(KIND), self._clock.monotonic()
-        self._store = records.get("", "")
+        self._store, last = records.get("", ("", 0))
+        self._commit = max(last, int(self._kept.now() * 1e6))
+        self._leapt = range(last + 1, self._commit)
         for name, members in restore(records, self._rules, now, self._kept.now()):
             served = self._add(name)
             for topic in filter(partial(_follows, name), self._given_up):
@@ -128,7 +135,11 @@ class Names(Part, Listener):
 
     def _name_store(self) -> None:
         self._store = self._store or self._chance.randbytes(8).hex()
-        self._kept.put(*STORE, self._store)
+        self._commit += 1
+        self._kept.put(*STORE, [self._store, self._commit])
+
+    def _lacks(self, commit: int) -> bool:
+        return commit in self._leapt or commit > self._commit
 
     def stop(self) -> None:
         """It forgets all, and writes nothing."""
@@ -155,6 +166,7 @@ class Names(Part, Listener):
         if seat in served.members:  # on a connection whose end has not been noticed
             self._detach(served.members[seat])
         served.members[seat] = self._peers.setdefault(peer, {})[join.member] = _Member(peer, join.member, served, seat)
+        served.members[seat].unsure = self._lacks(join.commit)
         self._touch(served)
 
     def handled(self, peer: Peer, report: Report) -> None:
@@ -188,7 +200,7 @@ class Names(Part, Listener):
         return served
 
     def _create(self, join: Join) -> _Served:
-        if join.store and join.store == self._store:
+        if join.store and join.store == self._store and not self._lacks(join.commit):
             raise TopicError(f"name {join.name} was forgotten while this member was away", code="NAME_FORGOTTEN")
         if len(self._all) >= self._most:
             raise TopicError(f"the hub has {self._most} names, which is names.most", code="LIMIT")
@@ -283,12 +295,23 @@ class Names(Part, Listener):
             self._touch(served)
         self._readers.pop(topic, None)
 
+    def doubted(self) -> None:
+        for served in self._all.values():
+            for member in served.members.values():
+                member.owed = True
+            self._touch(served)
+
     def writing(self) -> None:
+        changed = False
         while self._unwritten:
             served, _ = self._unwritten.popitem()
             self._bury(served.name)
             for key, value in served.name.changes(self._clock.monotonic(), self._kept.now()):
                 self._kept.put(KIND, key, value)
+                changed = True
+        if changed:
+            self._name_store()
+        self._writing = self._commit
         if self._reported:
             if self._committing is None:
                 self._committing = {}
@@ -308,7 +331,7 @@ class Names(Part, Listener):
     def _committed(self) -> None:
         answered, self._committing = self._committing or {}, None
         for member, ref in answered.items():
-            member.stored, member.owed = ref, True
+            member.stored, member.commit, member.owed = ref, self._writing, True
             self._touch(member.of)
 
     def _took(self, served: _Served, wanted: Wanted, runs: list[Run]) -> None:
@@ -369,8 +392,9 @@ class Names(Part, Listener):
         progress = member.of.name.progress
         why = "; ".join(f"{events} of {topic} ({why})" for topic, why, events in progress.losses)
         said = Standing(
-            member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why
-        )
+            member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why,
+            commit=member.commit, unsure=member.unsure or member.of.name.accepted < self._kept.loss,
+        )  # fmt: skip
         member.owed, member.idle = not member.peer.send([said.frame()]), not said.waiting
         if not member.owed and not _seated(member) and member.stored == member.seat.heard:
             self._detach(member)
@@ -482,7 +506,7 @@ class Names(Part, Listener):
         self._forget(served)
         old = served.name
         name = Name(old.name, old.patterns, self._rules, self._chance.getrandbits(40), in_order=old.dealer.in_order)
-        name.dead, served = old.dead, self._add(name)
+        name.dead, name.accepted, served = old.dead, self._kept.loss, self._add(name)
         for topic in self._topics(name):
             name.progress.skip(name.track(topic.name), max(places.get(topic, 0), topic.first))
         for before in [track for track in old.progress.tracks.values() if track.topic in self._kept.topics]:

@@ -1,14 +1,19 @@
 """Takes from the histories of other hubs what this one lacks: what came before it, while it was away, or to a hub that
-died before it had passed it on. Among running hubs gossip is faster, and this only reads the heads of runs."""
+died before it had passed it on. Among running hubs gossip is faster, and this only reads the heads of runs.
+
+So when Redis loses commits, some may have been another hub's alone. A hub that finds that out doubts all before, and
+the others take that over too.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any, Final
 
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.store import Run
-from broker.hub.store.kept import Kept
+from broker.hub.store.kept import Kept, Listener
 from broker.hub.store.redis import HUBS, History
 from broker.hub.topics.topics import Topics
 from broker.protocol.wire import PRESENCE
@@ -16,13 +21,15 @@ from broker.redis.server import Server
 
 __all__ = ["Copier", "stored"]
 
+log = logging.getLogger("broker.hub")
+
 KIND: Final = "copied"
 """Its records: by hub and topic, the last run that was looked at."""
 AT_ONCE: Final = 1_048_576
 """Bytes that are copied before this hub's store has to have them."""
 
 
-class Copier:
+class Copier(Listener):
     def __init__(self, server: Server, node_id: str, topics: Topics, swarms: Swarms, most_topics: int) -> None:
         self._server, self._own = server, History(server, node_id)
         self._topics, self._kept, self._swarms, self._most_topics = topics, topics.kept, swarms, most_topics
@@ -30,24 +37,44 @@ class Copier:
         self._commits: dict[str, tuple[bytes, bytes]] = {}
         """By hub: its life, and the commit up to which all was looked at."""
         self._busy = asyncio.Lock()
+        self._seen: dict[str, int] = {}
+        """The last commit of each hub, this one too."""
+        self._kept.listen(self)
+
+    def went_back(self) -> None:
+        if self._swarms.realm.shared:  # a hub alone names all that is missing
+            self._doubt(max(self._kept.now(), self._kept.loss + 0.001))
+
+    def _doubt(self, loss: float) -> None:
+        if loss > self._kept.loss:
+            log.error("%s has lost what it had confirmed: names and earlier history say `unknown`", self._server.name)
+            self._kept.doubt(loss)
+            self._topics.marks.missed_any()
+            self._topics.touch()
 
     async def catch_up(self) -> None:
         """With all that the others had stored when this was called. Raises RedisFails."""
         async with self._busy:
             hubs = {hub.decode() for hub in await self._server.ask(("SMEMBERS", HUBS))}
-            if self._own.hub not in hubs:
-                self._kept.soon()  # Redis was emptied, which a commit finds out
-            for hub in sorted(hubs - {self._own.hub}):
-                await self._hub(History(self._server, hub))
+            asked = [("HMGET", History(self._server, hub).key("head"), "life", "commit") for hub in hubs]
+            heads = dict(zip(hubs, await self._server.ask_all(asked), strict=True)) if hubs else {}
+            before, self._seen = self._seen, {hub: int(commit) for hub, (_, commit) in heads.items() if commit}
+            # One that is listed and has no head was deleted by hand.
+            if any(hub not in hubs or self._seen.get(hub, commit) < commit for hub, commit in before.items()):
+                self._commits.clear()
+                self._kept.soon()  # a commit finds out whether this hub has to write all again
+                self.went_back()
+            for hub in sorted(self._seen.keys() - {self._own.hub}):
+                await self._hub(History(self._server, hub), *heads[hub])
             for key in [key for key in self._last if key.split()[1] not in self._kept.topics]:
                 del self._last[key]
                 self._kept.put(KIND, key, None)
 
-    async def _hub(self, other: History) -> None:
-        life, commit = await self._server.ask(("HMGET", other.key("head"), "life", "commit"))
+    async def _hub(self, other: History, life: bytes, commit: bytes) -> None:
         before = self._commits.get(other.hub, (b"", b""))
-        if commit is None or before == (life, commit):
+        if before == (life, commit):
             return
+        self._doubt(await other.loss())
         since = before[1] if before[0] == life else b"0"
         for name in await self._server.ask(("ZRANGE", other.key("changed"), b"(" + since, "+inf", "BYSCORE")):
             topic, channels = name.decode(), self._topics.channels

@@ -27,7 +27,7 @@ from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.keeping import Keep, keeps_some, rule_of
 from broker.protocol.topics.ring import Ring
 
-__all__ = ["Kept", "KeptTopic", "Listener", "Opened", "first_place"]
+__all__ = ["LOSS", "Kept", "KeptTopic", "Listener", "Opened", "first_place"]
 
 log = logging.getLogger("broker.hub")
 
@@ -42,6 +42,8 @@ RETRY: Final = 1.0
 ASKED_AT_ONCE: Final = 4
 """Reads that a commit may have to wait for."""
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
+LOSS: Final = ("loss", "")
+"""The record of `Kept.loss`."""
 OWN: Final = {"hub.>": Keep(), "hub.presence.>": Keep(age=0, events=1)}
 """The hub's own topics are always kept."""
 
@@ -72,6 +74,12 @@ class Listener:
     def ended(self, topic: str) -> None:
         """It is about to go with all its events. If it comes again, its places begin at 0."""
 
+    def went_back(self) -> None:
+        """The store lacks commits of this hub, which writes its numbers and records again."""
+
+    def doubted(self) -> None:
+        """`Kept.loss` is a later one."""
+
 
 class Kept:
     """``mark`` gives the hub's newest. ``touched`` is called after callbacks, ``wanted`` with a pattern whose topics
@@ -98,6 +106,8 @@ class Kept:
         self._wants, self._wanted = Counter[str](), NameIndex()
         self.topics: dict[str, KeptTopic] = {}
         self._records = state.records
+        self.loss = float(state.records.get(LOSS, 0))
+        """When the store was last found to have lost events that nobody can name; 0 for never."""
         self._listeners: list[Listener] = []
         self.now = SteadyTime(clock)
         """The time by which runs age and expire."""
@@ -226,6 +236,12 @@ class Kept:
         self._next.records[kind, key] = None
         self.soon()
 
+    def doubt(self, loss: float) -> None:
+        self.loss = loss
+        self.put(*LOSS, loss)
+        for listener in self._listeners:
+            listener.doubted()
+
     def when_stored(self, then: Callable[[], object]) -> None:
         """After all that was published and put so far."""
         self._next.waiters.append(then)
@@ -302,6 +318,8 @@ class Kept:
             self._next.records |= dict.fromkeys(self._records)
             for topic in self.topics.values():
                 self.changed(topic, topic.ring.authors.all())
+            for listener in self._listeners:
+                listener.went_back()
         self.retention.wake()
         self.soon()
 

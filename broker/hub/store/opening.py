@@ -15,6 +15,7 @@ from broker.hub.store.kept import Kept, Opened
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.sqlite import FILE, SqliteStore
+from broker.hub.store.witness import Witness
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 
 __all__ = ["all_stored", "in_memory", "open_store"]
@@ -59,7 +60,8 @@ def _engine(config: HubConfig, node_id: str) -> Store | None:
         raise ConfigError(
             "a hub finds its topics in Redis by its identity: give it --data or --key", key="store.engine"
         )
-    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe)
+    witness = None if config.data is None else Witness(config.data)
+    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, witness=witness)
 
 
 async def all_stored(kept: Kept) -> None:

@@ -14,6 +14,7 @@ have it. Not here: what hubs take from each other's histories (hub/sharing/).
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections import deque
 from collections.abc import Coroutine, Iterable, Iterator
@@ -22,9 +23,14 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from broker.hub.store import Batch, Run, Sequence, State, StoreError, StoreLost, Topic, pack, unpack
+from broker.hub.store.kept import LOSS
+from broker.hub.store.witness import Witness
+from broker.hub.topics.marks import LIFE
 from broker.redis.server import Command, RedisFails, Server, script
 
 __all__ = ["DEALER", "HUBS", "LEASE", "NAME", "TERM", "History", "RedisStore"]
+
+log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 
@@ -131,6 +137,10 @@ class History:
     async def records(self, table: str) -> dict[tuple[str, str], bytes]:
         return {_pair(key): value for key, value in await self._hash(table)}
 
+    async def loss(self) -> float:
+        """See `Kept.loss`."""
+        return float(await self._server.ask(("HGET", self.key("records"), orjson.dumps(LOSS))) or 0)
+
     async def read(self, topic: str, place: int, most: int | None, count: int = MOST_RUNS) -> list[Run]:
         """Without ``most``, without frames."""
         return await self._runs(topic, str(place + 1), b"", most, count)
@@ -153,9 +163,9 @@ class RedisStore:
 
     lasting = True
 
-    def __init__(self, url: str, *, hub: str, unsafe: bool = False) -> None:
+    def __init__(self, url: str, *, hub: str, unsafe: bool = False, witness: Witness | None = None) -> None:
         self.url, self._server, self._unsafe = url, Server(url), unsafe
-        self._history = History(self._server, hub)
+        self._history, self._witness = History(self._server, hub), witness
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
         """An engine blocks, and redis/server.py is asyncio's."""
@@ -212,12 +222,23 @@ class RedisStore:
                 f"{self._server.name} has this hub's topics in a newer format: run the version that wrote it"
             )
         self._life, self._confirmed = opened
-        self._tried = self._confirmed
+        witnessed = self._witness.read() if self._witness else 0
+        self._tried = max(self._confirmed, witnessed or 0)
+        if witnessed is None or witnessed > self._confirmed:
+            await self._went_back()
         state = State(await history.topics(), {}, await history.records("records") | await history.records("names"))
         for topic in state.topics:
             state.sequences.update(((topic, *key), one) for key, one in (await history.snapshot(topic))[1].items())
         self._sizes = {name: topic.size for name, topic in state.topics.items()}
         return state
+
+    async def _went_back(self) -> None:
+        """It goes on as from a backup: marks and places of names that were told since then will be given again."""
+        log.error("%s has lost what it had confirmed: names and earlier history say `unknown`", self._server.name)
+        seconds, micro = map(int, await self._server.ask(("TIME",)))
+        loss = max(seconds + micro / 1e6, await self._history.loss() + 0.001)
+        await self._commit(_put(self._history.key("names"), (NAME, ""), None))
+        await self._write(Batch(records={LOSS: orjson.dumps(loss), LIFE: None}))
 
     async def _write(self, batch: Batch) -> None:
         self._tried += 1
@@ -243,6 +264,8 @@ class RedisStore:
             case [b"lost", commit]:
                 self._confirmed, self._anew = commit, True
                 raise StoreLost(f"{self._server.name} has lost {'some' if commit else 'all'} of what it had confirmed")
+        if self._witness:
+            self._witness.write(self._tried)
         self._confirmed, self._anew, self._term = self._tried, False, term
         for topic in ended:
             self._ended.append((self._tried, topic))

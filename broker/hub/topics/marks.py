@@ -151,6 +151,14 @@ class Marks:
         self._number = self.now() + 1
         self._forget(topic, self._number - 1)
 
+    def missed_any(self) -> None:
+        """The same may be so of any topic. Who is subscribed hears that at once."""
+        self._forgot = self.now()
+        self._number += 1
+        self._save()
+        for peer in list(self._readers.marked):
+            self._readers.tell_ahead(peer, [encode("topic.begin", {"gap": "forgot"})])
+
     def _forget(self, name: str, mark: int) -> None:
         self._ended[name] = max(self._ended.pop(name, -1), mark)
         changed = [name]

@@ -96,7 +96,8 @@ class Member:
         self._unstored.clear()
         self._sent.clear()
         self._give_back()
-        return replace(self._join, store=self.standing.store if self.standing else "")
+        last = self.standing or Standing("")
+        return replace(self._join, store=last.store, commit=last.commit)
 
     def disconnected(self) -> None:
         self.connected, self._lease = False, -math.inf
@@ -127,7 +128,7 @@ class Member:
                 self._lines[key] = deque()
 
     def answered(self, standing: Standing) -> None:
-        self.unsure |= self.standing is not None and self.standing.store != standing.store
+        self.unsure |= standing.unsure or (self.standing is not None and self.standing.store != standing.store)
         self.standing, self._dealt = standing, False
         while self._unstored and self._unstored[0][0] <= standing.ref:
             self._unstored.popleft()

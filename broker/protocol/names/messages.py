@@ -74,7 +74,7 @@ class Failure(NamedTuple):
 
 @dataclass(frozen=True)
 class Join(Shape):
-    """``store``: from `Standing`, of who has been a member before."""
+    """``store``, ``commit``: from `Standing`, of who has been a member before."""
 
     TYPE = "topic.join"
     member: Word
@@ -84,6 +84,7 @@ class Join(Shape):
     in_order: Annotated[bool, Field(alias="inOrder")] = False
     at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_AT_ONCE)] = 1
     store: Word = ""
+    commit: Count = 0
 
 
 @dataclass(frozen=True)
@@ -122,7 +123,8 @@ class Work(Shape):
 @dataclass(frozen=True)
 class Standing(Shape):
     """Reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
-    ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection."""
+    ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection.
+    ``commit``: how far the store is; ``unsure``: it has lost what nobody can name."""
 
     TYPE = "topic.standing"
     member: str
@@ -133,6 +135,8 @@ class Standing(Shape):
     lost: int = 0
     why: str = ""
     code: str = ""
+    commit: Count = 0
+    unsure: bool = False
 
 
 @dataclass(frozen=True)

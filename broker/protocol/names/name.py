@@ -22,6 +22,8 @@ class Name:
         self.progress = Progress()
         self.dealer = Dealer(self.progress, rules, in_order=in_order)
         self.dead = 0
+        self.accepted = 0.0
+        """The last loss of the store that it was rewound after. A new name has none: it may be one that was lost."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> Track:
@@ -65,6 +67,7 @@ class Name:
             "generation": self._generation,
             "members": list(self.dealer.seats),
             "dead": self.dead,
+            "accepted": self.accepted,
             "lost": progress.lost,
             "losses": list(map(list, progress.losses)),
         }
@@ -90,7 +93,7 @@ def restore(records: Mapping[str, Any], rules: Rules, now: float, wall: float) -
         match key.split(), records[key]:
             case [name], head:
                 one = names[name] = Name(name, head["patterns"], rules, head["generation"], in_order=head["inOrder"])
-                one.dead, one.progress.lost = head["dead"], head["lost"]
+                one.dead, one.progress.lost, one.accepted = head["dead"], head["lost"], head["accepted"]
                 one.progress.losses.extend(Loss(*loss) for loss in head["losses"])
             case [name, topic], [generation, edges, end, dealt]:
                 names[name].progress.add(Track(topic, generation, Places(edges), end, dealt))

@@ -316,8 +316,9 @@ class Subscriptions(Part):
         asker = self._questions.get(tag) if tag else None
         if tag and asker is None:
             return  # it has ended meanwhile
-        if asker is not None and said.gap:
-            asker.doubts(said.gap)
+        if said.gap:
+            for subscription in self._all if asker is None else [asker]:
+                subscription.doubts(said.gap)
         for row in rows:
             topic, beginning = row[0], Beginning(*row[1:])
             for subscription in self._route(topic):
