@@ -11,6 +11,8 @@ from typing import Any, Final
 import pytest
 
 from broker.hub.access.limits import Limits
+from broker.hub.names.names import Names
+from broker.hub.names.presence import Presences
 from broker.hub.topics.readers import Readers
 from broker.protocol import codec, registration, ticket
 from broker.protocol.access import policy as access
@@ -53,6 +55,8 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("tickets", "unchecked"): (ticket, "_fault", lambda *_: None),
     ("hub", "left-in-the-rings"): (Readers, "gone", lambda *_: None),
     ("hub", "unlimited"): (Limits, "subscriptions", lambda _limits, _session, patterns: patterns),
+    ("lasting", "always-online"): (Presences, "gone", lambda *_: None),
+    ("lasting", "never-lost"): (Names, "tick", lambda *_: None),
 }
 
 
