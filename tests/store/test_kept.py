@@ -281,6 +281,20 @@ async def test_what_waits_for_a_hanging_store_is_bounded(tmp_path):
         assert kept.topics["t"].stored == 2
 
 
+async def test_a_topic_that_ended_for_room_counts_as_waiting_until_that_is_stored(tmp_path):
+    config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"most_topics": 1}}
+    async with a_hub(data=tmp_path, **config) as hub, a_peer(hub.ticket) as peer:
+        kept, go = hub.router.topics.kept, threading.Event()
+        kept.ask(lambda _store: go.wait(PATIENCE), bool)
+        for topic in "ab":
+            peer.say(topic, "x" * 600_000)
+            await until(lambda topic=topic: topic in kept.topics)
+        full = kept.full
+        go.set()
+        assert full
+        await until(lambda: not kept.waiting)
+
+
 async def test_settle_waits_for_what_comes_after_a_loss(tmp_path):
     async with a_hub(data=tmp_path, topics={**SMALL, "keep": {"t": {"events": 99}}}) as hub:
         await say(hub, "t", ["x" * 100_000] * 100)

@@ -180,7 +180,8 @@ class Kept:
         if (topic := self.topics.get(name)) is None:
             return
         self.size -= topic.size
-        self._count_waiting(topic, 0)
+        self._count_waiting(topic, topic.ring.bytes_from(topic.stored))  # its ring lives until the end is stored
+        self.when_stored(lambda: self._count_waiting(topic, 0))
         self.retention.ended(topic)
         self.retention.removed["room"] += topic.next - topic.first
         for listener in self._listeners:
