@@ -21,7 +21,7 @@
     ├── EventTooLarge         an event over the limit of its carrier: names size and limit
     ├── SlowConsumer          a subscription with policy ``disconnect`` fell behind
     ├── Retry                 raised by a program: this event of a name is to come again, and when
-    ├── StoreError            a hub's store cannot be used (hub/store/)
+    ├── StoreError            a hub's store cannot be used
     └── Closed                used after close
 
 ``code`` is the word on the wire (docs/protocol.md); ``retryable`` says whether the same request can succeed later
@@ -55,6 +55,7 @@ __all__ = [
     "Refused",
     "Retry",
     "SlowConsumer",
+    "StoreError",
     "TicketError",
     "TopicError",
     "UnknownFailure",
@@ -264,6 +265,10 @@ class Retry(BrokerError):
             raise ValueError(f"after {after!r}: seconds, 0 or more")
         super().__init__(why)
         self.after = None if after is None else float(after)
+
+
+class StoreError(BrokerError):
+    """A hub's store cannot be used now. A hub that runs tries again."""
 
 
 class Closed(BrokerError):

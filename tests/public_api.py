@@ -11,10 +11,15 @@ import griffe
 
 PUBLIC = {
     "broker",
+    "broker.border",
     "broker.config",
     "broker.errors",
     "broker.events",
     "broker.keys",
+    "broker.loop",
+    "broker.protocol",
+    "broker.protocol.codec",
+    "broker.protocol.ticket",
     "broker.spoke",
     "broker.targets",
 }

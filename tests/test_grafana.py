@@ -21,6 +21,7 @@ from grafana.draw import FOLDER, dashboard
 from grafana.panel import Board
 from grafana.pictures import FOLDER as PICTURES
 from grafana.pictures import amount, legend, query, rows, step
+from scripts.console_pictures import SHOWN as CONSOLE
 
 ROOT = Path(__file__).parent.parent
 ALERTS = (ROOT / "grafana/prometheus/alerts.yml").read_text()
@@ -63,7 +64,7 @@ def test_readers_without_grafana_see_a_picture(board: Board) -> None:
 
 
 def test_no_picture_is_left_over() -> None:
-    assert {path.stem for path in PICTURES.iterdir()} == {board.uid for board in BOARDS}
+    assert {path.stem for path in PICTURES.iterdir()} == {board.uid for board in BOARDS} | set(CONSOLE)
 
 
 @by_uid

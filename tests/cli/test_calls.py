@@ -37,7 +37,7 @@ def test_a_hub_says_when_it_accepts(start: Start, tmp_path: Path) -> None:
     file = tmp_path / "ticket"
     hub = start("hub", "--open", "--http", "127.0.0.1:0", "--ticket-file", file, "--json")
     ready = hub.row()
-    assert set(ready) == {"event", "node_id", "ticket", "http"}
+    assert set(ready) == {"event", "node_id", "ticket", "http", "url"}
     assert ready["event"] == "ready"
     assert len(ready["node_id"]) == 64
     assert file.read_text() == ready["ticket"] + "\n"

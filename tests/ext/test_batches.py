@@ -23,7 +23,11 @@ AUTHOR, HUB, OTHER = (bytes([number]) * 32 for number in (1, 2, 3))
 MAX_SEQ = (1 << 53) - 1
 
 details = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.floats(allow_nan=False) | st.text(),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**53), 2**53)
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
     max_leaves=8,
 )

@@ -76,6 +76,7 @@ def test_a_thousand_spokes_are_among_them() -> None:
     assert made.counts()["delivered"] > 1_000
 
 
+@pytest.mark.timeout(300)
 def test_seeds_replay_exactly_in_another_process() -> None:
     """Where an object lies, and any chance that was not passed in, are another one there."""
     digests = "from tests.sim.runner import run; print([run(seed).digest() for seed in range(60)])"

@@ -21,13 +21,9 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import NamedTuple, Protocol
 
-from broker.errors import BrokerError
+from broker.errors import StoreError
 
 __all__ = ["Batch", "Run", "Sequence", "State", "Store", "StoreError", "StoreLost", "Topic", "pack", "unpack"]
-
-
-class StoreError(BrokerError):
-    """The engine cannot do it now. The hub tries again."""
 
 
 class StoreLost(StoreError):
