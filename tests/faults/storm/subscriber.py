@@ -31,7 +31,8 @@ LOOK = 0.1
 PLACES = 0.3
 """Seconds between two positions that are written down."""
 QUIET = 3.0
-"""Seconds without an event after which a verdict that is not pending is the last one."""
+"""Seconds without an event for its spoke after which a verdict that is not pending is the last one. A topic has one
+stream to a spoke, so new events come behind the history that another of its subscriptions has asked for."""
 SETTLES = 45.0
 """Seconds after which it is the last one in any case: what nobody has is lost after 31 s."""
 LATE = {"patterns": [">"], "start": "start", "policy": "block", "carrier": "auto", "pace": 0.0, "keeps": False}
@@ -92,9 +93,11 @@ class Reader:
             finish.cancel()
             return False
         deadline = time.monotonic() + SETTLES
-        self._came = time.monotonic()
+        self._came, received = time.monotonic(), 0
         while time.monotonic() < deadline:
             await asyncio.sleep(LOOK)
+            if received != (received := self._spoke.counts()["received"]):
+                self._came = time.monotonic()
             quiet = time.monotonic() > self._came + QUIET and not events.queued
             if quiet and events.verdict != "pending":
                 break
