@@ -29,6 +29,7 @@ __all__ = [
     "FrameReader",
     "Message",
     "Parts",
+    "Places",
     "Run",
     "check_batch",
     "compact",
@@ -163,6 +164,12 @@ class Run(Sequence[M]):
         for seq, detail, meta in zip(self._seqs, self.details, metas, strict=True):
             meta["author"], meta["epoch"], meta["seq"] = author, epoch, seq
             yield new_tuple(into, (topic, detail, meta))
+
+
+class Places(Run[M]):
+    """Its other name, for programs that know it."""
+
+    __slots__ = ()
 
 
 def _list(text: bytes, length: int, events: int) -> list[Any]:
