@@ -82,7 +82,15 @@ async def measure(spokes: int, rounds: int, tell: Callable[[dict[str, Any]], Non
                 await page.evaluate("document.querySelector('.more').click()")
                 await change_every_row(page, "unfolded_frame_ms")
     medians = {key: round(median(all), 3) for key, all in taken.items()}
-    tell({"figure": "console", "system": "threaded", "spokes": spokes, **medians, "load": round(os.getloadavg()[0], 1)})
+    tell(
+        {
+            "figure": "console",
+            "system": "threaded",
+            "spokes": spokes,
+            **medians,
+            "load": [round(one, 2) for one in os.getloadavg()],
+        }
+    )
 
 
 def goals(figures: Iterable[dict[str, Any]]) -> Iterator[tuple[str, str, str, str]]:

@@ -114,7 +114,15 @@ async def measure(
     files: dict[str, str], directory: Path, rounds: int, scale: float, tell: Callable[[Order], None]
 ) -> None:
     def note(what: str, system: str, result: Order) -> None:
-        tell({"figure": "kept", "what": what, "system": system, **result, "load": round(os.getloadavg()[0], 2)})
+        tell(
+            {
+                "figure": "kept",
+                "what": what,
+                "system": system,
+                **result,
+                "load": [round(one, 2) for one in os.getloadavg()],
+            }
+        )
 
     async with contextlib.AsyncExitStack() as stack:
 
