@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.clock import Alarm, Clock
+from broker.clock import Alarm, Clock, SystemClock
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
@@ -59,7 +59,7 @@ class Subscriptions(Part):
     def __init__(
         self,
         send: Callable[[str, Any], None],
-        clock: Clock,
+        clock: Clock = SystemClock(),  # noqa: B008 - it has no state
         *,
         swarm: Callable[[str], Awaitable[None]] = _no_swarm,
         ask_members: Callable[[Repair], bool] = lambda _hole: False,
@@ -209,9 +209,12 @@ class Subscriptions(Part):
     # What the link tells.
 
     def hub_up(self, hub: Welcome) -> None:
-        """Subscribes again, from where each subscription is."""
-        self._connected, self._hub, self._begins = True, hub.node_id, BEGIN in hub.said.capabilities
         self.frame_bytes, self._lasting = hub.max_frame_bytes, LASTING in hub.said.capabilities
+        self.on_up(hub.node_id, begins=BEGIN in hub.said.capabilities)
+
+    def on_up(self, hub: str = "", *, begins: bool = False) -> None:
+        """Subscribes again, from where each subscription is. ``begins``: this hub says where sequences begin."""
+        self._connected, self._hub, self._begins = True, hub, begins
         self._paused.clear()
         self._questions.clear()
         self._named.clear()
