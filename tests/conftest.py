@@ -7,6 +7,7 @@ test is a failed one. On a person's machine it stays what it is.
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Generator
 from typing import Any
 
@@ -15,6 +16,10 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
 IN_CI = bool(os.environ.get("CI"))
+
+# A background job is started with control-C ignored, and would hand that down to the programs that tests end with it.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # No deadline anywhere: one slow example says that the machine was busy. What must be fast is measured in benchmarks/.
 settings.register_profile("dev", deadline=None)
