@@ -301,6 +301,7 @@ async def test_models_and_dataclasses_go_both_ways() -> None:
 
 async def test_events_are_read_as_what_they_were_published_as() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "a", "b") as (author, reader), reader.subscribe("orders") as events:
+        assert await events.settle() == "complete"
         for order in (Order(id=1, SKU="x"), Receipt(Order(id=2))):
             await author.publish("orders", order)
         first, second = await take(events, 2)

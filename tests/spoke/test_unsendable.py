@@ -26,6 +26,7 @@ async def test_as_an_event_or_input(value: Any, says: str) -> None:
 
     async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo), spokes(hub.ticket, "a", "b") as (author, reader):
         async with reader.subscribe("t.events") as events:
+            assert await events.settle() == "complete"
             for carrier in ("auto", "datagram"):
                 with pytest.raises(ValueError, match=says):
                     await author.publish("t.events", [value, value], carrier=carrier)
