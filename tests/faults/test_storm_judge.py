@@ -102,6 +102,14 @@ TRUE = {
 }
 
 FALSE = {
+    "3 was unread when its positions said 4": (
+        Story()
+        .published(1, 5)
+        .subscribed()
+        .got(1, 2)("place", reader="r", positions={TOPIC: {AUTHOR: [EPOCH, 4]}})
+        .got(3, 5)
+        .ended("complete")
+    ),
     "has not had: storm.a of author/epoc [4,5]": Story().published(1, 5).subscribed().got(1, 3).ended("complete"),
     "ends repaired(1), and has not had: ": Story().published(1, 5).subscribed().got(1, 4).ended("repaired(1)"),
     "has not had: storm.a of author/epoc [2,2]": (

@@ -130,7 +130,8 @@ class Reading:
     def first(self, key: Key) -> int:
         """The first number that it asked for."""
         if isinstance(self.since, Mapping):
-            epoch, seq = self.since.get(key[0], {}).get(key[1], ("", 0))
+            authors = self.since.get(key[0], {})
+            epoch, seq = authors.get(f"{key[1]}/{key[2]}") or authors.get(key[1], ("", 0))
             return seq + 1 if epoch == key[2] else 1
         return self.since if isinstance(self.since, int) else 1
 

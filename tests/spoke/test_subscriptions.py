@@ -264,10 +264,10 @@ async def test_positions_of_an_author_that_began_anew_are_those_of_its_oldest_ev
     hub.send(events(1, 3))
     hub.send([Event(T, "new", {"author": A, "epoch": "1" * 16, "seq": 1})])
     await anext(one)
-    assert one.positions()[T] == {A: (E, 1)}
+    assert one.positions()[T][A] == (E, 1)
     for _ in range(3):
         await anext(one)
-    assert one.positions()[T] == {A: ("1" * 16, 1)}
+    assert one.positions()[T][A] == ("1" * 16, 1)
 
 
 async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_where_they_are_seen() -> None:

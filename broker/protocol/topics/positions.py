@@ -5,7 +5,7 @@ Not here: what follows from it (sequence.py at the subscriber, ring.py at the hu
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import FrameError
@@ -14,8 +14,8 @@ from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
 __all__ = [
-    "MARKS", "Beginning", "Origin", "Positions", "RingSince", "Since", "already_had", "check_seq", "origin",
-    "parse_since",
+    "MARKS", "Beginning", "Origin", "Positions", "RingSince", "Since", "already_had", "check_seq", "for_hub",
+    "further", "named", "origin", "parse_since",
 ]  # fmt: skip
 
 MAX_NAME: Final = 128
@@ -98,6 +98,27 @@ def _authors(authors: Any) -> dict[str, tuple[str, int]]:
         ):
             return found
     raise _wrong("since: positions are {topic: {author: [epoch, seq]}}")
+
+
+def further(author: str, epoch: str) -> str:
+    """In the positions that a program keeps one epoch stands under its author's name, and any other under this one."""
+    return f"{author}/{epoch}"
+
+
+def named(positions: Positions) -> Iterator[tuple[str, Origin]]:
+    """Each sequence with its topic, and how far it was read."""
+    for topic, authors in positions.items():
+        if topic != MARKS:
+            for name, (epoch, seq) in authors.items():
+                yield topic, Origin(name.removesuffix(further("", epoch)), epoch, seq)
+
+
+def for_hub(positions: Positions) -> Positions:
+    """Without further epochs. A hub says how far those are, and the subscriber asks for what it lacks of them."""
+    return {
+        topic: {name: at for name, at in authors.items() if not name.endswith(further("", at[0]))}
+        for topic, authors in positions.items()
+    }
 
 
 def already_had(since: RingSince, sources: Sequence[Source]) -> dict[Source, int]:

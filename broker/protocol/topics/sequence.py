@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from broker.protocol.topics.positions import MARKS, Origin, Positions, Since, check_seq, origin, parse_since
+from broker.protocol.topics.positions import Origin, Positions, Since, check_seq, further, named, origin, parse_since
 from broker.protocol.topics.tracker import COMING, HELD_TOTAL, MAX_SEQ, PATIENT, WAITS, Budget, Range, Tracker
 from broker.protocol.topics.verdict import Repair, Summary, Verdict
 
@@ -111,11 +111,8 @@ class Sequences(Generic[T]):
             self._base = max(0, since - 1)
         elif isinstance(since, Mapping):
             self._base = 0
-            for topic, authors in since.items():
-                if topic == MARKS:
-                    continue
-                for author, (epoch, seq) in authors.items():
-                    self._begin((topic, author, epoch), seq + 1, now)
+            for topic, (author, epoch, seq) in named(since):
+                self._begin((topic, author, epoch), seq + 1, now)
 
     def __len__(self) -> int:
         return len(self._trackers)
@@ -326,6 +323,26 @@ class Sequences(Generic[T]):
             found.setdefault(topic, {})[author] = (epoch, tracker.next - 1)
         return found
 
+    def taken(self, unread: Mapping[Key, int], marked: float) -> dict[str, dict[str, tuple[str, int]]]:
+        """Positions for a program to keep, which has yet to read some sequences from the ``unread`` numbers on. The
+        oldest epoch that it has not finished speaks for its author. Others stand beside it, unless they are finished
+        and have been silent since the time ``marked``: for those a mark speaks."""
+        unfinished = {key: place.next for key, place in self._put_away.items() if place.open}
+        unfinished |= {key: tracker.next for key, tracker in self._open.items()}
+        unfinished |= unread
+        following = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
+        speakers: dict[tuple[str, str], Key] = {}
+        for key in following:
+            if speakers.get(key[:2]) not in unfinished:
+                speakers[key[:2]] = key
+        found: dict[str, dict[str, tuple[str, int]]] = {}
+        for key, seq in following.items():
+            topic, author, epoch = key
+            speaks = speakers[topic, author] == key
+            if speaks or key in unfinished or self._trackers[key].touched > marked:
+                found.setdefault(topic, {})[author if speaks else further(author, epoch)] = epoch, seq - 1
+        return found
+
     def wanted(self, now: float, *, on: bool = False) -> list[Repair]:
         """The holes to ask for now: a gap when its topic's patience is over (in a stream: at once), an announced one
         after a second, then at growing intervals. ``on``: without an end, where nobody is asked who could know that a
@@ -379,10 +396,6 @@ class Sequences(Generic[T]):
             last = held[-1]
         lost = [(max(a, first), min(b, last)) for a, b in tracker.lost if a <= last and b >= first]
         return [tracker.held[seq] for seq in held], lost, last + 1
-
-    def is_open(self, topic: str, author: str, epoch: str) -> bool:
-        """Whether something is missing from it that may yet come."""
-        return (topic, author, epoch) in self._open
 
     def verdict(self, topic: str, author: str, epoch: str) -> Verdict | None:
         key = (topic, author, epoch)

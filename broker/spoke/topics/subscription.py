@@ -28,6 +28,7 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
@@ -36,7 +37,7 @@ from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.topics.names import matches
-from broker.protocol.topics.positions import MARKS, Beginning, Positions
+from broker.protocol.topics.positions import MARKS, Beginning, Positions, for_hub
 from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
 from broker.spoke.topics.unread import Unread
 
@@ -127,7 +128,8 @@ class Subscription:
             allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', 'last', positions or None"
             raise ValueError(f"policy {policy!r} since {since!r}: a subscription has {allowed}")
         self.patterns = tuple(dict.fromkeys(patterns))
-        self.since, self.policy, self.patience = since, policy, patience
+        self.since = for_hub(since) if isinstance(since, Mapping) else since
+        self.policy, self.patience = policy, patience
         self._owner = owner
         self._bound, self._hard_bound = bound, bound + (under_way or UNDER_WAY)
         self._unread = Unread()
@@ -163,12 +165,12 @@ class Subscription:
         """The last one of each hub: what it knew then."""
         self._admitted = 0
         """Events that were ever given to the queue."""
-        self._passing: deque[tuple[int, Mark]] = deque()
-        """Marks, and how many events had come before them that the program has to take first."""
+        self._passing: deque[tuple[int, Mark, float]] = deque()
+        """Marks: how many events had come before each that the program has to take first, and when it came."""
         self._answer: Mark | None = None
         """The first answer of those that have come since all were answered."""
-        self._passed = dict(self.marks)
-        """The marks whose events it has taken."""
+        self._passed, self._passed_at = dict(self.marks), -math.inf
+        """The marks whose events it has taken, and when the last of them came."""
         self._telling: Timer | None = None
         self._told = 0
         """Lost events that the log has heard of."""
@@ -466,7 +468,7 @@ class Subscription:
         if not self.questions:
             self.begun = True
             mark, self._answer = self._answer, None
-            self._marked(mark)
+            self._marked(mark, now)
 
     def known(self, max_bytes: int) -> dict[str, dict[str, tuple[str, int]]]:
         """How far it is, for a hub without marks."""
@@ -480,9 +482,9 @@ class Subscription:
         """The hub has sent all that it had."""
         if self.placed and not self.questions:
             self._sequences.sent(now)
-            self._marked(mark)
+            self._marked(mark, now)
 
-    def _marked(self, mark: Mark) -> None:
+    def _marked(self, mark: Mark, now: float) -> None:
         """All that the hub knew has come, or is known to be missing."""
         life, number = self.marks.get(mark.hub, ("", 0))
         if mark.life == life and mark.number < number:
@@ -492,13 +494,13 @@ class Subscription:
             return  # of what is missing, positions do not say that it ever was
         if len(self._passing) >= PASSED_AT_ONCE:
             self._passing.pop()
-        self._passing.append((self._admitted, mark))
+        self._passing.append((self._admitted, mark, now))
         self._pass()
 
     def _pass(self) -> None:
         taken = self._admitted - len(self._unread)
         while self._passing and self._passing[0][0] <= taken:
-            _, mark = self._passing.popleft()
+            _, mark, self._passed_at = self._passing.popleft()
             self._passed[mark.hub] = mark.life, mark.number
 
     def head(self, topic: str, author: str, epoch: str, seq: int, *, baseline: bool, now: float) -> None:
@@ -534,7 +536,8 @@ class Subscription:
             return []
         if not self._owner.connected:
             return self._sequences.wanted(now, on=True)
-        self._release(self._sequences.expire(now))
+        for _, run in groupby(self._sequences.expire(now), _sequence):
+            self._release(list(run))
         self._mind_losses()
         return self._sequences.wanted(now)
 
@@ -545,17 +548,12 @@ class Subscription:
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
         """How far the program is: what it has taken, to be kept when it is done with that. ``since=`` goes on from
         there, in another process too; as JSON it may be stored."""
-        found, seen = self._sequences.positions(math.inf), set[tuple[str, str]]()
+        unread: dict[tuple[str, str, str], int] = {}
         for run in self._unread.waiting():
-            topic, meta = run[0].type, run[0].meta
-            author, epoch, seq = meta["author"], meta["epoch"], meta["seq"]
-            if (topic, author) in seen or not author:
-                continue
-            seen.add((topic, author))
-            at = found[topic][author][0]
-            if at == epoch or not self._sequences.is_open(topic, author, at):
-                found[topic][author] = epoch, seq - 1
+            if (first := run[0]).meta["author"]:
+                unread.setdefault(_sequence(first), first.meta["seq"])
         self._pass()
+        found = self._sequences.taken(unread, self._passed_at)
         return {**found, MARKS: dict(self._passed)} if self._passed else found
 
     def _release(self, events: list[Event]) -> None:
@@ -602,6 +600,10 @@ class Subscription:
             why += f" ({self._removed_for})" if self._removed_for else ""
             log.warning("%d events of %s are lost: %s", lost - self._told, ", ".join(self.patterns[:5]), why)
             self._told, self._fell_behind = lost, False
+
+
+def _sequence(event: Event) -> tuple[str, str, str]:
+    return event.type, event.meta["author"], event.meta["epoch"]
 
 
 def _details(run: Sequence[Event]) -> list[Any]:

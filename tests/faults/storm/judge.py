@@ -74,6 +74,8 @@ class Reading:
     """Numbers among the lost that did come: there were too many ranges to keep them apart."""
     place: tuple[dict[Key, int], dict[Key, set[int]]] = ({}, {})
     """What it had read and lost when it last wrote its place down."""
+    passed: dict[Key, int] = field(default_factory=dict)
+    """What its positions have said is behind it."""
     unsure: float = 0.0
     """Until when it may have missed something that nobody knows of any more, as it said itself at that place."""
     ended: Row | None = None
@@ -226,6 +228,8 @@ class _Judge:
             had, newest = reading.got.setdefault(key, set()), reading.newest.get(key, 0)
             if first <= newest:
                 self._fault(reading.name, f"{_at(key)} {first} came {'twice' if first in had else f'after {newest}'}")
+            if first <= (passed := reading.passed.pop(key, 0)):
+                self._fault(reading.name, f"{_at(key)} {first} was unread when its positions said {passed}")
             if count != first:
                 self._fault(reading.name, f"{_at(key)} {first} is what its author published as {count}")
             had.update(range(first, last + 1))
@@ -241,6 +245,10 @@ class _Judge:
     def _place(self, row: Row) -> None:
         reading = self._readings[row["reader"]]
         reading.place = dict(reading.newest), reading.lost
+        for topic, authors in row["positions"].items():
+            for author, (epoch, seq) in authors.items():
+                key = topic, author.partition("/")[0], epoch
+                reading.passed[key] = max(seq, reading.passed.get(key, 0))
         if reading.word == "unknown":
             reading.unsure = row["at"] if self._forgets else self._last_kill
 
@@ -269,7 +277,7 @@ class _Judge:
         newest = one.newest + self._unnamed[key[:2]] if reading.covers(key[0]) else 0
         yield "speaks of what was not published", {seq for seq in got | lost if seq > newest}
         yield "calls lost what came", both if len(both := got & lost) > reading.merged else set()
-        if self._epochs[key[:2]] == 1:  # positions name one life of each author
+        if self._epochs[key[:2]] == 1:  # positions leave out former lives that a mark covers
             yield "calls lost what had come before it went on", lost & reading.read_before(key)
         if reading.policy == "block" and self._topics[key[0]] <= self._room and not (self._last_kill or self._forgets):
             yield "calls lost what a hub still has", {seq for seq in lost if seq <= one.acknowledged}
