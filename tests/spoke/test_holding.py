@@ -8,6 +8,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import orjson
 import pytest
 
 from broker.clock import SystemClock
@@ -46,10 +47,11 @@ class Author:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.swarm, self.control = 100.0, Swarm(), list[Any]()
+        self.streamed, self.room = [], True
         clock = SystemClock()
         monkeypatch.setattr(clock, "monotonic", lambda: self.now)
         link = SimpleNamespace(
-            send_topics=lambda frames: True,
+            send_topics=self._send,
             control=lambda kind, detail: self.control.append(kind),
             clock=clock,
             chance=Random(1),
@@ -58,6 +60,11 @@ class Author:
         )
         self.publisher = Publisher(link, self.swarm)
         self.publisher.hub_up(Welcome("hub", Registration(operations=(), capabilities=("topic.ack",)), 1 << 20))
+
+    def _send(self, frames: list[bytes]) -> bool:
+        if self.room:
+            self.streamed += [orjson.loads(frame)["meta"]["seq"] for frame in frames]
+        return self.room
 
     async def publish(self, detail: Any = None) -> Published:
         """The loop has had its turn after it."""
@@ -136,3 +143,12 @@ async def test_what_waits_goes_before_the_end(author: Author) -> None:
     await author.publish()
     author.publisher.close()
     assert author.swarm.given[2:] == [range(3, 4)]
+
+
+async def test_the_stream_of_large_events_has_no_gap_and_nothing_twice(author: Author) -> None:
+    large = "x" * MESSAGE_BYTES
+    await author.acknowledge(await author.publish())
+    for detail, room in ((None, True), (large, True), (large, False), (None, True), (large, True), (None, True)):
+        author.room = room
+        await author.publish(detail)
+    assert author.streamed == [2, 3, 4, 5, 6]

@@ -453,3 +453,18 @@ async def test_swarms_of_a_spoke_beyond_the_bound_are_counted_and_come_by_stream
         await b.has([2])
         await until(lambda: two._swarms.counts().get("declined"))
         assert two.carrier("b") != "gossip"
+
+
+async def test_a_large_event_overtakes_nothing_when_its_author_has_missed_the_end_of_the_swarm(monkeypatch):
+    """Without a swarm the hub takes a gap in a stream as it is, and acknowledges across it."""
+    values = [1, 2, 3, "x" * 40_000, "between", "y" * 40_000]
+    async with swarm_of(1) as (hub, (author,)), spokes(hub.ticket, "late", options=NO_GOSSIP) as (late,):
+        await publish(author, ["first"])
+        await author.flush(PATIENCE)
+        monkeypatch.setattr(hub.router.swarms.members, "dismiss", lambda *_: None)
+        hub.router.swarms.by_topic[TOPIC].close()
+        await publish(author, values)
+        await author.flush(PATIENCE)
+        async with late.subscribe(TOPIC, since="start") as events:
+            assert await events.settle(PATIENCE) == "complete"
+            assert await anext(events.details()) == ["first", *values]

@@ -24,7 +24,8 @@ class Outbox:
     """State that the publisher changes; what it can tell by itself are its methods."""
 
     __slots__ = ("acked_at", "barred_until", "by_swarm", "gossiped", "held_from", "holding", "live", "next",
-                 "publication", "refused", "stream_only", "timer", "unsent", "waiters", "window")  # fmt: skip
+                 "publication", "refused", "stream_only", "streamed", "timer", "unsent", "waiters",
+                 "window")  # fmt: skip
 
     def __init__(self, publication: Publication) -> None:
         self.publication = publication
@@ -36,6 +37,8 @@ class Outbox:
         self.next = 1
         self.gossiped = 0
         """The newest that a swarm was given."""
+        self.streamed = 0
+        """The newest of those that went by stream too."""
         self.window: int | None = None
         """Events that may be in the swarm unacknowledged while the hub is there."""
         self.holding = Holding()

@@ -256,7 +256,7 @@ class Publisher(Part):
         self._schedule(box)
 
     def _to_swarm(self, box: Outbox, first: int) -> None:
-        box.by_swarm, box.held_from, box.next = True, None, first
+        box.by_swarm, box.held_from, box.next, box.streamed = True, None, first, 0
         box.acked_at = self._clock.monotonic()
         box.unsent.clear()
         box.holding.forget()
@@ -431,7 +431,7 @@ class Publisher(Part):
                     box.gave(first - 1)
                     return
                 box.gossiped = first + len(frames) - 1
-                self._send_large(frames, self._swarms.message_bytes(topic))
+                self._send_large(box, first, frames)
             box.gave(last)
         if box.next != before:
             box.holding.gave(box.next - 1, now)
@@ -441,11 +441,19 @@ class Publisher(Part):
         box.timer = None
         self._schedule(box)
 
-    def _send_large(self, frames: list[bytes], most: int) -> None:
-        """The swarm only names these. The hub asks for what finds no room here."""
-        for frame in frames:
-            if len(frame) > most and self._connected:
-                self._send([frame])
+    def _send_large(self, box: Outbox, first: int, frames: list[bytes]) -> None:
+        """The swarm only names these. Each goes behind all that is not acknowledged: a hub that has left the swarm
+        would take it across the gap. The hub asks for what finds no room here."""
+        publication = box.publication
+        most = self._swarms.message_bytes(publication.topic)
+        if not self._connected or max(map(len, frames)) <= most:
+            return
+        last = max(seq for seq, frame in enumerate(frames, first) if len(frame) > most)
+        for begin, run in publication.runs(max(publication.acked, box.streamed) + 1, last):
+            for seq, frame in enumerate(run, begin):
+                if not self._send([frame]):
+                    return
+                box.streamed = seq
 
     def _pump_stream(self, box: Outbox, most: int) -> bool:
         unsent = box.unsent
