@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 MAX_WHEEL_BYTES = 10 * 1024 * 1024
 PLACE = "https://git.example.org/team/broker"
 CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
+WAN_ROUTER = "broker/lab/wan_router.c"
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 
@@ -34,7 +35,7 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     needed = {"pyproject.toml", "README.md", "gossip_ext/Cargo.lock", "gossip_ext/src/lib.rs", "broker/py.typed"}
-    assert sorted((needed | CONSOLE) - names) == []
+    assert sorted((needed | CONSOLE | {WAN_ROUTER}) - names) == []
     assert sorted(name for name in names if name.startswith("tests/") or name.endswith((".so", ".pyc"))) == []
 
 
@@ -53,6 +54,7 @@ def test_make_wheels_gives_what_pypi_takes(tmp_path: Path) -> None:
         assert source.extractfile("iroh_broker-0.1.0/PKG-INFO").read().decode() == metadata
     assert {name.partition("/")[0] for name in names} == {"broker", "iroh_broker-0.1.0.dist-info"}
     assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed", *CONSOLE} <= set(names)
+    assert WAN_ROUTER in names
     assert f"Project-URL: Source, {PLACE}\n" in metadata
     assert f"]({PLACE}/blob/" in metadata
 

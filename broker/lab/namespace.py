@@ -1,0 +1,99 @@
+"""An unnamed network namespace and the processes that run in it.
+
+Linux tracks the network namespace per thread. Each :class:`Namespace` therefore owns one thread that lives inside it,
+and the caller's threads never leave their own. The namespace has no name under /run/netns, and its processes are killed
+when that thread ends, so nothing remains even after SIGKILL. Devices and routes are set up in wan.py.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import broker
+from broker.errors import UsageError
+
+__all__ = ["Namespace"]
+
+T = TypeVar("T")
+
+CLONE_NEWNET: Final = 0x40000000
+KILL_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
+"""A command prefix. ``preexec_fn`` could do the same, but is unsafe in a process with threads."""
+
+
+class Namespace:
+    """Creates the namespace. ``directory`` is the working directory of its processes and receives their logs."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="namespace")
+        try:
+            self.call(_unshare)
+        except BaseException:
+            self._thread.shutdown()
+            raise
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Run a short function inside the namespace. Sockets that it creates stay there, whichever thread uses them."""
+        return self._thread.submit(function).result()
+
+    def start(
+        self, command: Sequence[str], *, log: str, env: Mapping[str, str] | None = None, **options: Any
+    ) -> subprocess.Popen[bytes]:
+        """Start a process inside the namespace.
+
+        Args:
+            command: The program and its arguments.
+            log: Output is appended to ``LOG.log`` in the directory.
+            env: Variables to add to the environment or to replace in it.
+            options: Passed to ``subprocess.Popen``.
+        """
+        arguments = [*KILL_WITH_PARENT, *command]
+        with self._log_path(log).open("ab") as output:
+            options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, **options}
+            # Its own process group keeps control-C away from it: close() decides when it ends.
+            options |= {"cwd": self.directory, "env": {**_environment(), **(env or {})}, "process_group": 0}
+            process: subprocess.Popen[bytes] = self.call(lambda: subprocess.Popen(arguments, **options))
+        self._processes.append(process)
+        return process
+
+    def read_log(self, log: str) -> str:
+        return self._log_path(log).read_text(errors="replace")
+
+    def close(self) -> None:
+        """Kill all processes. The kernel removes the namespace when its last socket is closed."""
+        for process in self._processes:
+            process.kill()
+        for process in self._processes:
+            process.wait()
+        self._thread.shutdown()
+
+    def _log_path(self, log: str) -> Path:
+        return self.directory / f"{log}.log"
+
+
+def _unshare() -> None:
+    # os.unshare needs Python 3.12.
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
+        raise UsageError(
+            f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}; "
+            "a container needs the capabilities SYS_ADMIN and NET_ADMIN"
+        )
+
+
+def _environment() -> dict[str, str]:
+    """The caller's environment without broker settings and proxies, and with the caller's ``broker`` package."""
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("BROKER_") and not name.lower().endswith("_proxy")
+    }
+    paths = [str(Path(broker.__file__).resolve().parent.parent), inherited.get("PYTHONPATH", "")]
+    return {**inherited, "PYTHONPATH": os.pathsep.join(filter(None, paths))}

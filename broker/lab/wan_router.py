@@ -1,0 +1,83 @@
+"""Builds and starts the packet router (wan_router.c), and maps the settings and counters that it shares with Python.
+
+The meaning of the settings, and the interface for users, are in wan.py.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import mmap
+import os
+import struct
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from broker.errors import UsageError
+from broker.lab.namespace import Namespace
+
+__all__ = ["DEVICE", "TUN", "State", "start_router"]
+
+SOURCE: Final = Path(__file__).with_suffix(".c")
+TUN: Final = Path("/dev/net/tun")
+DEVICE: Final = "wan"
+HOSTS: Final = 256
+# From linux/if_tun.h.
+TUNSETIFF: Final = 0x400454CA
+IFF_TUN: Final = 0x0001
+IFF_NO_PI: Final = 0x1000
+
+
+class Link(ctypes.Structure):
+    _fields_ = (
+        *((name, ctypes.c_double) for name in ("delay", "jitter", "loss", "up_rate", "down_rate", "queue")),
+        *((name, ctypes.c_int64) for name in ("partition", "firewall", "uplink", "server")),
+    )
+
+
+class Counters(ctypes.Structure):
+    _fields_ = (
+        *((name, ctypes.c_uint64) for name in ("sent_bytes", "sent_packets", "received_bytes", "received_packets")),
+        *((name, ctypes.c_uint64) for name in ("queue_drops", "lost", "blocked")),
+        ("bytes_to", ctypes.c_uint64 * HOSTS),
+    )
+
+
+class State(ctypes.Structure):
+    """The shared memory. The layout must match ``State`` in wan_router.c."""
+
+    _fields_ = (("links", Link * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
+
+
+def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], State]:
+    """Compile the router, create its TUN device in ``namespace`` and start it there."""
+    program = _compile(namespace.directory)
+    with open(os.memfd_create("wan-state"), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
+        memory.truncate(ctypes.sizeof(State))
+        state = State.from_buffer(mmap.mmap(memory.fileno(), 0))
+        descriptors = device.fileno(), memory.fileno()
+        command = [str(program), *map(str, descriptors), str(seed)]
+        return namespace.start(command, log="router", pass_fds=descriptors), state
+
+
+def _compile(directory: Path) -> Path:
+    """Takes a fraction of a second, so there is no cache to go stale or to be shared between users."""
+    program = directory / "wan_router"
+    result = subprocess.run(["cc", "-O2", "-o", program, SOURCE], capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise UsageError(
+            f"cc could not compile {SOURCE}; it needs the C library's headers (Debian: libc6-dev):\n{result.stderr}"
+        )
+    return program
+
+
+def _create_device() -> int:
+    """The device exists for as long as the returned descriptor is open in some process."""
+    descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
+    try:
+        fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
