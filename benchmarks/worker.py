@@ -11,6 +11,7 @@ from typing import Any
 import orjson
 import uvloop
 
+from benchmarks.interpreter import tune_garbage_collector
 from benchmarks.processes import WorkerIO
 
 SYSTEMS = {
@@ -46,6 +47,7 @@ async def _main(job: dict[str, Any]) -> None:
 def main() -> None:
     """The loop decides which mode the extension runs in: on our loop's thread, or beside uvloop on its own."""
     job = orjson.loads(io.FileIO(0, closefd=False).readline())  # unbuffered: the orders after it are for the loop
+    tune_garbage_collector()
     loop = SYSTEMS[job["system"]][1]
     if loop == "driven":
         from broker import run
