@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import os
 import tempfile
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +16,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import kept, line, transports
+from benchmarks import fleet, fleet_plot, fleet_report, kept, transports
 from benchmarks.console import measure as measure_console
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
@@ -22,6 +24,7 @@ from benchmarks.measure import Bench
 from benchmarks.processes import AGAINST
 from benchmarks.report import goals, machine, markdown
 from benchmarks.servers import OURS, certificates
+from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
 FIGURES = (
@@ -36,18 +39,24 @@ FIGURES = (
     "transports",
     "console",
     "instructions",
+    "fleet",
 )
 GOSSIP = "gossip"
 """Only when it is asked for: it builds a Rust program."""
-LINE = "line"
-"""The same: it needs root."""
+SWEEP = "sweep"
+"""Only when it is asked for: it overwrites a picture in the documentation."""
+FLEET_DEFAULTS = {
+    "fleet": (",".join(fleet.ROWS), "100", ",".join(fleet.SYSTEMS)),
+    SWEEP: ("burst", "10,50,100,200", "ours,nats"),
+}
+"""Rows, subscriber counts and systems."""
 console = Console(stderr=True)
 
 
 def main(
     figures: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[FIGURE]...", help=f"Of {', '.join(FIGURES)} (default: these), {GOSSIP}, {LINE}."),
+        typer.Argument(metavar="[FIGURE]...", help=f"Of {', '.join(FIGURES)} (default: these), {GOSSIP}, {SWEEP}."),
     ] = None,
     systems: Annotated[str, typer.Option(help="Who takes part, with commas.")] = "driven,threaded,nats,redis",
     rounds: Annotated[int, typer.Option(min=1, max=20, help="Turns of each system; the figure is their median.")] = 5,
@@ -59,21 +68,51 @@ def main(
     gossip_spokes: Annotated[str, typer.Option(help="Numbers of spokes for gossip beside bare iroh-gossip.")] = "10,50",
     gossip_cost: Annotated[str, typer.Option(help="Numbers of spokes for what gossip costs the hub.")] = "10,50,200",
     gossip_parts: Annotated[str, typer.Option(help="Parts of gossip.")] = ",".join(PARTS),
+    fleet_rows: Annotated[str, typer.Option(help=f"Rows of fleet: {','.join(fleet.ROWS)} (default: all).")] = "",
+    fleet_systems: Annotated[
+        str, typer.Option(help="Systems of fleet (default: ours,stream,nats) and sweep (default: ours,nats).")
+    ] = "",
+    fleet_subscribers: Annotated[
+        str, typer.Option(help="Subscriber counts of fleet (default: 100) and sweep (default: 10,50,100,200).")
+    ] = "",
+    fleet_parallel: Annotated[
+        int, typer.Option(min=1, max=16, help="Runs of stream and nats at a time, each on its own network.")
+    ] = 1,
+    plot: Annotated[Path, typer.Option(help="Where sweep writes its picture.")] = fleet_plot.PICTURE,
     against: Annotated[
         str, typer.Option(help="Another checkout with its extension built: `before` among the systems.")
     ] = "",
     keep: Annotated[str, typer.Option(help="Name of the files in benchmarks/results; none: nothing is kept.")] = "",
 ) -> None:
-    """Measures the hub beside NATS and Redis Streams in the same run, all with TLS, over loopback."""
+    """Measures the hub beside NATS and Redis Streams in the same run: over loopback with TLS, and (fleet, sweep;
+    as root) over an emulated wide-area network."""
     chosen = figures or list(FIGURES)
-    if unknown := set(chosen) - {*FIGURES, GOSSIP, LINE}:
-        raise typer.BadParameter(f"{', '.join(unknown)}: the figures are {', '.join(FIGURES)}, {GOSSIP}, {LINE}")
+    if unknown := set(chosen) - {*FIGURES, GOSSIP, SWEEP}:
+        raise typer.BadParameter(f"{', '.join(unknown)}: the figures are {', '.join(FIGURES)}, {GOSSIP}, {SWEEP}")
     names = systems.split(",")
     if against:
         os.environ[AGAINST] = against
     parts = gossip_parts.split(",")
     if wrong := set(parts) - set(PARTS):
         raise typer.BadParameter(f"{', '.join(wrong)}: the parts of gossip are {', '.join(PARTS)}")
+    plans = []
+    for name, (rows, counts, peers) in FLEET_DEFAULTS.items():
+        if name not in chosen:
+            continue
+        rows = rows if name == SWEEP else fleet_rows or rows
+        try:
+            sizes, peers = _numbers(fleet_subscribers or counts), fleet_systems or peers
+            plan = fleet.Plan(name, rows.split(","), sizes, peers.split(","), rounds, scale, fleet_parallel)
+            fleet.check(plan)
+            plans.append(plan)
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from None
+        except UsageError as error:
+            if figures:
+                raise SystemExit(str(error)) from None
+            console.print(f"Skipping {name}: {error}", markup=False)
+    if SWEEP in chosen and importlib.util.find_spec("matplotlib") is None:
+        raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     bare = build_bare() if GOSSIP in chosen else None
     lines: list[dict[str, Any]] = [machine()]
     console.print(f"load {lines[0]['load']}; others: {', '.join(lines[0]['others']) or 'none'}")
@@ -93,8 +132,6 @@ def main(
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
             if "kept" in chosen:
                 asyncio.run(kept.measure(files, Path(directory), rounds, scale, tell))
-            if LINE in chosen:
-                asyncio.run(line.measure(Path(directory) / "log", rounds, scale, tell))
             if "console" in chosen:
                 asyncio.run(measure_console(spokes, rounds, tell))
             if "transports" in chosen:
@@ -102,6 +139,8 @@ def main(
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
             for figure in count_instructions(Path(directory)) if "instructions" in chosen else ():
                 tell(figure)
+            for plan in plans:
+                asyncio.run(fleet.measure(plan, Path(directory), tell, partial(console.out, highlight=False)))
         except BaseException:
             console.print((Path(directory) / "log").read_text()[-6000:], markup=False)
             raise
@@ -115,6 +154,15 @@ def main(
     for row in goals(lines):
         table.add_row(*row)
     console.print(table)
+    if plans:
+        table = Table(*fleet_report.COLUMNS)
+        for cells in fleet_report.rows(lines):
+            table.add_row(*cells)
+        console.print(table)
+    if SWEEP in chosen:
+        fleet_plot.draw(lines, plot)
+    if not fleet_report.all_delivered(lines):
+        raise SystemExit("some events of a fleet were missing, duplicated or out of order")
 
 
 async def _measure(

@@ -31,7 +31,7 @@ SAMPLE = 16
 async def hub(job: dict[str, Any], io: WorkerIO) -> None:
     """Tells its bytes and repairs. ``http`` is off: a scrape would be in the figure."""
     topics = TopicsConfig(**job["topics"])
-    async with Hub(HubConfig(open=True, http="", bind=job.get("bind", "127.0.0.1:0"), topics=topics)) as hub:
+    async with Hub(HubConfig(open=True, http="", bind="127.0.0.1:0", topics=topics)) as hub:
 
         async def do(order: dict[str, Any]) -> dict[str, Any]:
             router = hub.router
@@ -66,7 +66,7 @@ async def author(job: dict[str, Any], io: WorkerIO) -> None:
             await spoke.flush(FLUSH_SECONDS)
             return {"began": began, "ended": time.monotonic(), "carrier": spoke.carrier(TOPIC)}
 
-        for number in range(-job.get("warm", WARM), 0):
+        for number in range(-WARM, 0):
             await publish(number)
             await asyncio.sleep(job["pause"])
         await spoke.flush(FLUSH_SECONDS)

@@ -14,11 +14,11 @@ from typing import Any
 
 import psutil
 
+from benchmarks import fleet_report
 from benchmarks.console import goals as console_goals
 from benchmarks.gossip_goals import READERS, gossip_rows
 from benchmarks.instructions import instruction_rows
 from benchmarks.kept import goals as kept_goals
-from benchmarks.line import goals as line_goals
 from benchmarks.transports import goals as transport_goals
 
 __all__ = ["goals", "machine", "markdown"]
@@ -41,6 +41,7 @@ def machine() -> dict[str, Any]:
         "cores": os.cpu_count(),
         "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "kernel": platform.release(),
+        "tcp_congestion_control": Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip(),
         "python": platform.python_version(),
         **{name: _package(name) for name in ("uvloop", "orjson", "nats-py", "redis", "hiredis")},
         "nats-server": _said("nats-server", "--version"),
@@ -109,7 +110,7 @@ NAMES = {
 
 def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     """(what, goal, reached, ratio) for each of the goals that the run has figures for."""
-    rows = [*line_goals(figures), *kept_goals(figures), *console_goals(figures)]
+    rows = [*kept_goals(figures), *console_goals(figures)]
 
     def compare(
         what: str, goal: str, key: str, least: bool, bound: float, peer: str, figure: str, **context: Any
@@ -169,7 +170,7 @@ def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
     lost = sum(
         one.get("missing", 0) + one.get("doubled", 0) + one.get("faults", 0)
         for one in figures
-        if one.get("system") in (*OURS, *CARRIERS)
+        if one.get("system") in (*OURS, *CARRIERS, "ours")
     )
     ends = sum(len(one.get("disconnected", ())) for one in figures if one.get("system") in OURS)
     if ends:
@@ -226,12 +227,13 @@ def markdown(figures: Figures) -> str:
         f"other processes: {', '.join(head['others']) or 'none'}.",
         f"{head['nats-server']}, nats-py {head['nats-py']}; {head['redis-server'].split(' sha')[0]}, "
         f"redis-py {head['redis']} with "
-        f"hiredis {head['hiredis']}; uvloop {head['uvloop']}. All over loopback with TLS 1.3.",
+        f"hiredis {head['hiredis']}; uvloop {head['uvloop']}. Over loopback with TLS 1.3, except fleet and sweep.",
         "",
         "| what | goal | reached | ratio |",
         "|---|---|---|---|",
         *("| " + " | ".join(row) + " |" for row in goals(figures)),
         "",
+        *_fleet_table(figures),
         "| figure | system | result | load |",
         "|---|---|---|---|",
     ]
@@ -242,8 +244,17 @@ def markdown(figures: Figures) -> str:
         ]
         bare = one["system"] == "bare" and one["figure"].startswith("gossip")
         name = "bare iroh-gossip" if bare else NAMES.get(one["system"], one["system"])
+        if one["figure"] in fleet_report.FIGURES:
+            name = fleet_report.label(one)
         lines.append(f"| {one['figure']} | {name} | {', '.join(shown)} | {one['load'][0]} |")
     return "\n".join(lines) + "\n"
+
+
+def _fleet_table(figures: Figures) -> list[str]:
+    if not (rows := fleet_report.rows(figures)):
+        return []
+    header = [fleet_report.COLUMNS, ["---"] * len(fleet_report.COLUMNS)]
+    return [*("| " + " | ".join(row) + " |" for row in (*header, *rows)), ""]
 
 
 def _short(value: Any) -> str:

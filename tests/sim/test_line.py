@@ -1,5 +1,5 @@
 """A hub behind a narrow line, in virtual time: when ``auto`` moves a topic, and that nothing is lost at the change,
-which the simulator's judge sees to. Not here: a real line (tests/lab/test_line.py)."""
+which the simulator's judge sees to. Not here: a real line (tests/wan/test_deployment.py)."""
 
 from __future__ import annotations
 

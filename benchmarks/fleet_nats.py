@@ -1,0 +1,62 @@
+"""The fleet process of core NATS: the same publishing and recording as for our spokes, with nats-py as the client."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from urllib.parse import ParseResult
+
+import orjson
+import uvloop
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.aio.transport import TcpTransport
+
+from benchmarks.interpreter import tune_garbage_collector
+from broker.lab.fleet_worker import Worker, serve
+
+
+class BoundTransport(TcpTransport):
+    """Connects from a given address. nats-py has no option for that, and each client needs its own host's link."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._address = address
+
+    async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
+        async with asyncio.timeout(connect_timeout):
+            streams = await asyncio.open_connection(
+                uri.hostname, uri.port, limit=buffer_size, local_addr=(self._address, 0)
+            )
+        self._io_reader, self._io_writer = self._bare_io_reader, self._bare_io_writer = streams
+
+
+class NatsWorker(Worker):
+    def __init__(self) -> None:
+        super().__init__()
+        self._clients: dict[int, Client] = {}
+
+    async def open_client(self, host: int, address: str, settings: dict[str, Any]) -> None:
+        async def on_message(message: Msg) -> None:
+            self.inboxes[host].record(message.subject, orjson.loads(message.data))
+
+        client = self._clients[host] = Client()
+        client._transport = BoundTransport(address)
+        await client.connect(settings["server"], connect_timeout=settings["timeout"])
+        for topic in settings["topics"]:
+            await client.subscribe(topic, cb=on_message)
+        await client.flush(settings["timeout"])
+
+    async def close_client(self, host: int) -> None:
+        await self._clients.pop(host).close()
+
+    async def send(self, host: int, topic: str, detail: dict[str, Any], options: dict[str, Any]) -> None:
+        await self._clients[host].publish(topic, orjson.dumps(detail))
+
+    async def flush_client(self, host: int, timeout: float) -> None:
+        await self._clients[host].flush(round(timeout))
+
+
+if __name__ == "__main__":
+    tune_garbage_collector()
+    uvloop.run(serve(NatsWorker()))
