@@ -2,7 +2,8 @@
 
 A host is a number from 1 to 254, and has the address ``10.77.0.NUMBER``. All addresses belong to one network namespace,
 so one process can act as many hosts by binding each socket to a different address. Every IPv4 packet between two of
-them, UDP or TCP, passes through the router (wan_router.c). The namespace has no route to anywhere else.
+them, UDP or TCP, passes through the router (wan_router.c). It works in ticks of 1 ms, which can add up to 2 ms to a
+packet's delay. The namespace has no route to anywhere else.
 
 Hubs and spokes on this network are started by deployment.py.
 """

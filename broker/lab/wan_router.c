@@ -21,7 +21,7 @@
 #define MAX_PACKET_BYTES 2048
 #define MAX_IN_FLIGHT (1 << 18) /* further packets are counted as overruns */
 #define MAX_READS_PER_TICK 512
-#define TICK_SECONDS 0.0005 /* waking once per tick, not once per packet, keeps the router cheap */
+#define TICK_SECONDS 0.001 /* waking once per tick, not once per packet, keeps the router cheap */
 #define FIREWALL_STATE_SECONDS 30.0
 
 enum { FIREWALL_OPEN, FIREWALL_STATEFUL, FIREWALL_SERVERS_ONLY };
