@@ -1,0 +1,92 @@
+"""Runnable copies of released versions, for tests that mix them with the current code.
+
+    subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment("c1526ad"))
+
+The first use of a release on a machine compiles its extension, which takes minutes: mark such a test `system` and give
+it a long timeout. `python -m tests.releases [COMMIT ...]` builds ahead of time. A release runs with the Python packages
+of the current environment, not with the versions that it was released with.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+__all__ = ["RELEASES", "environment", "extract"]
+
+RELEASES: Final = ("c1526ad", "b985b8f")
+"""The released commits, oldest first."""
+ROOT: Final = Path(__file__).resolve().parent.parent
+EXTENSION: Final = "broker/_gossip_ext.abi3.so"
+
+
+def environment(commit: str) -> dict[str, str]:
+    """Return the variables with which ``sys.executable`` imports a release as ``broker``. Build it if it is not cached.
+
+    Raises:
+        ValueError: The commit is not in RELEASES.
+        LookupError: This clone does not have the commit.
+        subprocess.CalledProcessError: The build failed.
+    """
+    if commit not in RELEASES:
+        raise ValueError(f"{commit!r} is not a release; use one of {', '.join(RELEASES)}")
+    directory = _cache() / "releases" / commit
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with directory.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / EXTENSION).exists():  # written last, so an interrupted build starts again
+            shutil.rmtree(directory, ignore_errors=True)
+            extract(commit, directory)
+            _build_extension(commit, directory)
+    # Without PYTHONSAFEPATH the working directory comes first, and in a checkout that would run the current code.
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
+
+
+def extract(commit: str, directory: Path) -> None:
+    """Write the files of a commit into a directory. Raises LookupError if this clone does not have the commit."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        raise LookupError(
+            f"cannot read the release {commit}: {archive.stderr.decode().strip()}\n"
+            "If this clone is shallow, run: git fetch --unshallow"
+        )
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+
+
+def _cache() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "iroh-broker"
+
+
+def _build_extension(commit: str, directory: Path) -> None:
+    """Build in the Makefile's target directory, with maturin's settings, so that the dependencies are reused."""
+    # Cargo identifies a workspace's crate by name, not by location, and judges freshness by modification time. Under
+    # its own name a release would overwrite the checkout's build or be mistaken for it. With another name the two share
+    # no output file, so the lock of tests/builds.py is not needed. The name of the Python module is set in the source.
+    crate = directory / "gossip_ext"
+    for path in (crate / "Cargo.toml", crate / "Cargo.lock"):
+        text = path.read_text()
+        for name in ("gossip_ext", "_gossip_ext"):
+            text = text.replace(f'name = "{name}"', f'name = "{name}_{commit}"')
+        path.write_text(text)
+
+    target = Path(os.environ.get("CARGO_TARGET_DIR") or _cache() / "target").resolve()
+    env = os.environ | {"CARGO_TARGET_DIR": str(target), "PYO3_BUILD_EXTENSION_MODULE": "1", "MAKEFLAGS": ""}
+    if configs := sorted(target.glob("maturin/pyo3-config-*abi3*.txt")):
+        env["PYO3_CONFIG_FILE"] = str(configs[0])
+    else:
+        env["PYO3_PYTHON"] = sys.executable
+    command = ["cargo", "rustc", "--locked", "--release", "--lib", "--crate-type", "cdylib"]
+    subprocess.run(command, cwd=crate, env=env, check=True)
+    copy = shutil.copy(target / "release" / f"lib_gossip_ext_{commit}.so", directory / "extension.tmp")
+    Path(copy).rename(directory / EXTENSION)
+
+
+if __name__ == "__main__":
+    for release in sys.argv[1:] or RELEASES:
+        sys.stdout.write(" ".join(f"{key}={value}" for key, value in environment(release).items()) + "\n")
