@@ -39,9 +39,6 @@ CARGO = MAKEFLAGS= PYO3_BUILD_EXTENSION_MODULE=1 \
 	$(addprefix PYO3_CONFIG_FILE=,$(firstword $(wildcard $(CARGO_TARGET_DIR)/maturin/pyo3-config-*abi3*.txt))) cargo
 CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
 
-# Programs that were written against this commit run.
-API_SINCE := c1526ad
-
 # Debian packages that the tests marked `system` and the benchmarks start or call.
 SYSTEM_PACKAGES := chromium faketime iproute2 nats-server nftables openssl prometheus redis-server valgrind
 
@@ -145,10 +142,7 @@ lint-types: setup
 	.venv/bin/mypy
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
-	@git cat-file -e '$(API_SINCE)^{commit}' 2>/dev/null || { \
-		echo "The public API is compared with commit $(API_SINCE), which this clone does not have." >&2; \
-		echo "If it is a shallow one, type: git fetch --unshallow" >&2; exit 1; }
-	.venv/bin/griffe check broker --against $(API_SINCE) --extensions tests/public_api.py
+	.venv/bin/python -m tests.public_api
 lint-rust: setup
 	cargo fmt --manifest-path $(CRATE) --check
 	$(CARGO) clippy $(CARGO_FLAGS) --all-targets --quiet -- -D warnings
