@@ -1,6 +1,7 @@
-"""Modules that programs may know by the name that they had before: importing that gives the present one.
+"""Old import paths of internal modules: importing one gives the module that replaced it.
 
-Not here: anything of `broker` itself, `errors`, `config`, `keys`, `events`, `targets`, `border` and `loop`, which stay.
+That module may lack names that the old one had, and an internal module that moves needs no new entry. Public modules
+(tests/public_api.py lists them) are never redirected here: type checkers and the API check see only real files.
 """
 
 from __future__ import annotations
