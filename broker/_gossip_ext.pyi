@@ -168,8 +168,9 @@ class Endpoint:
         admits every NodeId that is not denied (default: only the allow set). ``*_queue_bytes`` bound each connection's
         lanes; ``inbox_bytes`` what a connection may have read ahead of Python, then its reader stops and QUIC pushes
         back on the peer. ``open_timeout``: an accepted connection must bring its stream and the header of its first
-        frame in time; before that it is unknown to Python. ``frame_timeout``: a frame once begun must be whole in time
-        (when this side did not read is not counted). ``idle_timeout``: after which a peer that fell silent is dead;
+        frame in time; before that it is unknown to Python. ``frame_timeout``: a frame once begun may not be silent for
+        so long, nor slower than 1 kB/s after that time (when this side did not read is not counted).
+        ``idle_timeout``: after which a peer that fell silent is dead;
         keep-alives go out every third of it, 5 s at most. With relays a path is left for another after half of that
         silence. Measured with ``kill -9``: noticed after idle_timeout while sending, up to 1.3 times that while idle;
         no sooner if the peer starts again on the same port, since iroh draws the key of its stateless resets anew in
@@ -319,12 +320,18 @@ class Endpoint:
         inbox_bytes: int = 4_194_304,
         keep_bytes: int = 1_048_576,
         events: Literal["frames", "parts", "count"] = "frames",
+        chunks: bool = False,
     ) -> Swarm:
         """Joins a topic's swarm by way of ``peers`` (NodeIds whose addresses were learnt; none: others join by way of
         us). ``hubs`` may publish, and sign on behalf of other authors; ``authors``: who else may publish (None: all).
         ``inbox_bytes`` bounds what was received and not drained: beyond it gossip overruns us and LAGGED says so.
         ``keep_bytes`` of the newest signed batches are kept for :meth:`Swarm.batches`. Joining a second id of a topic
-        beside the first is allowed (a new generation). RuntimeError without gossip_message_bytes."""
+        beside the first is allowed (a new generation). ``chunks``: events that fit no batch are sent in chunks; they
+        are always received. RuntimeError without gossip_message_bytes."""
+
+    def gossip_direct_only(self, direct_only: bool) -> None:
+        """Whether gossip connections need a direct path, except those to a swarm's hubs. A new connection has 4 s to
+        find one; an older one is closed when it carries something through a relay."""
 
     def overview(self, rtt_bounds: Sequence[float]) -> Overview:
         """One walk over all connections, for whoever scrapes: about 2 us each. ``rtt_bounds``: seconds, ascending."""
@@ -338,7 +345,8 @@ class Endpoint:
         relay_connects, relay_connects_failed, relay_disconnects, relay_bytes_in/out, direct_bytes_in/out,
         paths_to_direct, paths_to_relay (framed connections that went over), relay_cut (framed ones ended because their
         relay was gone and there was another, or by :meth:`rebuild`), gossip_dials_failed, gossip_cut (connections of
-        removed, denied or shunned peers), gossip_stalled (of peers that held up all others: 38), gossip_unused;
+        removed, denied or shunned peers), gossip_stalled (of peers that took nothing: 38), gossip_unused,
+        gossip_relayed (without a direct path);
         refusals on ``/iroh-gossip/1`` count as refused_not_admitted and refused_banned too. While it gossips, what
         iroh-gossip counts: gossip_control_in/out, gossip_control_bytes_in/out, gossip_data_in/out,
         gossip_data_bytes_in/out, gossip_neighbours_up, gossip_neighbours_down. And now: gossip_connections."""
@@ -447,10 +455,17 @@ class Swarm:
         """An event up to this size goes whole. A larger one goes by reference, unless it fits without what its batch
         says anyway (topic, author, epoch)."""
 
+    def max_event_bytes(self) -> int:
+        """The largest event that the swarm carries: 8 MiB with ``chunks``, else :meth:`message_bytes`."""
+
+    def arriving(self, within: float) -> list[tuple[str, str, int]]:
+        """(author, epoch, seq) of the unfinished events of which a chunk has come in the last ``within`` seconds."""
+
     def counters(self) -> dict[str, int]:
         """Totals since join: batches_in/out, events_in/out, references_out, heads_in/out, bytes_in/out, lagged,
         malformed, wrong_topic, bad_signature, not_allowed, bad_chain, stale, over_rate, neighbours_up, neighbours_down,
-        publish_full; and now: neighbours, queued_events, kept_bytes."""
+        publish_full, sent_bytes (to all neighbours, forwarding included), unsent (a neighbour's queue was full),
+        chunks_in/out, chunks_dropped; and now: neighbours, queued_events, kept_bytes, chunk_bytes."""
 
     def leave(self) -> None:
         """Leaves the swarm: neighbours are told, what is queued is sent first, for 1 s at most. Once is enough."""

@@ -189,7 +189,7 @@ class GossipConfig(Table):
     enabled: bool = True
     """Without it every topic goes by stream, and nobody may gossip with this hub."""
     message_bytes: Annotated[int, Field(ge=512, le=65_536)] = REALM_BYTES
-    """The largest gossip message, the same at every hub of the realm. A larger event is fetched by stream. A large one
+    """The largest gossip message, the same at every hub of the realm. A larger event travels in chunks. A large one
     holds a flood's events at a price of one; a lone event is a message of its own size."""
 
 
@@ -221,7 +221,7 @@ class LimitsConfig(Table):
     open_timeout: Seconds = 10.0
     """An accepted connection brings its stream and first frame in this time."""
     frame_timeout: Seconds = 30.0
-    """A frame once begun is whole in this time."""
+    """Seconds that a frame, once begun, may make no progress. After that time it must also average 1 kB/s."""
     idle_timeout: Seconds = 6.0
     """A connection that is silent for so long is dead. A third of it ends a path where relays offer another."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Final, Self
+from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
 from pydantic import Field, StrictBool, StrictInt, ValidationError, WrapValidator
 from pydantic_core import PydanticUseDefault
@@ -24,8 +24,8 @@ from broker.protocol.wire import CloseCode
 
 __all__ = [
     "LENIENT",
-    "Ack", "Begin", "Contact", "Flag", "Head", "HubError", "Invitation", "Lost", "Pause", "PeerList", "Progress",
-    "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Unsubscribe",
+    "Ack", "Begin", "Contact", "Flag", "Head", "HubError", "Invitation", "Lost", "Mode", "Pause", "PeerList",
+    "Progress", "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Sync", "Unsubscribe",
 ]  # fmt: skip
 
 MAX_PATTERNS_A_MESSAGE: Final = 10_000
@@ -213,7 +213,17 @@ class Lost(_Range):
     why: Annotated[str | None, LENIENT] = None
 
 
+@dataclass(frozen=True)
+class Sync(Shape):
+    """To a hub, and its answer: that comes behind all events and repairs that the hub has sent or owes the asker."""
+
+    TYPE = "topic.sync"
+
+
 # Gossip.
+
+Mode = Literal["gossip", "hub", "standby"]
+"""What a swarm carries: events that publishers put there themselves, events that the hub puts there, or nothing yet."""
 
 
 @dataclass(frozen=True)
@@ -235,7 +245,8 @@ class Contact:
 
 @dataclass(frozen=True)
 class Invitation(Shape):
-    """From a hub. ``id`` None: the swarm is to be left. ``authors`` None: every member may publish."""
+    """From a hub. ``id`` None: the swarm is to be left. ``authors`` None: every member may publish. ``mode`` None:
+    the hub lacks the capability ``gossip/2``. ``reserve``: the swarm is to be joined only while no hub is connected."""
 
     TYPE = "topic.swarm"
     topic: str
@@ -245,11 +256,14 @@ class Invitation(Shape):
     hubs: Ids = ()
     authors: Ids | None = None
     max: Annotated[Number | None, LENIENT] = None
+    mode: Annotated[Mode | None, LENIENT] = None
+    reserve: Flag = False
 
 
 @dataclass(frozen=True)
 class SwarmState(Shape):
-    """To a hub: whether the sender hears a swarm, or wants one."""
+    """To a hub: whether the sender hears a swarm, or wants one. ``linked``: it has a neighbour that is no hub.
+    ``pin``: its program asks for gossip on this topic."""
 
     TYPE = "topic.swarm"
     topic: str
@@ -258,6 +272,8 @@ class SwarmState(Shape):
     neighbours: Annotated[Number, LENIENT] = 0
     want: Flag = False
     lagged: Flag = False
+    linked: Flag = False
+    pin: Flag = False
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,11 @@ HUB_TOPICS: Final = (DEAD, PRESENCE)
 """How the topics begin that the hub alone publishes on: a name's dead letters, and whether a NodeId is online."""
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can be in a topic's swarm."""
+MANAGED_GOSSIP: Final = "gossip/2"
+"""The capability of a hub that decides who is in a swarm and watches the members' progress, and of a spoke that follows
+those decisions, reports its progress and takes large events in chunks."""
+SYNC: Final = "topic.sync"
+"""The capability of a hub that answers this message after all that it has sent before."""
 REALM: Final = "realm/1"
 """The capability of a hub that shares topics with this one."""
 BEGIN: Final = "topic.begin"

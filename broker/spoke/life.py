@@ -16,7 +16,7 @@ from broker.protocol.messages import HubError
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, PROTOCOL_VERSION
+from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PROTOCOL_VERSION
 from broker.spoke.calls.answers import Answers, Ended
 from broker.spoke.calls.calls import Calls
 from broker.spoke.calls.operations import Offer, fitted
@@ -78,6 +78,7 @@ class Life:
             clock,
             swarm=lambda topic: self.swarms.joined(topic),
             ask_members=lambda hole: self.members.ask(hole),
+            arriving=lambda: self.swarms.arriving(),
         )
         self.swarms: Swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
         self.publisher: Publisher = Publisher(link, self.swarms)
@@ -148,7 +149,7 @@ class Life:
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and not self._draining else []
-        chosen = {GOSSIP: options.gossip, DIRECT: options.introduced}
+        chosen = {GOSSIP: options.gossip, MANAGED_GOSSIP: options.gossip, DIRECT: options.introduced}
         gossip = None
         if options.gossip and (endpoint := link.endpoint) is not None:
             addrs, relays = tuple(endpoint.addrs())[:MAX_ADDRS], tuple(endpoint.relay_urls())[:MAX_RELAYS]

@@ -431,7 +431,7 @@ class Spoke(Offering):
 
     def carrier(self, topic: str) -> str:
         """The way that a topic's events take to and from here now: ``stream`` or ``gossip``."""
-        return "gossip" if self._swarms.open(topic) else "stream"
+        return "gossip" if self._swarms.carries(topic) else "stream"
 
     def on_call_ended(self, listener: Callable[[str, str, float], None]) -> None:
         """``listener(operation, code, seconds)`` is called for each call that was answered here."""

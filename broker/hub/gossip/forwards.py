@@ -8,7 +8,7 @@ events need it (swarm.py).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from broker import _gossip_ext as ext
@@ -17,7 +17,7 @@ from broker.protocol.topics.authors import MAX_AUTHORS
 __all__ = ["Forwards", "Heads"]
 
 RUN_EVENTS: Final = 256
-RUN_BYTES: Final = 262_144
+RUN_BYTES: Final = 65_536
 """Events of one author handed over at a time, and their bytes: so that a queue that is not full takes them."""
 MAX_WAITING: Final = 8_192
 """Events that wait for room in gossip: two authors' full windows."""
@@ -51,6 +51,16 @@ class Forwards:
     def __len__(self) -> int:
         return self._waiting
 
+    @property
+    def size(self) -> int:
+        """Bytes of the events that wait."""
+        return self._bytes
+
+    def clear(self) -> None:
+        """Forgets what waits: the topic goes by stream from now on."""
+        self._runs.clear()
+        self._waiting = self._bytes = 0
+
     def add(self, key: Key, seq: int, frame: bytes) -> None:
         run = self._runs[-1] if self._runs else None
         full = run is None or len(run.frames) >= RUN_EVENTS or run.size + len(frame) > RUN_BYTES
@@ -71,9 +81,15 @@ class Forwards:
         self._bytes -= gone.size
         return len(gone.frames)
 
-    def flush(self, swarm: ext.Swarm, others: Iterable[ext.Swarm] = ()) -> bool:
-        """Hands over what there is. ``others``: swarms that are being left, which get it if they have room. False:
-        there is no room; SWARM_DRAINED follows."""
+    def flush(
+        self,
+        swarm: ext.Swarm,
+        others: Iterable[ext.Swarm] = (),
+        on_sent: Callable[[Key, int, int], bool] = lambda _key, _last, _size: True,
+    ) -> bool:
+        """Hands over what there is, and returns False if something has to wait. ``others``: swarms that are being left,
+        which get it if they have room. ``on_sent`` gets the sequence, last number and bytes of each run, and returns
+        whether the members have room for another."""
         while self._runs:
             run = self._runs[0]
             author, epoch = run.key
@@ -82,7 +98,9 @@ class Forwards:
             for other in others:
                 other.publish(epoch, run.first, run.frames, author=author)
             self._take_first()
-        return True
+            if not on_sent(run.key, run.first + len(run.frames) - 1, run.size):
+                break
+        return not self._runs
 
 
 class Heads:
@@ -92,15 +110,19 @@ class Heads:
         self._most = most
         self._known: dict[Key, _Head] = {}
 
-    def moved(self, key: Key, seq: int, now: float, *, gossips: bool) -> None:
-        """An event. ``gossips``: its author is in the swarm itself."""
+    def moved(self, key: Key, seq: int, now: float, *, gossips: bool) -> list[tuple[Key, int]]:
+        """An event. ``gossips``: its author is in the swarm itself. Returns the head that is evicted to make room, if
+        any: it is to be told now."""
+        evicted: list[tuple[Key, int]] = []
         head = self._known.get(key)
         if head is None:
             if len(self._known) >= self._most:
-                del self._known[next(iter(self._known))]
+                oldest = next(iter(self._known))
+                evicted.append((oldest, self._known.pop(oldest).seq))
             head = self._known[key] = _Head()
         head.seq, head.told, head.delays = seq, 0, GOSSIP_HEADS if gossips else STREAM_HEADS
         head.due = now + head.delays[0]
+        return evicted
 
     def due(self, now: float) -> list[tuple[Key, int]]:
         """Those to tell now."""

@@ -23,6 +23,7 @@ from broker.hub.topics.channel import Channel
 from broker.protocol.chunks import chunks
 from broker.protocol.gossip import overlay
 from broker.protocol.topics.names import matches
+from broker.protocol.wire import MANAGED_GOSSIP
 
 if TYPE_CHECKING:
     from broker.hub.gossip.swarm import TopicSwarm
@@ -66,13 +67,18 @@ class SwarmMembers(Part):
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
         """Swarms, and who must leave them by another hub's decision."""
         self._denied = self._admission.policy.deny
-        self._invites: dict[tuple[str, int], tuple[str, ...]] = {}
-        """(topic, peer) -> bootstrap: invitations that wait."""
+        self._invites: dict[tuple[str, int], overlay.Tell] = {}
+        """By topic and peer, the invitations that wait."""
 
     # -- who may what
 
     def gossips(self, peer: int) -> bool:
         return peer in self.peers.sessions
+
+    def is_managed(self, peer: int) -> bool:
+        """Whether a connection can gossip, follows the hub's decisions and reports its progress."""
+        session = self.peers.sessions.get(peer)
+        return session is not None and MANAGED_GOSSIP in session.registration.capabilities
 
     def may_join(self, peer: int, topic: str) -> bool:
         session = self.peers.sessions.get(peer)
@@ -138,17 +144,31 @@ class SwarmMembers(Part):
 
     def invite(self, swarm: TopicSwarm, now: float) -> None:
         """Whom the topic concerns: those who subscribe, and the authors that are here."""
-        channel = swarm.channel
-        for peer in self._swarms.topics.subscriptions.match(channel.topic):
-            self.admit(swarm, peer, reads=True, now=now)
-        for peer in set(channel.authors.values()):
-            self.admit(swarm, peer, reads=False, now=now)
+        readers = self._swarms.topics.subscriptions.match(swarm.topic)
+        authors = set(swarm.channel.authors.values()).difference(readers) if swarm.active else ()
+        wanted = [self._admit(swarm, peer, reads=peer in readers) for peer in (*readers, *authors)]
+        swarm.perform(swarm.overlay.admit([one for one in wanted if one is not None], now))
+        self._swarms.touched(swarm)
 
-    def admit(self, swarm: TopicSwarm, peer: int, *, reads: bool, now: float) -> None:
-        """Into a swarm that is there for the realm's hubs alone no spoke is let."""
-        if self.may_join(peer, swarm.topic) and (swarm.carrier.choice != "stream" or self.peers.sessions[peer].hub):
-            swarm.step(overlay.Admit(peer, self.peers.sessions[peer].node_id, reads), now)
+    def admit(self, swarm: TopicSwarm, peer: int, *, reads: bool, now: float, asked: bool = False) -> None:
+        """Invites one connection, if it belongs into the swarm. ``asked``: it has asked to, or is in the swarm
+        already."""
+        if (admit := self._admit(swarm, peer, reads=reads, asked=asked)) is not None:
+            swarm.step(admit, now)
             self._swarms.touched(swarm)
+
+    def _admit(self, swarm: TopicSwarm, peer: int, *, reads: bool, asked: bool = False) -> overlay.Admit | None:
+        """No spoke is let into a swarm that is there for the cluster's hubs alone. One of a released version forwards
+        through relays and at any speed, so it is invited only where somebody has asked for gossip."""
+        if not self.may_join(peer, swarm.topic):
+            return None
+        session = self.peers.sessions[peer]
+        if session.hub:
+            return overlay.Admit(peer, session.node_id, reads, "hub")
+        managed = self.is_managed(peer)
+        if swarm.carrier.choice == "stream" or not (managed or asked or swarm.carrier.mode == "gossip"):
+            return None
+        return overlay.Admit(peer, session.node_id, reads, "spoke" if managed else "released")
 
     def publishes(self, swarm: TopicSwarm, peer: int, author: str, now: float) -> None:
         """An author's connection is heard on a topic for the first time."""
@@ -190,8 +210,8 @@ class SwarmMembers(Part):
 
     # -- what they are told
 
-    def tell(self, swarm: TopicSwarm, peer: int, bootstrap: tuple[str, ...]) -> None:
-        self._invites[swarm.topic, peer] = bootstrap
+    def tell(self, swarm: TopicSwarm, tell: overlay.Tell) -> None:
+        self._invites[swarm.topic, tell.peer] = tell
         self._swarms.touch()
 
     def dismiss(self, swarm: TopicSwarm, peer: int) -> None:
@@ -210,24 +230,26 @@ class SwarmMembers(Part):
             self.peers.flush(now)
         if self._invites and not self.peers.gathering:
             invites, self._invites = self._invites, {}
-            for (topic, peer), bootstrap in invites.items():
+            for (topic, peer), tell in invites.items():
                 swarm = self._swarms.by_topic.get(topic)
                 if swarm is not None and peer in swarm.overlay:
                     self.peers.tell(peer)
-                    detail = self._invitation(swarm, bootstrap)
+                    detail = self._invitation(swarm, tell)
                     for frame in chunks("topic.swarm", detail, self._frame_bytes, cut=("bootstrap",)):
                         self._sessions.queue(peer, frame)
 
-    def _invitation(self, swarm: TopicSwarm, bootstrap: tuple[str, ...]) -> dict[str, Any]:
+    def _invitation(self, swarm: TopicSwarm, tell: overlay.Tell) -> dict[str, Any]:
         swarms, generation = self._swarms, swarm.overlay.generation
+        managed = {"mode": swarm.overlay.mode, "reserve": tell.reserve} if self.is_managed(tell.peer) else {}
         return {
             "topic": swarm.topic,
             "id": swarms.realm.id(swarm.topic, generation).hex(),
             "generation": generation,
-            "bootstrap": [one for node_id in bootstrap if (one := self._contact(node_id)) is not None],
+            "bootstrap": [one for node_id in tell.bootstrap if (one := self._contact(node_id)) is not None],
             "hubs": list(swarms.realm.hubs),
             "authors": None if swarm.authors is None else list(swarm.authors),
             "max": swarms.message_bytes,
+            **managed,
         }
 
     def _contact(self, node_id: str) -> dict[str, Any] | None:

@@ -77,7 +77,7 @@ class SwarmMessages(Part):
         self._swarms.members.peers.tell(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
-        if not joined and not want:
+        if not (joined or want or said.linked):
             if swarm is not None:
                 swarm.carrier.unpin(session.peer)
                 swarm.step(overlay.NotJoined(session.peer), now)
@@ -88,20 +88,23 @@ class SwarmMessages(Part):
         if not swarms.members.may_join(session.peer, topic):
             self._refuse(session, topic)
             return
-        if want and not generation and not swarm.carrier.pin(session.peer):
+        if (said.pin or (want and not generation)) and not swarm.carrier.pin(session.peer):
             self._no_swarm(session, topic)
             return
+        swarm.follow_carrier(now)
         reads = session.peer in swarms.topics.subscriptions.match(topic)
-        swarms.members.admit(swarm, session.peer, reads=reads, now=now)
+        swarms.members.admit(swarm, session.peer, reads=reads, now=now, asked=True)
         if said.lagged and session.peer in swarm.overlay:
             swarm.pacing.overrun(now)
         if joined:
             swarm.step(overlay.Joined(session.peer, generation), now)
             if session.hub:
                 swarms.topics.readers.tell_heads(swarm.channel, session.peer)
-        else:
+        elif want:
             swarm.step(overlay.NotJoined(session.peer), now)
             swarm.step(overlay.Wanted(session.peer), now)
+        if said.linked:
+            swarm.linked(session.peer, now)
         swarms.touched(swarm)
 
     def _open(self, session: Session, topic: str) -> TopicSwarm | None:
@@ -188,7 +191,10 @@ class SwarmMessages(Part):
         """How far a member has heard another's: every so many events, and after it has come back."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (author, epoch)
-        if swarm is None or session.peer not in swarm.overlay or not swarms.members.may_publish(author, topic):
+        if swarm is None or session.peer not in swarm.overlay:
+            return
+        swarm.reported(session.peer, key, seq)
+        if not swarms.members.may_publish(author, topic):
             return
         if author == session.node_id and not session.hub:
             return  # the swarm has brought it its own, from the hub
@@ -196,7 +202,7 @@ class SwarmMessages(Part):
             swarm.head(author, epoch, seq)
         elif swarms.members.connection(author) is not None:
             swarm.follows(session.peer, key, seq)
-        else:  # its author would send again what the hub does not have
+        elif seq > swarm.top(key):  # its author would send again what the hub does not have
             swarm.repairs.reported(key, session.peer, seq, swarm.top(key), self._clock.monotonic())
             swarms.touched(swarm)
 

@@ -2,7 +2,8 @@
 
 Everything for such a topic, by gossip or by stream, passes one `Sequences`: it orders what gossip reorders, drops what
 came twice and sees what is missing; then it is an event like any other (topics.py). What came by stream and was never
-heard by gossip goes into the swarm on its author's behalf. Decisions about members are protocol/gossip/overlay.py. Not
+heard by gossip goes into the swarm on its author's behalf. A standby swarm is only kept ready: the topic's events do
+not come here until it is active. Decisions about members are protocol/gossip/overlay.py. Not
 here: timers, messages and which topics have a swarm (swarms.py).
 """
 
@@ -23,10 +24,11 @@ from broker.hub.store.early import Early
 from broker.hub.topics.channel import Channel, Found, Intake
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip import overlay
-from broker.protocol.gossip.carrier import Carrier
+from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS, Carrier
 from broker.protocol.gossip.heartbeat import Heartbeat
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.pacing import Pacing
+from broker.protocol.gossip.progress import WINDOW, Progress
 from broker.protocol.gossip.references import Frame, References, runs
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import Sequences
@@ -39,6 +41,16 @@ __all__ = ["TopicSwarm"]
 REORDERED: Final = 0.25
 """Seconds a hole may close by itself before anybody is asked: gossip has more than one path
 (spoke/gossip/swarms.py)."""
+CHUNK_SILENCE: Final = 2.0
+"""Seconds without a chunk after which the rest of a large event is asked for by stream."""
+JOIN_INTERVAL: Final = 1.0
+"""Seconds between the hub's attempts to become a neighbour of members."""
+QUEUED: Final = 1024 * 1024
+"""Bytes that may wait for the members to make room. More of an ``auto`` topic waits before the ring (valve.py)."""
+BURST: Final = 262_144
+"""Bytes on their way into the swarm from which on the topic's streams and repairs wait."""
+MAX_SWARM_FIRST: Final = 5.0
+"""Seconds that they wait at most. After that they share the uplink until the burst is over."""
 HOLD: Final = 0.1
 """Seconds after new lists of authors in which members get them: what a new author sends before would be refused."""
 LINGER: Final = 2.0
@@ -73,11 +85,15 @@ class TopicSwarm(Intake):
         self.overlay = self._new_overlay()
         self.handles: dict[int, ext.Swarm] = {}
         """By generation, the present one last."""
-        self.sequences = make_sequences(since="start", patience={self.topic: REORDERED})
+        self._make_sequences = make_sequences
+        self.sequences = self._new_sequences()
         self.references = References(ext.event_hash)
         self.pacing = Pacing()
-        self.gathering = False
-        """Authors wait until the subscribers hear the swarm (valve.py)."""
+        self.progress = Progress(swarms.uplink(clock.monotonic()))
+        self.used_at = clock.monotonic()
+        """When the topic last had an event, within a second."""
+        self._swarm_first_until: float | None = None
+        """Set from the beginning of a burst until the hub has sent it into the swarm."""
         self.authors = authors
         """Who may publish; None: every member."""
         self._heard: dict[Key, int] = {}
@@ -91,38 +107,96 @@ class TopicSwarm(Intake):
         self._forwards, self._heads = Forwards(), Heads(self._most_authors)
         self.repairs = Repairs(self.topic, swarms.ask, self._most_authors)
         self._heartbeat = Heartbeat()
+        self._join_at = 0.0
         self._hold_until = 0.0
         """Nothing is put into the swarm before its members have the new lists."""
         self._over_at: float | None = None
-        for author, epoch, seq in channel.ring.heads():
-            self.sequences.begin(self.topic, author, epoch, seq + 1, self._clock.monotonic())
 
     # -- life
 
     def _new_overlay(self) -> Overlay:
         swarms = self._swarms
         generation = swarms.realm.generation(self.topic)
-        return Overlay(swarms.node_id, generation, swarms.choose, unsure=swarms.realm.is_old(generation))
+        unsure = swarms.realm.is_old(generation)
+        return Overlay(swarms.node_id, generation, swarms.choose, unsure=unsure, mode=self.carrier.mode)
+
+    def _new_sequences(self) -> Sequences[Item]:
+        sequences = self._make_sequences(since="start", patience={self.topic: REORDERED})
+        for author, epoch, seq in self.channel.ring.heads():
+            sequences.begin(self.topic, author, epoch, seq + 1, self._clock.monotonic())
+        return sequences
+
+    @property
+    def active(self) -> bool:
+        """Whether the swarm carries the topic's events: it is neither on standby nor ending."""
+        return self.overlay.mode != "standby" and not self.overlay.ending
+
+    @property
+    def busy(self) -> bool:
+        """Whether a burst is on its way to the members."""
+        return bool(self._forwards) or self.progress.room < WINDOW - BURST
+
+    @property
+    def room(self) -> int:
+        """Bytes that the swarm can be given now."""
+        return QUEUED - self._forwards.size
+
+    def may_help(self, now: float) -> bool:
+        """Whether a standby swarm has enough members to be worth a move, or may get them."""
+        return not self.overlay.ending and (
+            len(self.overlay.joined()) >= LEAST_SUBSCRIBERS or self.overlay.forming(now)
+        )
 
     def begin(self, now: float) -> None:
         """Enters the swarm, and invites whom the topic concerns."""
         if self.overlay.ending:
             self.overlay = self._new_overlay()
         self._over_at = None
+        self._install(self.active)
         self.perform(self.overlay.begin())
         self._swarms.members.invite(self, now)
 
-    def gather(self, gathering: bool) -> None:
-        """Closes the authors' windows, or opens them again."""
-        if gathering != self.gathering:
-            self.gathering = gathering
-            self._again.update(dict.fromkeys(self.channel.authors))
-            self._swarms.touched(self)
+    def follow_carrier(self, now: float) -> None:
+        """Changes the mode to what the carrier has decided."""
+        mode, was_active = self.carrier.mode, self.active
+        if mode == self.overlay.mode or self.overlay.ending:
+            return
+        self._install(mode != "standby")
+        self.step(overlay.ModeChanged(mode), now)
+        if self.active and not was_active:
+            self._heartbeat.told(now, 0)  # a small message finds the tree before the burst does
+            self.authors_changed(now)
+        self._swarms.members.invite(self, now)
+
+    @property
+    def may_stand_by(self) -> bool:
+        """Whether the ring can take the topic's events again at once: no publisher is in the swarm, nothing is
+        missing."""
+        return self.overlay.mode == "hub" and self.sequences.whole and not self.overlay.has_released
+
+    def _install(self, installed: bool) -> None:
+        """Becomes the topic's intake, or gives that back to the ring."""
+        if installed == (self.channel.intake is self):
+            return
+        if installed:
+            self.sequences = self._new_sequences()
+        else:
+            self._stop_forwarding()
+        self._swarms.topics.install(self.channel, self if installed else None)
+        self._swarms.totals.switches["gossip" if installed else "stream"] += 1
+
+    def _stop_forwarding(self) -> None:
+        self._forwards.clear()
+        self._heads = Heads(self._most_authors)
+        self._serve_streams()
+        self._release(True)
 
     def end(self, now: float) -> None:
         """The topic goes back to streams."""
         self._swarms.realm.ended(self.overlay.generation)
         self.step(overlay.Ended(), now)
+        self._stop_forwarding()
+        self.progress = Progress(self.progress.uplink)
 
     @property
     def over(self) -> bool:
@@ -142,32 +216,33 @@ class TopicSwarm(Intake):
             self._leave(generation)
         for peer in self.overlay.members():
             self._swarms.members.dismiss(self, peer)
-        self._swarms.topics.install(self.channel, None)
+        self._install(False)
         self.channel.by_gossip.clear()
-        self._release(True)
         self._swarms.closed(self)
 
     def step(self, event: overlay.Event, now: float) -> None:
         self.perform(self.overlay.handle(event, now))
 
     def perform(self, effects: Sequence[overlay.Effect]) -> None:
-        swarms, channel = self._swarms, self.channel
+        swarms, channel, now = self._swarms, self.channel, self._clock.monotonic()
         for effect in effects:
             match effect:
-                case overlay.Tell(peer, bootstrap):
-                    swarms.members.tell(self, peer, bootstrap)
-                    if self.overlay.settles(now := self._clock.monotonic()):
-                        self._heartbeat.told(now, len(self.overlay))
+                case overlay.Tell():
+                    swarms.members.tell(self, effect)
                 case overlay.Dismiss(peer):
                     if peer not in self.overlay:
                         channel.by_gossip.discard(peer)
                     swarms.members.dismiss(self, peer)
                     self.carrier.unpin(peer)
+                    self.progress.unfollow(peer, now)
                 case overlay.TakeOut(peer):
                     swarms.topics.take_out(channel, peer)
                     swarms.totals.joins["member"] += 1
+                    if self.overlay.kind(peer) == "spoke":
+                        self.progress.follow(peer, swarms.members.peers.sessions[peer].node_id, now)
                 case overlay.PutBack(peer):
                     self.pacing.gone(peer)
+                    self.progress.unfollow(peer, now)
                     swarms.topics.put_back(channel, peer)
                 case overlay.Enter(generation):
                     self.handles[generation] = swarms.join(self, generation)
@@ -175,6 +250,18 @@ class TopicSwarm(Intake):
                     self._leave(generation)
                 case overlay.Finished():
                     self._over_at = self._clock.monotonic() + LINGER
+        if overlay.Tell in map(type, effects) and self.overlay.settles(now):
+            self._heartbeat.told(now, len(self.overlay))
+
+    def linked(self, peer: int, now: float) -> None:
+        """A spoke has found another, and can hear heartbeats once the hub is connected to their part of the swarm."""
+        self.step(overlay.Linked(peer), now)
+        self._heartbeat.told(now, len(self.overlay))
+
+    def neighbours_changed(self) -> None:
+        """The hub has gained or lost a neighbour: heartbeats find the tree again."""
+        self._heartbeat.needed(self._clock.monotonic())
+        self._swarms.touched(self)
 
     def _leave(self, generation: int) -> None:
         handle = self.handles.pop(generation)
@@ -187,6 +274,9 @@ class TopicSwarm(Intake):
         self.carrier.unpin(peer)
         self.repairs.gone(peer)
         self.pacing.gone(peer)
+        self.progress.unfollow(peer, now)
+        if peer in self.overlay:
+            self.neighbours_changed()  # the tree may have led through it
         self.step(overlay.Gone(peer), now)
 
     def authors_changed(self, now: float) -> None:
@@ -229,9 +319,10 @@ class TopicSwarm(Intake):
         check_seq(seq, 1)
         if self.channel.authors.get(key) != peer:
             if not EPOCH.fullmatch(epoch):
-                raise TopicError(
-                    f"epoch {epoch!r}: this topic travels by gossip, and needs hex", code="VALIDATION_ERROR"
-                )
+                if self.overlay.mode == "gossip":
+                    why = f"epoch {epoch!r}: this topic travels by gossip, and needs hex"
+                    raise TopicError(why, code="VALIDATION_ERROR")
+                self._swarms.give_up(self, f"the epoch {epoch!r} of a publisher is not hexadecimal", now)
             self.channel.remember_author(key, peer)
             self._swarms.members.publishes(self, peer, author, now)
         newest = self.channel.ring.newest(author, epoch)
@@ -291,6 +382,11 @@ class TopicSwarm(Intake):
         found = list(runs(first, frames))
         if not all(self._is_right(author, epoch, seq, run) for seq, run in found):
             return 0
+        if self.channel.intake is not self:  # a publisher that had lost the hub went on in the swarm
+            self.carrier.found()
+            self.follow_carrier(now)
+            if self.channel.intake is not self:
+                return len(frames)
         self.references.batch(self.topic, author, epoch, first, frames)
         out: list[Item] = []
         for begin, run in found:
@@ -329,7 +425,7 @@ class TopicSwarm(Intake):
         """The swarm says how far a sequence is, signed."""
         now = self._clock.monotonic()
         check_seq(seq, 0)
-        if seq:
+        if seq and self.channel.intake is self:
             self._hear((author, epoch), seq)
             self.sequences.head(self.topic, author, epoch, seq, now)
             self._swarms.touched(self)
@@ -369,7 +465,7 @@ class TopicSwarm(Intake):
     def top(self, key: Key) -> int:
         """The newest number of a sequence that the hub knows to exist."""
         verdict = self.sequences.verdict(self.topic, *key)
-        return 0 if verdict is None else verdict.known
+        return max(0 if verdict is None else verdict.known, self.channel.ring.newest(*key))
 
     def ahead(self) -> dict[Key, int]:
         """The newest numbers of sequences that have holes: the hub knows of more than its ring has."""
@@ -382,9 +478,11 @@ class TopicSwarm(Intake):
         if options and options.policy == "block" and self.pacing.heard(key, peer, seq, options.patience, now):
             topics.pace(self.channel, *key)
 
-    def heard(self, key: Key) -> int:
-        """Up to which number the swarm has had a sequence: the hub will not put those there."""
-        return self._heard.get(key, 0)
+    def reported(self, peer: int, key: Key, seq: int) -> None:
+        """Records how far the swarm has brought a member a sequence."""
+        self.progress.reported(peer, key, seq, self._clock.monotonic())
+        if self._forwards and self.progress.room > 0:
+            self._swarms.touched(self)
 
     def _hear(self, key: Key, seq: int) -> None:
         known = self._heard.get(key)
@@ -402,18 +500,29 @@ class TopicSwarm(Intake):
         accept, channel, heard = self._swarms.topics.accept, self.channel, self._heard.get(key, 0)
         if key not in channel.authors and (peer := self._swarms.members.author(self, author)) is not None:
             channel.remember_author(key, peer)
-        listens = bool(self.handles) and (self.shared or self.overlay.listens)
-        forward = self._forwards.add if listens and EPOCH.fullmatch(epoch) else None
+        if self.active and self.handles and (self.shared or self.overlay.listens) and EPOCH.fullmatch(epoch):
+            self._carry(key, items, heard, now)
         for first, frames in _runs(items):
             accept(channel, author, epoch, first, frames)
-        if forward is not None:
-            for _, seq, frame in items if items[-1][1] > heard else ():
-                if seq > heard:
-                    forward(key, seq, frame)
         newest = items[-1][1]
         self._early.placed(key, newest)
-        if author != self._swarms.node_id:
-            self._heads.moved(key, newest, now, gossips=newest <= heard)
+        if author != self._swarms.node_id and EPOCH.fullmatch(epoch):
+            self._tell_heads(self._heads.moved(key, newest, now, gossips=newest <= heard))
+
+    def _carry(self, key: Key, items: list[Item], heard: int, now: float) -> None:
+        """Expects the members to get these events, and queues for the swarm those that it has not had."""
+        if had := [frame for _, seq, frame in items if seq <= heard]:
+            self.progress.add(key, items[len(had) - 1][1], sum(map(len, had)), now)
+        for _, seq, frame in items[len(had) :]:
+            self._forwards.add(key, seq, frame)
+        is_burst = self._forwards.size + self.progress.unsent > BURST
+        if self._swarm_first_until is None and self.overlay.mode == "hub" and self.carrier.narrowed and is_burst:
+            self._swarm_first_until = now + MAX_SWARM_FIRST
+            self._swarms.topics.readers.hold_back(self.channel)
+
+    def _serve_streams(self) -> None:
+        if self.channel.swarm_first:
+            self._swarms.topics.readers.let_go(self.channel)
 
     def _show_given_up(self, key: Key) -> None:
         """Of what was given up at the end of a sequence, subscribers that are fed by stream have heard nothing."""
@@ -454,7 +563,11 @@ class TopicSwarm(Intake):
         if self._clock.monotonic() < self._hold_until:
             return
         others = [other for other in self.handles.values() if other is not handle]
-        self._release(self._forwards.flush(handle, others))
+        self._release(self.progress.room > 0 and self._forwards.flush(handle, others, self._on_sent))
+
+    def _on_sent(self, key: Key, last: int, size: int) -> bool:
+        self.progress.add(key, last, size, self._clock.monotonic())
+        return self.progress.room > 0
 
     def _release(self, free: bool) -> None:
         channel = self.channel
@@ -472,11 +585,14 @@ class TopicSwarm(Intake):
         self.pacing.acknowledged(events, self._clock.monotonic())
 
     def window(self, key: Key, seq: int) -> int | None:
-        return 0 if self.gathering else self.pacing.window(key, seq, self._clock.monotonic())
+        return self.pacing.window(key, seq, self._clock.monotonic())
 
     def served(self) -> None:
         """Somebody has asked for a repair."""
         self._swarms.totals.repairs_served += 1
+
+    def repaired(self, peer: int, size: int) -> None:
+        self.progress.repaired(peer, size)
 
     def merged(self) -> None:
         """The answer was there, since somebody had asked for the same."""
@@ -489,25 +605,69 @@ class TopicSwarm(Intake):
         self._mind_holes(now)
         for key in self.pacing.look(now):
             self._swarms.topics.pace(self.channel, *key)
-        handle = self.handle
-        if handle is None:
+        self._check_progress(now)
+        if (handle := self.handle) is None:
             return
-        for (author, epoch), seq in self._heads.due(now):
-            handle.head(epoch, seq, author=author)
+        if not self._forwards:  # a head must not overtake its events
+            self._tell_heads(self._heads.due(now))
+        if (due := self._heartbeat.due) is not None and due <= now:
+            self._beat(handle, now)
+
+    def _check_progress(self, now: float) -> None:
+        swarms, progress = self._swarms, self.progress
+        lagging = progress.check(now)
+        if self.overlay.mode == "hub" and (rate := progress.too_slow(now)) is not None:
+            swarms.move_back(self, rate, now)
+            return
+        for peer, slow in lagging:
+            swarms.totals.demoted += 1
+            why = "is slower than the others" if slow else "receives nothing from the swarm"
+            log.info("%s: %s %s, and is served by stream", self.topic, swarms.members.peers.sessions[peer].name, why)
+            self.step(overlay.Lagged(peer, slow), now)
+            self.neighbours_changed()
+        if self._swarm_first_until is not None:
+            sent = not self._forwards and progress.unsent <= BURST // 2
+            if sent or now >= self._swarm_first_until:
+                self._serve_streams()
+            if sent:
+                self._swarm_first_until = None
+
+    def _tell_heads(self, heads: list[tuple[Key, int]]) -> None:
+        """Announces where sequences end, unless every member is known to have all."""
+        if (handle := self.handle) is None or not heads:
+            return
+        unconfirmed = not self.progress.idle or self.overlay.has_released
+        for (author, epoch), seq in heads:
+            if unconfirmed:
+                handle.head(epoch, seq, author=author)
             self.coming((author, epoch), seq)
-        if self._heartbeat.tick(now, len(self.overlay), settling=self.overlay.settles(now)):
-            for one in self.handles.values():
-                one.head(self._swarms.epoch, 0)
-            if (joined := self.overlay.joined()) and not handle.neighbours():
-                by_way_of = self._swarms.members.node_ids(joined)
-                handle.join_peers(self._swarms.choose(by_way_of, overlay.BOOTSTRAP))
+
+    def _beat(self, handle: ext.Swarm, now: float) -> None:
+        """Sends a heartbeat, and joins members if the hub has none as a neighbour."""
+        settling = self.overlay.settles(now)
+        self._heartbeat.tick(now, len(self.overlay), settling=settling)
+        for one in self.handles.values():
+            one.head(self._swarms.epoch, 0)
+        contacts = self._swarms.members.node_ids(self.overlay.contacts())
+        detached = bool(contacts) and set(handle.neighbours()).isdisjoint(contacts)
+        if detached and now >= self._join_at:
+            self._join_at = now + JOIN_INTERVAL
+            handle.join_peers(self._swarms.choose(contacts, overlay.BOOTSTRAP))
+        if settling or detached or self.overlay.has_released:
+            self._heartbeat.needed(now)
 
     def _mind_holes(self, now: float) -> None:
         sequences = self.sequences
         if (due := sequences.next_due()) is not None and due <= now:
+            for handle in self.handles.values():
+                for author, epoch, seq in handle.arriving(CHUNK_SILENCE):
+                    sequences.postpone(self.topic, author, epoch, seq, now + REORDERED)
             for repair in sequences.wanted(now):
                 key = repair.author, repair.epoch
-                self.repairs.ask(key, repair.a, repair.b, *self._swarms.members.who_has(self, key))
+                publisher, members, hubs = self._swarms.members.who_has(self, key)
+                self.repairs.ask(key, repair.a, repair.b, publisher, members, hubs)
+                if publisher is not None and self._swarms.members.is_managed(publisher) and not self.shared:
+                    sequences.keep_asking(self.topic, *key)  # its answer may take long on a slow link
             for item in sequences.expire(now):
                 self._take(item[0], [item], now)
             for key in [(one.author, one.epoch) for one in sequences.changed()]:
@@ -529,9 +689,10 @@ class TopicSwarm(Intake):
         """When :meth:`tick` has something to do."""
         holes = self.sequences.next_due()
         dues = [self.overlay.next_due(), self.repairs.next_due(), self.pacing.next_due(), holes]
+        dues += [self.progress.next_due(), self._swarm_first_until if self.channel.swarm_first else None]
         dues.append(self._over_at if holes is None else None)
         if self.handles:
-            dues += [self._heartbeat.due, self._heads.next_due()]
+            dues += [self._heartbeat.due, None if self._forwards else self._heads.next_due()]
         if self._forwards and not self.channel.withheld:
             dues.append(self._hold_until)
         return earliest(*dues)

@@ -1,13 +1,15 @@
 """Topics over gossip at a hub: which have a swarm, when each is looked at, and what arrives from them.
 
 A topic gets a swarm when the config says so, when a spoke asks for one, or when streams would cost the hub too much
-(protocol/gossip/carrier.py). One timer serves all of them. Not here: one topic's swarm (swarm.py), who is in it
+(protocol/gossip/carrier.py, valve.py). A few topics with many distant subscribers keep a standby swarm, since forming
+one takes seconds. One timer serves all of them. Not here: one topic's swarm (swarm.py), who is in it
 (members.py), and what spokes say about it (messages.py).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Final
@@ -47,6 +49,22 @@ MAX_SWARMS: Final = 1_000
 """Topics over gossip at a time. Each is some tasks in the extension and a heartbeat of 200 B every two seconds."""
 MAX_GIVEN_UP: Final = 10_000
 """Topics remembered as not to be carried by a swarm."""
+STANDBY_SUBSCRIBERS: Final = 16
+"""Distant subscribers from which on an ``auto`` topic keeps a standby swarm."""
+MAX_STANDBY: Final = 8
+"""Standby swarms that are formed ahead of need. Each costs a subscriber up to five idle connections."""
+MAX_STANDBY_PEERS: Final = 500
+"""Spokes at a hub above which none is formed ahead of need: each member is sent the NodeIds of all, 16 MB in total."""
+STANDBY_TIME: Final = 600.0
+"""Seconds without an event after which a standby swarm ends."""
+DISTANT: Final = 0.01
+"""Seconds of round trip from which on a subscriber is taken to be across a wide-area network."""
+ASSUMED_UPLINK: Final = 12_500_000.0
+"""Bytes a second (100 Mbit/s) that the hub's uplink is taken to carry to distant subscribers until it is measured."""
+MEASURED_TIME: Final = 600.0
+"""Seconds for which a measurement of the uplink counts."""
+BACKOFF: Final = 300.0
+"""Seconds for which a topic stays on streams after gossip has not helped."""
 LOOK: Final = 1.0
 """Seconds between looks at what topics cost."""
 SOONEST: Final = 0.005
@@ -97,6 +115,11 @@ class Swarms(Part):
         """What topics had published at the last look."""
         self._given_up: dict[str, None] = {}
         """Topics that no swarm can carry."""
+        self._failures: dict[str, tuple[float, float]] = {}
+        """Topics that gossip has not helped: until when they stay on streams, and the bytes a second that it
+        achieved."""
+        self._transport = transport
+        self._measured, self._measured_until = 0.0, -math.inf
         self._looked_at = self._clock.monotonic()
         self._due: float | None = None
 
@@ -131,14 +154,17 @@ class Swarms(Part):
         return self._config.carriers[max(found, key=len)] if found else self._config.carrier
 
     def topic_opened(self, channel: Channel) -> None:
+        if (stale := self.by_topic.get(channel.topic)) is not None:
+            stale.close()  # on standby for a channel that was evicted
         if self.realm.shared:
             self.open(channel, shared=True)
         elif self.choice(channel.topic) == "gossip":
             self.open(channel)
 
-    def open(self, channel: Channel, *, shared: bool = False) -> TopicSwarm | None:
+    def open(self, channel: Channel, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
         """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
-        ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream."""
+        ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream.
+        ``standby``: a new one carries nothing until `move`."""
         if channel.topic.startswith(HUB_TOPICS):
             return None
         swarm, choice = self.by_topic.get(channel.topic), self.choice(channel.topic)
@@ -154,11 +180,14 @@ class Swarms(Part):
         if authors is not None and len(authors) > self.members.most_authors:
             self._keep_to_stream(channel.topic, f"more than {self.members.most_authors} authors publish to it")
             return None
-        swarm = TopicSwarm(self, channel, Carrier(choice, self._budget), authors, self._clock, self._make_sequences)
-        swarm.carrier.found()
-        self.by_topic[channel.topic] = swarm
-        self.topics.install(channel, swarm)
-        self.totals.switches["gossip"] += 1
+        carrier = Carrier(choice, self._budget)
+        if shared:
+            carrier.share(None)
+        elif not standby:
+            carrier.found()
+        swarm = self.by_topic[channel.topic] = TopicSwarm(
+            self, channel, carrier, authors, self._clock, self._make_sequences
+        )
         swarm.begin(self._clock.monotonic())
         self.touched(swarm)
         self.due(self._clock.monotonic())
@@ -184,25 +213,98 @@ class Swarms(Part):
             del self._given_up[next(iter(self._given_up))]
         self._given_up[topic] = None
 
+    # -- what ``auto`` knows of the hub's uplink, and of its moves
+
+    def uplink(self, now: float) -> float:
+        """Bytes a second that the hub's uplink is taken to carry."""
+        return min(self._measured if self.is_measured(now) else ASSUMED_UPLINK, self._budget.uplink_bytes)
+
+    def is_measured(self, now: float) -> bool:
+        """Whether streams have filled the uplink of late."""
+        return now < self._measured_until
+
+    def measured(self, uplink: float, now: float) -> None:
+        """Records that streams have filled the uplink at so many bytes a second."""
+        self._measured, self._measured_until = uplink, now + MEASURED_TIME
+
+    def remote_sample(self, channel: Channel) -> tuple[list[int], bool]:
+        """Returns a sample of a topic's subscribers that keep up and could gossip, and whether most of it is distant.
+        It is empty if they are few, or if most are on this machine and so do not use the uplink."""
+        could = sorted(filter(self.members.is_managed, channel.group.members()))
+        if len(could) < LEAST_SUBSCRIBERS:
+            return [], False
+        sample = {peer: self._transport.stats(peer) for peer in could[:: len(could) // LEAST_SUBSCRIBERS]}
+        here = ("127.", "[::1]", *(addr.rpartition(":")[0] + ":" for addr in self.endpoint.addrs()))
+        remote = {peer: one.rtt for peer, one in sample.items() if one and not one.remote_addr.startswith(here)}
+        if 2 * len(remote) < len(sample):
+            return [], False
+        return list(remote), 2 * sum(rtt >= DISTANT for rtt in remote.values()) >= len(sample)
+
+    def may_move(self, channel: Channel, now: float, *, measured: bool = False) -> bool:
+        """Whether ``auto`` may try gossip for a topic. Soon after a failure it may only if its streams were just
+        ``measured`` to be far slower still."""
+        until, rate = self._failures.get(channel.topic, (now, 0.0))
+        return now >= until or (measured and 2 * self.uplink(now) < rate * len(channel.group))
+
+    def move(self, swarm: TopicSwarm, now: float) -> None:
+        """Makes a standby swarm carry its topic, because of the uplink."""
+        swarm.progress.uplink = uplink = self.uplink(now)
+        known = "measured" if self.is_measured(now) else "assumed"
+        log.info("%s goes by gossip: its streams need more than the %s %.1f Mbit/s", swarm.topic, known, uplink * 8e-6)
+        swarm.carrier.narrow(uplink)
+        swarm.follow_carrier(now)
+
+    def move_back(self, swarm: TopicSwarm, rate: float, now: float) -> None:
+        """Ends a swarm that is no better than streams. It delivered ``rate`` bytes a second to most members."""
+        log.warning(
+            "%s goes back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
+            *(swarm.topic, BACKOFF, rate * 8e-6),
+        )
+        self.totals.failed_moves += 1
+        self._failures = {topic: one for topic, one in self._failures.items() if one[0] > now}
+        self._failures[swarm.topic] = now + BACKOFF, rate
+        swarm.carrier.move_back()
+        swarm.end(now)
+
     def closed(self, swarm: TopicSwarm) -> None:
         """It is over: the topic goes by stream alone."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
         self.members.forget(swarm.topic)
-        self.totals.switches["stream"] += 1
         self.totals.left_out += swarm.left_out
         self.totals.left_behind += swarm.pacing.left_behind
 
     def _look(self, now: float) -> None:
         """Whether topics should change their carrier."""
-        channels, loads = self.topics.channels, self._loads(self._moved(now))
-        for topic in weigh(loads, self._budget, now):
-            if (swarm := self.by_topic.get(topic)) is None:
+        channels, moved = self.topics.channels, self._moved(now)
+        for topic in weigh(self._loads(moved, now), self._budget, now):
+            swarm = self.by_topic.get(topic)
+            if swarm is None or swarm.carrier.gossip:
                 log.info("%s goes by gossip: the streams cost more than topics.uplink_bytes or cpu_deliveries", topic)
-                self.open(channels[topic])
-            elif not swarm.carrier.gossip:
-                log.info("%s goes back to streams", topic)
+                if (swarm := swarm or self.open(channels[topic])) is not None:
+                    swarm.progress.uplink = self.uplink(now)
+                    swarm.follow_carrier(now)
+                continue
+            log.info("%s goes back to streams", topic)
+            if swarm.may_stand_by and swarm.carrier.narrowed:
+                swarm.follow_carrier(now)
+            else:
                 swarm.end(now)
+        self._look_after_standby([topic for topic, events in moved.items() if events], now)
+
+    def _look_after_standby(self, busy: list[str], now: float) -> None:
+        """Ends standby swarms that are not needed, and forms them for ``busy`` topics that may need one."""
+        for topic in self.by_topic.keys() & busy:
+            self.by_topic[topic].used_at = now
+        standby = [one for one in self.by_topic.values() if one.overlay.mode == "standby" and not one.overlay.ending]
+        for swarm in standby:
+            if now > swarm.used_at + STANDBY_TIME or swarm.overlay.readers < LEAST_SUBSCRIBERS:
+                swarm.end(now)
+        room = MAX_STANDBY - len(standby) if len(self.members.peers.sessions) <= MAX_STANDBY_PEERS else 0
+        for channel in (self.topics.channels[topic] for topic in busy if topic not in self.by_topic):
+            wanted = room > 0 and len(channel.group) >= STANDBY_SUBSCRIBERS and self.choice(channel.topic) == "auto"
+            if wanted and self.may_move(channel, now) and self.remote_sample(channel)[1]:
+                room -= self.open(channel, standby=True) is not None
 
     def _moved(self, now: float) -> dict[str, float]:
         """Events a second since the last look: of topics that had any, and of those over gossip."""
@@ -219,21 +321,21 @@ class Swarms(Part):
             self._published = {topic: count for topic, count in published.items() if topic in channels}
         return moved
 
-    def _loads(self, moved: dict[str, float]) -> Iterator[tuple[str, Carrier, Load]]:
+    def _loads(self, moved: dict[str, float], now: float) -> Iterator[tuple[str, Carrier, Load]]:
         """What there is to weigh: topics over gossip, and those that may be."""
         enough = len(self.members.peers.sessions) >= LEAST_SUBSCRIBERS
         for topic, events in moved.items():
             channel = self.topics.channels[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                if swarm.gathering:
-                    continue  # it is quiet because it waits
+                if swarm.busy or (swarm.overlay.ending and not self.may_move(channel, now)):
+                    continue  # its publishers are quiet because they wait, or it has failed
                 carrier = swarm.carrier
-            elif enough and self.choice(topic) == "auto":
+            elif enough and self.choice(topic) == "auto" and self.may_move(channel, now):
                 carrier = Carrier("auto", self._budget)
             else:
                 continue
             wanted = self.topics.subscriptions.match(topic)
-            could = sum(self.members.may_join(peer, topic) for peer in wanted)
+            could = sum(self.members.is_managed(peer) and self.members.may_join(peer, topic) for peer in wanted)
             size = channel.ring.bytes / max(len(channel.ring), 1)
             yield topic, carrier, Load(subscribers=could, events=events, bytes=events * size)
 
@@ -252,6 +354,7 @@ class Swarms(Part):
             authors=None if swarm.authors is None else list(swarm.authors),
             inbox_bytes=INBOX_BYTES,
             keep_bytes=KEEP_BYTES,
+            chunks=True,
         )
         self._by_id[handle.id] = swarm
         self.totals.joins["hub"] += 1
@@ -287,6 +390,7 @@ class Swarms(Part):
 
     def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
         swarm.carrier.share(hub.peer)
+        swarm.follow_carrier(self._clock.monotonic())
         self.members.admit(swarm, hub.peer, reads=True, now=self._clock.monotonic())
 
     def _invite_hubs(self, swarm: TopicSwarm) -> None:
@@ -303,6 +407,7 @@ class Swarms(Part):
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (one := self._by_id.get(swarm)) is not None:
             log.debug("%s: neighbour %s %s", one.topic, node_id[:10], "up" if up else "down")
+            one.neighbours_changed()
             for session in self._sessions.by_node.get(node_id, {}).values():
                 if up and session.hub:  # what it does not have by now it will not hear
                     self.topics.readers.tell_heads(one.channel, session.peer)
@@ -367,14 +472,14 @@ class Swarms(Part):
             self._look(now)
         for swarm in list(self.by_topic.values()):
             swarm.tick(now)
-            if swarm.over:
+            if swarm.over or self.topics.channels.get(swarm.topic) is not swarm.channel:
                 self._over(swarm, now)
             else:
                 self.touched(swarm)
 
     def _over(self, swarm: TopicSwarm, now: float) -> None:
         """Everybody has left. It may be wanted again by now."""
-        if swarm.carrier.gossip:
+        if swarm.carrier.gossip and swarm.over:
             swarm.begin(now)
             self.touched(swarm)
             self._invite_hubs(swarm)

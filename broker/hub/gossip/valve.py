@@ -1,14 +1,13 @@
-"""Lets the events of an ``auto`` topic in no faster than the hub's line takes them, and moves the topic to gossip when
-that is full (protocol/gossip/line.py).
+"""The ingress throttle of ``auto`` topics: holds a burst until it is known which way it should take.
 
-What a stream has been given cannot be taken back, and a flood is given in a moment. So it waits here, before the ring:
-not acknowledged and known to nobody, as if it were still on its way. When the subscribers hear the swarm, its authors
-put it there themselves; for those that do not, it is let in at the pace of the line. Nothing is dropped here.
+What a stream has been given cannot be taken back, so a burst waits here, before the ring: not acknowledged and known to
+nobody, as if it were still on its way. It goes to the streams as fast as the hub's uplink takes it
+(protocol/gossip/line.py). The topic moves to gossip when the uplink is full, or when the size of the burst shows that
+it will be. From then on the burst goes in as fast as the swarm takes it. Nothing is dropped here.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -26,55 +25,41 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel, Intake
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS
 from broker.protocol.gossip.line import AHEAD, PROOF, QUICK, Line, Reading
-from broker.protocol.gossip.pacing import LEAST_AHEAD
 from broker.transport import Transport
 
 __all__ = ["Valve"]
 
-log = logging.getLogger("broker.hub")
-
 MAX_BACKLOG: Final = 64 * 1024 * 1024
-"""Of all topics: the full windows of eight authors. A topic that brings more is let in."""
+"""Bytes that wait, of all topics: the full windows of eight publishers. A topic that brings more is let in."""
 UNWATCHED: Final = 4 * 1024 * 1024
-"""Bytes until the next look where the line is not what is short: who is slow is a reader of the ring by then."""
+"""Bytes until the next look where the uplink is not the limit: a slow subscriber reads from the ring by then."""
 POLL: Final = 0.004
 POLL_SWARM: Final = 0.02
 """Seconds between looks while something waits for streams, and for a swarm."""
 JOIN: Final = 3.0
 JOIN_MOST: Final = 20.0
-"""Seconds that subscribers have to hear the swarm, once the line is free and in all. The others are fed by stream."""
-OWN: Final = 1.0
-OWN_NEXT: Final = 30.0
-"""Seconds that an author in the swarm has to put its first event there itself, and each further one: members may hold
-it up. If the hub ran ahead of it, they would all ask for what lies between, and fill the line."""
-COPIES: Final = 3
-"""Of an event that the hub is the first in a swarm to have, so many cross its line."""
+"""Seconds that subscribers have to join a swarm: once the uplink is free, and in all. The others stay on the stream."""
+WORTH_MOVING: Final = 0.25
+WORTH_FORMING: Final = 1.0
+"""Seconds that streams must need for a burst for it to go to a swarm that is ready, and to wait for one that is not."""
 LEAST_WIDTH: Final = 125_000.0
-"""Bytes a second. A line that seems narrower was cut for a moment."""
-
-
-@dataclass(slots=True)
-class _Queue:
-    """One author's: peer, epoch, seq and frame. Before ``own_until`` the swarm is expected to bring them,
-    which has ``heard`` up to a number."""
-
-    events: deque[tuple[int, str, int, bytes]] = field(default_factory=deque)
-    own_until: float = 0.0
-    heard: int = 0
+"""Bytes a second. An uplink that seems narrower was cut for a moment."""
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """One topic's. It waits for its streams; from ``full_at`` on for ``swarm`` to be heard; either ``until`` a time.
-    Then it goes into the swarm, the next at ``until``, by the ``width`` of the line in bytes a second."""
+    """What waits of one topic: by publisher, the peer, epoch, seq and frame of each event.
+
+    It waits for the streams, or from ``gathering_since`` on for subscribers to join the swarm; either ``until`` a time.
+    ``probes`` are the connections that are watched, and ``distant`` is whether a wide-area network leads to them."""
 
     channel: Channel
     probes: list[int]
+    distant: bool
     until: float
-    queues: dict[str, _Queue] = field(default_factory=dict)
-    swarm: TopicSwarm | None = None
-    full_at: float = 0.0
-    width: float = 0.0
+    queues: dict[str, deque[tuple[int, str, int, bytes]]] = field(default_factory=dict)
+    bytes: int = 0
+    gathering_since: float | None = None
 
 
 class Valve(Part, Intake):
@@ -96,23 +81,19 @@ class Valve(Part, Intake):
         """Of all that waits."""
 
     def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
-        backlog = self._backlogs.get(channel.topic) or self._watch(channel)
+        backlog = self._backlogs.get(channel.topic) or self._watch(channel, len(frame))
         if backlog is None:
             channel.credit -= len(frame)
             channel.intake.take(channel, peer, author, epoch, seq, frame)
             return
-        if (queue := backlog.queues.get(author)) is None:
-            swarm = self._swarms.by_topic.get(channel.topic)
-            queue = backlog.queues[author] = _Queue(heard=swarm.heard((author, epoch)) if swarm else 0)
-        queue.events.append((peer, epoch, seq, frame))
-        if 0 < queue.heard < seq:  # it may be back on the stream
-            queue.own_until = min(queue.own_until, self._clock.monotonic() + OWN)
+        backlog.queues.setdefault(author, deque()).append((peer, epoch, seq, frame))
+        backlog.bytes += len(frame)
         self.bytes += len(frame)
         if self.bytes > MAX_BACKLOG:
             self._metrics.limited("line")
             self._end(backlog, UNWATCHED)
 
-    # -- Part. What an author has sent is taken before anything else becomes of it.
+    # -- Part. What a publisher has sent is taken before anything else becomes of it.
 
     def opened(self, session: Session) -> None:
         self._let_all_in(lambda author, _topic: author == session.node_id)
@@ -124,54 +105,67 @@ class Valve(Part, Intake):
         self._let_all_in(lambda author, topic: not self._swarms.members.may_publish(author, topic))
 
     def settle(self, now: float) -> float | None:
-        return min((now + (POLL_SWARM if one.swarm else POLL) for one in self._backlogs.values()), default=None)
+        return min((now + (POLL if one.channel.line else POLL_SWARM) for one in self._backlogs.values()), default=None)
 
     def tick(self, now: float) -> None:
         for topic, backlog in list(self._backlogs.items()):
-            swarm = self._swarm(topic)
-            if self._topics.channels.get(topic) is not backlog.channel or backlog.swarm not in (None, swarm):
+            if self._topics.channels.get(topic) is not backlog.channel:
                 self._end(backlog, 0)
-            elif backlog.swarm is None:
-                self._feed_streams(backlog, now)
-            elif backlog.swarm.gathering:
-                self._gather(backlog, backlog.swarm, now)
-            else:
-                self._feed_swarm(backlog, backlog.swarm, now)
+                continue
+            room = self._room(backlog, backlog.bytes, now)
+            room -= self._share(backlog, list(backlog.queues), room)
+            if not backlog.queues:
+                self._end(backlog, room)
 
-    # -- the line
+    # -- which way
 
-    def _swarm(self, topic: str) -> TopicSwarm | None:
-        """Unless it is ending."""
-        swarm = self._swarms.by_topic.get(topic)
-        return swarm if swarm is not None and swarm.carrier.gossip else None
-
-    def _watch(self, channel: Channel) -> _Backlog | None:
-        """Gives a topic new credit, or a backlog."""
-        swarms, topic, now = self._swarms, channel.topic, self._clock.monotonic()
+    def _watch(self, channel: Channel, size: int) -> _Backlog | None:
+        """Gives a topic new credit, or a backlog. An event of ``size`` bytes has arrived."""
+        swarms, now = self._swarms, self._clock.monotonic()
+        swarm = swarms.by_topic.get(channel.topic)
         channel.credit = AHEAD
-        if len(channel.group) < LEAST_SUBSCRIBERS or self._swarm(topic) or swarms.choice(topic) != "auto":
+        if swarm is not None and swarm.active:
+            backlog = _Backlog(channel, [], False, now + PROOF)
+        elif len(channel.group) < LEAST_SUBSCRIBERS or swarms.choice(channel.topic) != "auto":
             channel.line = None
             return None
-        backlog = _Backlog(channel, self._probes(channel), now + PROOF)
-        if not backlog.probes:
-            channel.line, channel.credit = None, UNWATCHED
-            return None
-        channel.credit = self._room(backlog, now)
+        else:
+            backlog = _Backlog(channel, *swarms.remote_sample(channel), now + PROOF)
+        channel.credit = self._room(backlog, size, now)
         if channel.credit > 0:
             return None
-        self._backlogs[topic] = backlog
+        self._backlogs[channel.topic] = backlog
         self._agenda.touch(self)
         return backlog
 
-    def _probes(self, channel: Channel) -> list[int]:
-        """A sample of the subscribers that keep up and could gossip. Those on this machine do not use the line."""
-        could = sorted(filter(self._swarms.members.gossips, channel.group.members()))
-        if len(could) < LEAST_SUBSCRIBERS:
-            return []
-        sample = could[:: len(could) // LEAST_SUBSCRIBERS]
-        here = ("127.", "[::1]", *(addr.rpartition(":")[0] + ":" for addr in self._swarms.endpoint.addrs()))
-        far = [peer for peer in sample if (one := self._transport.stats(peer)) and not one.remote_addr.startswith(here)]
-        return far if 2 * len(far) >= len(sample) else []
+    def _room(self, backlog: _Backlog, waiting: int, now: float) -> int:
+        """Returns the bytes that may be let in now, and moves the topic to gossip if it is time."""
+        swarms, channel = self._swarms, backlog.channel
+        swarm = swarms.by_topic.get(channel.topic)
+        if swarm is not None and swarm.active:
+            channel.line, backlog.gathering_since, backlog.until = None, None, now + PROOF
+            return swarm.room if swarm.overlay.mode == "hub" else UNWATCHED
+        if backlog.gathering_since is not None and swarm is not None:
+            return self._gather(backlog, swarm, backlog.gathering_since, now)
+        if not backlog.probes or now >= backlog.until or (swarm and not swarm.may_help(now)):
+            channel.line = None
+            return UNWATCHED
+        line, full = self._look(backlog, now)
+        if full:
+            swarms.measured(max(line.rate * len(channel.group), LEAST_WIDTH), now)
+        if (full or self._is_burst(backlog, swarm, waiting, now)) and swarms.may_move(channel, now, measured=full):
+            if (swarm := swarms.open(channel, standby=True)) is None:
+                return UNWATCHED
+            backlog.gathering_since, backlog.until = now, now + JOIN
+            return self._gather(backlog, swarm, now, now)
+        return line.room if line.rate < QUICK else UNWATCHED
+
+    def _is_burst(self, backlog: _Backlog, swarm: TopicSwarm | None, waiting: int, now: float) -> bool:
+        """Whether the bytes that wait would keep the streams busy for long. On a local network it is cheaper to try."""
+        if not backlog.distant and not self._swarms.is_measured(now):
+            return False
+        seconds = waiting * len(backlog.channel.group) / self._swarms.uplink(now)
+        return seconds > (WORTH_MOVING if swarm is not None and not swarm.overlay.forming(now) else WORTH_FORMING)
 
     def _look(self, backlog: _Backlog, now: float) -> tuple[Line, bool]:
         """The topic's line, and whether it is full."""
@@ -182,75 +176,26 @@ class Valve(Part, Intake):
         given, line.index = channel.ring.bytes_from(line.index), channel.ring.next_index
         return line, line.look(readings, given, now)
 
-    def _room(self, backlog: _Backlog, now: float) -> int:
-        """Bytes that the streams take. On a full line none: the topic gets a swarm. One that it has got for another
-        reason meanwhile is waited for too."""
+    def _gather(self, backlog: _Backlog, swarm: TopicSwarm, since: float, now: float) -> int:
+        """Waits for the swarm to form, and moves the topic there if enough subscribers have joined."""
         channel = backlog.channel
-        line, full = self._look(backlog, now)
-        if not full and self._swarm(channel.topic) is None:
-            return line.room if line.rate < QUICK else UNWATCHED
-        if (swarm := self._swarms.open(channel)) is None:
+        line, _ = self._look(backlog, now)
+        busy = 2 * line.rate * len(channel.group) > self._swarms.uplink(now)  # invitations wait behind the streams
+        if busy or swarm.overlay.settles(now):
+            backlog.until = max(backlog.until, min(now + (JOIN if busy else POLL_SWARM), since + JOIN_MOST))
+        if swarm.overlay.forming(now) and now < backlog.until:
+            return 0
+        backlog.gathering_since, channel.line = None, None
+        if len(swarm.overlay.joined()) < LEAST_SUBSCRIBERS:
+            backlog.probes.clear()
             return UNWATCHED
-        backlog.swarm, backlog.full_at, backlog.until = swarm, now, now + JOIN
-        backlog.width = max(line.rate * len(channel.group), LEAST_WIDTH)
-        log.info("%s goes by gossip: its streams get %.1f Mbit/s and need more", channel.topic, backlog.width * 8e-6)
-        swarm.carrier.narrow(backlog.width)
-        swarm.gather(True)
-        return 0
+        self._swarms.move(swarm, now)
+        return swarm.room
 
     # -- what waits
 
-    def _feed_streams(self, backlog: _Backlog, now: float) -> None:
-        room = self._room(backlog, now)
-        room -= self._share(backlog, list(backlog.queues), room)
-        if now >= backlog.until:
-            self._end(backlog, UNWATCHED)
-        elif not backlog.queues and backlog.swarm is None:
-            self._end(backlog, room)
-
-    def _gather(self, backlog: _Backlog, swarm: TopicSwarm, now: float) -> None:
-        """Invitations come behind what the streams have been given."""
-        line, _ = self._look(backlog, now)
-        if 2 * line.rate * len(backlog.channel.group) > backlog.width:
-            backlog.until = min(now + JOIN, backlog.full_at + JOIN_MOST)
-        if swarm.overlay.gathered or now >= backlog.until:
-            swarm.gather(False)
-            backlog.until, backlog.channel.line = now, None
-            for author, queue in backlog.queues.items():
-                self._start(swarm, author, queue, now)
-
-    def _start(self, swarm: TopicSwarm, author: str, queue: _Queue, now: float) -> None:
-        """Members are waited for from the first event on: a backlog would be in the swarm before their first word."""
-        _, epoch, seq, _ = queue.events[0]
-        its = self._sessions.by_node.get(author, ())
-        for peer in swarm.overlay.joined():
-            if peer in its:
-                queue.own_until = now + OWN
-            elif len(queue.events) > LEAST_AHEAD:
-                swarm.follows(peer, (author, epoch), seq - 1)
-
-    def _feed_swarm(self, backlog: _Backlog, swarm: TopicSwarm, now: float) -> None:
-        authors = [author for author in list(backlog.queues) if self._is_ours(backlog, swarm, author, now)]
-        rate = backlog.width / COPIES
-        begin = max(backlog.until, now - 2 * POLL_SWARM)
-        backlog.until = begin + self._share(backlog, authors, (now - begin) * rate) / rate
-        if not backlog.queues:
-            self._end(backlog, 0)
-
-    def _is_ours(self, backlog: _Backlog, swarm: TopicSwarm, author: str, now: float) -> bool:
-        """Lets in what the swarm has had. True: the hub puts the next there, and the members have room for it."""
-        queue = backlog.queues[author]
-        while queue.events:
-            _, epoch, seq, _ = queue.events[0]
-            if (heard := swarm.heard((author, epoch))) > queue.heard:
-                queue.heard, queue.own_until = heard, now + OWN_NEXT
-            if seq > heard:
-                return queue.own_until <= now and swarm.window((author, epoch), seq - 1) != 0
-            self._let_in(backlog, author, 1)
-        return False
-
     def _share(self, backlog: _Backlog, authors: list[str], room: float) -> int:
-        """Authors take turns at the room. Returns the bytes that were let in."""
+        """Publishers take turns at the room. Returns the bytes that were let in."""
         taken = 0
         for turn, author in enumerate(authors):
             if taken >= room:
@@ -259,17 +204,18 @@ class Valve(Part, Intake):
         return taken
 
     def _let_in(self, backlog: _Backlog, author: str, room: float) -> int:
-        """Events of one author until they are ``room`` bytes or more; its next turn is the last."""
+        """Events of one publisher until they are ``room`` bytes or more; its next turn is the last."""
         queue, topic, taken = backlog.queues.pop(author), backlog.channel.topic, 0
-        while queue.events and taken < room:
-            peer, epoch, seq, frame = queue.events.popleft()
+        while queue and taken < room:
+            peer, epoch, seq, frame = queue.popleft()
             taken += len(frame)
             try:
                 self._topics.publish(peer, topic, author, epoch, seq, frame)
             except TopicError as error:
                 self._sessions.complain(peer, error.code, str(error), topic)
-        if queue.events:
+        if queue:
             backlog.queues[author] = queue
+        backlog.bytes -= taken
         self.bytes -= taken
         self._topics.touch()
         return taken
@@ -282,5 +228,3 @@ class Valve(Part, Intake):
         del self._backlogs[backlog.channel.topic]
         self._share(backlog, list(backlog.queues), math.inf)
         backlog.channel.credit = credit
-        if backlog.swarm is not None:
-            backlog.swarm.gather(False)

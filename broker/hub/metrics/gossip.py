@@ -15,7 +15,7 @@ __all__ = ["BAD", "SwarmTotals"]
 
 BAD: Final = ("malformed", "wrong_topic", "bad_signature", "not_allowed", "bad_chain", "stale", "over_rate")
 """Why a batch was not taken, in the extension's words."""
-NOW: Final = ("neighbours", "queued_events", "kept_bytes")
+NOW: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
 """Counters of a swarm that are not totals."""
 
 
@@ -26,6 +26,8 @@ class SwarmTotals:
         self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
         self.left_behind = 0
         """Times a member held an author up until its patience was spent."""
+        self.demoted = self.failed_moves = 0
+        """Members that were moved to the stream for lagging, and topics that were because gossip did not help."""
         self.mismatched = 0
         """Events by stream that are not the ones that batches had named."""
         self.switches = {"gossip": 0, "stream": 0}
@@ -50,7 +52,28 @@ class SwarmTotals:
         """What Prometheus sees."""
         swarms = list(swarms)
         sums = self._sums(swarms)
-        yield GaugeMetricFamily("broker_swarms", "Topics that travel by gossip.", value=len(swarms))
+        standby = sum(swarm.overlay.mode == "standby" for swarm in swarms)
+        yield GaugeMetricFamily("broker_swarms", "Topics that travel by gossip.", value=len(swarms) - standby)
+        yield GaugeMetricFamily("broker_swarms_standby", "Swarms that are kept ready for a burst.", value=standby)
+        yield CounterMetricFamily(
+            "broker_swarm_demotions", "Members that lagged and were moved to the stream.", value=self.demoted
+        )
+        yield CounterMetricFamily(
+            "broker_carrier_failed_moves",
+            "Topics that went back to streams because gossip did not help.",
+            value=self.failed_moves,
+        )
+        yield _directions("broker_swarm_chunks", "Valid chunks of large events.", sums, "chunks")
+        yield CounterMetricFamily(
+            "broker_swarm_chunks_dropped",
+            "Chunks of events that stayed incomplete, found no room or did not match their hash.",
+            value=sums.get("chunks_dropped", 0),
+        )
+        yield CounterMetricFamily(
+            "broker_swarm_unsent",
+            "Gossip messages dropped because a neighbour's queue was full.",
+            value=sums.get("unsent", 0),
+        )
         yield GaugeMetricFamily(
             "broker_swarm_members",
             "Connections in swarms, counted once a topic.",

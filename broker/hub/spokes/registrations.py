@@ -22,14 +22,24 @@ from broker.hub.spokes.dialling import Dialling
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
 from broker.protocol.shortcuts import SHORTCUT
-from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, LASTING, PROTOCOL_VERSION, REALM, CloseCode
+from broker.protocol.wire import (
+    BEGIN,
+    DIRECT,
+    GOSSIP,
+    LASTING,
+    MANAGED_GOSSIP,
+    PROTOCOL_VERSION,
+    REALM,
+    SYNC,
+    CloseCode,
+)
 from broker.transport import Transport
 
 __all__ = ["Registrations"]
 
 log = logging.getLogger("broker.hub")
 
-CAPABILITIES = ("topic.ack", "topic.repair", BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING)
+CAPABILITIES = ("topic.ack", "topic.repair", SYNC, BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING)
 
 
 class Registrations(Part):
@@ -106,7 +116,7 @@ class Registrations(Part):
             operations=self._calls.offered(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, GOSSIP, REALM) if self._swarms.enabled else CAPABILITIES,
+            capabilities=(*CAPABILITIES, GOSSIP, MANAGED_GOSSIP, REALM) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
             addrs=tuple(endpoint.addrs())[:MAX_ADDRS],
             relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],

@@ -116,6 +116,10 @@ class Backlog(Readers):
                 return
         super()._repair(peer, topic, author, epoch, first, last)
 
+    def _owes_repairs(self, peer: int) -> bool:
+        turns = self._errands[peer].turns if peer in self._errands else ()
+        return super()._owes_repairs(peer) or any(isinstance(turn, _Hole) for turn in turns)
+
     def drained(self, peer: int) -> None:
         super().drained(peer)
         if (errands := self._errands.get(peer)) is not None:
@@ -147,6 +151,7 @@ class Backlog(Readers):
                 self._seek(errands, peer, topic, channel)
             elif topic and (cursor := channel.ring.past(peer)) and channel.leftover[peer] is None:
                 self._read(errands, peer, topic, channel, cursor)
+        self._answer_sync(peer)
 
     def _topic(self, channel: Channel, peer: int) -> KeptTopic | None:
         """None if it has ended, or the peer has paused it: then it asks again when it goes on."""

@@ -64,6 +64,9 @@ class Intake:
     def served(self) -> None:
         """Somebody has asked for a repair."""
 
+    def repaired(self, peer: int, size: int) -> None:
+        """A subscriber was sent so many bytes as a repair."""
+
     def merged(self) -> None:
         """The answer was there, since somebody had asked for the same."""
 
@@ -91,6 +94,7 @@ class Channel:
         "pending",
         "published",
         "ring",
+        "swarm_first",
         "topic",
         "unacked",
         "withheld",
@@ -122,6 +126,8 @@ class Channel:
         self.line: Line | None = None
         self.by_gossip: set[int] = set()
         """Subscribers that hear the swarm: the group leaves them out."""
+        self.swarm_first = False
+        """The hub's uplink serves the swarm: lagging subscribers and repairs wait (`Readers.hold_back`)."""
         self.withheld = False
         """Gossip is full: no acknowledgements until it has room."""
 

@@ -17,7 +17,7 @@ from broker.hub.sessions import MAX_ABOUT, Sessions
 from broker.hub.topics.channel import Intake
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
-from broker.protocol.messages import Pause, Progress, Question, Resume, Subscribe, Unsubscribe
+from broker.protocol.messages import Pause, Progress, Question, Resume, Subscribe, Sync, Unsubscribe
 from broker.protocol.topics.keeping import ttl_of
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
 from broker.protocol.topics.sequence import parse_since
@@ -64,6 +64,7 @@ class TopicMessages(Part):
             "topic.resume": self.resume,
             "topic.repair": self.repair,
             "topic.head": self.head,
+            "topic.sync": self.sync,
         }
 
     def settle(self, now: float) -> None:
@@ -207,6 +208,10 @@ class TopicMessages(Part):
             self.topics.readers.repair(session.peer, *hole)
         else:
             self._sessions.deny(session, "subscribe", hole.topic)
+
+    def sync(self, session: Session, detail: Any) -> None:
+        Sync.read(detail)
+        self.topics.readers.sync(session.peer)
 
     def head(self, session: Session, detail: Any) -> None:
         said = Progress.read(detail)

@@ -13,6 +13,7 @@ from broker import _gossip_ext as ext
 from broker.clock import Clock
 from broker.hub.topics.channel import Channel, Feed, Found, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import FanOut
+from broker.protocol.messages import Sync
 from broker.protocol.topics.cursor import Batch
 from broker.protocol.topics.names import Subscriptions
 from broker.protocol.topics.positions import Beginning
@@ -26,7 +27,7 @@ FEED_EVENTS, FEED_BYTES = 512, 262_144
 MAX_PACKED = 16
 """Feeds that are kept framed: 4 MiB, or as many frames if those are larger. They go when nobody is behind any more."""
 
-MAX_REPAIRS_WAITING = 256
+MAX_REPAIRS_WAITING = 512
 """Repairs of one peer that wait for room in its queue."""
 
 MAX_WORDS_WAITING = 1_000
@@ -64,6 +65,8 @@ class Readers:
         """Topics that have something for a peer."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
         """Repairs that a peer asked for and whose answer its queue did not take yet."""
+        self._syncs: set[int] = set()
+        """Peers whose ``topic.sync`` is answered when their repairs are."""
         self._words: dict[int, deque[list[bytes]]] = {}
         """What a peer is told of sequences when its queue has room."""
         self._answers: dict[tuple[Channel, str, str, int, int], tuple[float, _Answer]] = {}
@@ -79,14 +82,45 @@ class Readers:
 
     def fell_behind(self, channel: Channel, peers: Sequence[int], index: int) -> None:
         """Members whose queue was full become readers, from the first event that they did not get."""
-        now = self._clock.monotonic()
-        options = self._subscriptions.match(channel.topic)
-        for peer in peers:
-            if peer in options:
-                self._slow(peer)
-                channel.ring.lag(peer, index, options[peer], now)
-                self.add(channel, peer)
-                self._hungry.setdefault(peer, set()).add(channel.topic)
+        for peer in self._lag(channel, peers, index):
+            self._slow(peer)
+
+    def _lag(self, channel: Channel, peers: Sequence[int], index: int) -> list[int]:
+        """Makes readers of those peers that subscribe, and returns them."""
+        now, options = self._clock.monotonic(), self._subscriptions.match(channel.topic)
+        readers = [peer for peer in peers if peer in options]
+        for peer in readers:
+            channel.ring.lag(peer, index, options[peer], now)
+            self.add(channel, peer)
+            self._hungry.setdefault(peer, set()).add(channel.topic)
+        return readers
+
+    def hold_back(self, channel: Channel) -> None:
+        """Sends no events of a topic by stream until `let_go`, so that its swarm has the hub's uplink."""
+        self._fan_out.flush(channel)
+        channel.swarm_first = True
+        for peer in self._lag(channel, channel.group.members(), channel.ring.next_index):
+            channel.group.remove(peer)
+
+    def let_go(self, channel: Channel) -> None:
+        """Ends `hold_back`: the streams are served, and then the repairs."""
+        channel.swarm_first = False
+        self.feed_all(channel)
+        for peer in list(self._repairs):
+            self.drained(peer)
+
+    def sync(self, peer: int) -> None:
+        """Answers ``topic.sync`` behind the events that a peer was sent, as soon as its repairs are answered."""
+        self._syncs.add(peer)
+        self._answer_sync(peer)
+
+    def _answer_sync(self, peer: int) -> None:
+        if peer in self._syncs and not self._owes_repairs(peer):
+            self._syncs.remove(peer)
+            self.tell_in_turn(peer, [Sync().frame()])
+
+    def _owes_repairs(self, peer: int) -> bool:
+        return peer in self._repairs
 
     def drained(self, peer: int) -> None:
         """A connection has room again: it hears what waited, its repairs are answered and its readers fed."""
@@ -94,6 +128,7 @@ class Readers:
             self.tell_in_turn(peer, frames)
         for repair in self._repairs.pop(peer, ()):
             self._repair(peer, *repair)
+        self._answer_sync(peer)
         for topic in list(self._hungry.get(peer, ())):
             channel = self._fan_out.channels.get(topic)
             if channel is None or not self.feed(channel, peer):
@@ -111,7 +146,7 @@ class Readers:
     def feed(self, channel: Channel, peer: int) -> bool:
         """Hands a reader what it has not read, until its queue is full or it has caught up. False: no reader any
         more."""
-        if peer in channel.paused or peer not in channel.leftover:
+        if peer in channel.paused or channel.swarm_first or peer not in channel.leftover:
             return peer in channel.leftover
         self._fan_out.flush(channel)
         ring, now = channel.ring, self._clock.monotonic()
@@ -266,7 +301,7 @@ class Readers:
             (frames, missing, following), told = self._answer(channel, author, epoch, first, last)
             if not told:
                 return
-            if not self.tell(peer, told):
+            if channel.swarm_first or not self.tell(peer, told):
                 # Its queue is full: answered when it has room. What overflows here is asked for again.
                 waiting = self._repairs.setdefault(peer, deque(maxlen=MAX_REPAIRS_WAITING))
                 if len(waiting) == MAX_REPAIRS_WAITING:
@@ -276,6 +311,7 @@ class Readers:
             if not frames and not missing:
                 return
             self._count_read(channel, len(frames))
+            channel.intake.repaired(peer, sum(map(len, frames)))
             lost = sum(b - a + 1 for a, b in missing)
             channel.counters.lost += lost
             self._dropped(peer, lost)
@@ -338,6 +374,7 @@ class Readers:
         self.marked.pop(peer, None)
         self._repairs.pop(peer, None)
         self._words.pop(peer, None)
+        self._syncs.discard(peer)
         for channel in list(self.channels):
             if peer in channel.leftover:
                 self.leave(channel, peer)

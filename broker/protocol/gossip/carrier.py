@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
+from broker.protocol.messages import Mode
+
 __all__ = ["LEAST_COST", "LEAST_SUBSCRIBERS", "Budget", "Carrier", "Choice", "Load", "weigh"]
 
 Choice = Literal["auto", "stream", "gossip"]
@@ -55,22 +57,37 @@ class Load:
 class Carrier:
     """One topic's. ``choice`` is the config's; ``gossip`` what it is now; ``switches`` only grows."""
 
-    __slots__ = ("_budget", "_cheap_since", "_pins", "_shared", "choice", "gossip", "switches")
+    __slots__ = ("_asked", "_budget", "_cheap_since", "_configured", "_pins", "_shared", "choice", "gossip", "switches")
 
     def __init__(self, choice: Choice, budget: Budget) -> None:
         self.choice: Choice = choice
-        self._budget = budget
+        self._budget = self._configured = budget
         self.gossip = choice == "gossip"
         self.switches = 0
         self._cheap_since: float | None = None
         self._pins: set[int] = set()
         self._shared: set[int] = set()
+        self._asked = False
+
+    @property
+    def mode(self) -> Mode:
+        """What the topic's swarm carries. Publishers are members where the config, a program or another hub has asked
+        for gossip; where ``auto`` has chosen it they send one copy, to the hub."""
+        if not self.gossip:
+            return "standby"
+        return "gossip" if self._asked or self.choice == "gossip" else "hub"
+
+    @property
+    def narrowed(self) -> bool:
+        """Whether the topic was moved because of the hub's uplink (`narrow`)."""
+        return self._budget is not self._configured
 
     def pin(self, peer: int) -> bool:
         """A spoke asks for gossip on this topic. False: the config says stream."""
         if self.choice == "stream":
             return False
         self._pins.add(peer)
+        self._asked = True
         self._become(True)
         return True
 
@@ -79,10 +96,12 @@ class Carrier:
         self._pins.discard(peer)
         self._shared.discard(peer)
 
-    def share(self, peer: int) -> None:
+    def share(self, peer: int | None) -> None:
         """Another hub of the realm has the topic too: while it is here there is a swarm, whatever the config says of
-        spokes."""
-        self._shared.add(peer)
+        spokes. None: no other hub is connected just now."""
+        if peer is not None:
+            self._shared.add(peer)
+        self._asked = True
         self._become(True)
 
     def found(self) -> None:
@@ -92,8 +111,12 @@ class Carrier:
 
     def narrow(self, width: float) -> None:
         """Its streams have filled a line of so many bytes a second: it is by gossip until they would fit."""
-        self._budget = replace(self._budget, uplink_bytes=min(width, self._budget.uplink_bytes))
+        self._budget = replace(self._configured, uplink_bytes=min(width, self._configured.uplink_bytes))
         self.found()
+
+    def move_back(self) -> None:
+        """Gossip has not helped: the topic goes by stream again."""
+        self._become(False)
 
     def give_up(self) -> None:
         """No swarm can carry it: from now on it goes by stream, whatever it costs and whoever asks."""
@@ -124,6 +147,7 @@ class Carrier:
         if gossip == self.gossip:
             return False
         self.gossip, self._cheap_since = gossip, None
+        self._asked &= gossip
         self.switches += 1
         return True
 

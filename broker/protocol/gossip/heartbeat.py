@@ -13,6 +13,8 @@ __all__ = ["BEAT", "LEAST", "HeadSchedule", "Heartbeat"]
 
 BEAT: Final = 2.0
 """Seconds: a spoke that hears nothing for five asks for fresh bootstrap."""
+LINGER: Final = 2.5 * BEAT
+"""Seconds for which heartbeats go on after a change, so that the tree has settled when the swarm falls quiet."""
 LEAST: Final = 0.05
 """Seconds while few spokes settle, and the grid on which all of them are sent: many swarms of one hub beat at once."""
 SETTLING: Final = 0.25
@@ -28,22 +30,32 @@ THEN: Final = 10.0
 
 
 class Heartbeat:
-    """The hub's, in one swarm: now and then, and more often while spokes wait to hear it."""
+    """The hub's, in one swarm: often while spokes wait to hear it, now and then while it is needed, and else never."""
 
-    __slots__ = ("due",)
+    __slots__ = ("_next", "_until")
 
     def __init__(self) -> None:
-        self.due = 0.0
+        self._next = self._until = 0.0
+
+    @property
+    def due(self) -> float | None:
+        """When the next one is due; None in a quiet swarm."""
+        return self._next if self._next <= self._until else None
+
+    def needed(self, now: float) -> None:
+        """The members have changed, or one of them depends on heartbeats: they go on for `LINGER`."""
+        self._next, self._until = max(self._next, now) if self.due is None else self._next, now + LINGER
 
     def told(self, now: float, members: int) -> None:
         """A spoke was told of the swarm."""
-        self.due = min(self.due, _settling(now, members))
+        self.needed(now)
+        self._next = min(self._next, _settling(now, members))
 
     def tick(self, now: float, members: int, *, settling: bool) -> bool:
         """Whether to send it now. ``settling``: somebody waits for the next."""
-        if now < self.due:
+        if self.due is None or now < self._next:
             return False
-        self.due = _settling(now, members) if settling else now + BEAT
+        self._next = _settling(now, members) if settling else now + BEAT
         return True
 
 
@@ -54,7 +66,7 @@ def _settling(now: float, members: int) -> float:
 
 class HeadSchedule:
     """When an author tells its newest number, since a last event that was lost is seen by nothing else: soon, then
-    ever more rarely, for as long as it keeps the publication."""
+    ever more rarely, until the hub has acknowledged all and watches the members itself."""
 
     __slots__ = ("_told", "due")
 
@@ -66,6 +78,10 @@ class HeadSchedule:
     def published(self, now: float) -> None:
         """The newest number is another one."""
         self._told, self.due = 0, now + FIRST[0]
+
+    def stop(self) -> None:
+        """Nothing more is to be told until the next event."""
+        self.due = None
 
     def tick(self, now: float) -> bool:
         """Whether to tell it now."""

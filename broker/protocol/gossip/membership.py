@@ -13,6 +13,9 @@ Rules:
    and peers heard of before are the bootstrap.
 6. Who hears the swarm and is told of it again (other authors, say) joins no more peers: each join moves the neighbours
    of others, and what is sent meanwhile comes late. A hub that was away is joined, since nobody is its neighbour.
+7. A hub that names a `Told.mode` watches its members' progress, and sends no heartbeats in an idle swarm: silence means
+   nothing then. Unless such a hub is among the bootstrap, only other spokes count as neighbours.
+8. A spoke that is told to stay in reserve leaves the swarm, and joins it only while the hub is away.
 
 Not here: the wire, addresses, what is sent in a swarm, and clocks. ``jitter`` draws from 0 to 1.
 """
@@ -20,8 +23,10 @@ Not here: the wire, addresses, what is sent in a swarm, and clocks. ``jitter`` d
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
+
+from broker.protocol.messages import Mode
 
 __all__ = [
     "Beat",
@@ -74,6 +79,8 @@ class Told:
     generation: int
     bootstrap: tuple[str, ...]
     hubs: tuple[str, ...]
+    mode: Mode | None = None
+    reserve: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +178,8 @@ class TellHub:
     neighbours: int
     want: bool = False
     lagged: bool = False
+    linked: bool = False
+    pin: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,12 +193,15 @@ Effect = Join | JoinPeers | Leave | TellHub | Subscribe
 class _Swarm:
     """One generation."""
 
-    __slots__ = ("alone_since", "beat_at", "beats", "bootstrap", "generation", "heard_at", "hubs", "id", "neighbours",
-                 "since")  # fmt: skip
+    __slots__ = ("alone_since", "beat_at", "beats", "bootstrap", "generation", "heard_at", "hubs", "id", "managed",
+                 "needs_spoke", "neighbours", "since")  # fmt: skip
 
     def __init__(self, told: Told, now: float) -> None:
         self.id, self.generation = told.id, told.generation
-        self.bootstrap, self.hubs = told.bootstrap, told.hubs
+        self.bootstrap: tuple[str, ...] = ()
+        self.hubs = told.hubs
+        self.managed = self.needs_spoke = False
+        """Whether the hub watches its members, and whether it alone is no neighbour that counts (rule 7)."""
         self.neighbours: dict[str, None] = {}
         self.since = now
         self.alone_since: float | None = now
@@ -197,11 +209,22 @@ class _Swarm:
         self.beat_at = now
         self.beats = 0
         """Heartbeats since the last neighbour came."""
+        self.learn(told, now)
+
+    @property
+    def linked(self) -> bool:
+        """Whether a neighbour is another spoke."""
+        return any(node_id not in self.hubs for node_id in self.neighbours)
+
+    @property
+    def alone(self) -> bool:
+        """Whether it has no neighbour that counts."""
+        return not (self.linked if self.needs_spoke else self.neighbours)
 
     def hears(self, *, hub: bool) -> bool:
         """``hub``: whether it is there to send heartbeats."""
         heard = self.beats >= SETTLED if hub else self.heard_at is not None
-        return bool(self.neighbours) and heard
+        return heard and not self.alone
 
     def beat(self, now: float) -> None:
         self.beat_at = now
@@ -210,25 +233,34 @@ class _Swarm:
     def meet(self, node_id: str, up: bool, now: float) -> None:
         if up:
             self.neighbours[node_id] = None
-            self.alone_since = None
             if now < self.since + RESTLESS:
                 self.beats = 0
             others = [peer for peer in self.bootstrap if peer != node_id]
             self.bootstrap = (*others, node_id)[-REMEMBERED:]
-        elif node_id in self.neighbours:
-            del self.neighbours[node_id]
-            if not self.neighbours:
-                self.alone_since = now
+        else:
+            self.neighbours.pop(node_id, None)
+        self._note_alone(now)
 
-    def learn(self, told: Told) -> None:
+    def learn(self, told: Told, now: float) -> None:
         fresh = [peer for peer in told.bootstrap if peer not in self.bootstrap]
         self.bootstrap, self.hubs = (*self.bootstrap, *fresh)[-REMEMBERED:], told.hubs
+        self.managed = told.mode is not None
+        self.needs_spoke = self.managed and not any(peer in told.hubs for peer in told.bootstrap)
+        self._note_alone(now)
 
-    def lost_at(self) -> float:
+    def _note_alone(self, now: float) -> None:
+        if not self.alone:
+            self.alone_since = None
+        elif self.alone_since is None:
+            self.alone_since = now
+
+    def lost_at(self) -> float | None:
         """When it counts as not heard any more, if nothing happens."""
-        heard = self.since if self.heard_at is None else self.heard_at
-        silent = min(heard + SILENT, self.beat_at + UNBEATEN)
-        return silent if self.alone_since is None else min(silent, self.alone_since + ALONE)
+        dues = [] if self.alone_since is None else [self.alone_since + ALONE]
+        if not self.managed:
+            heard = self.since if self.heard_at is None else self.heard_at
+            dues += [heard + SILENT, self.beat_at + UNBEATEN]
+        return min(dues, default=None)
 
 
 class Membership:
@@ -247,13 +279,21 @@ class Membership:
         """The hub was told that the swarm is heard, and it is."""
         self.wanted = False
         """A program asked for a swarm."""
+        self.mode: Mode | None = None
+        """What the hub last said that the swarm carries."""
+        self._reserve: Told | None = None
 
     # -- what is known
 
     @property
     def idle(self) -> bool:
         """Nothing is left to do: the machine can be thrown away."""
-        return self._now is None and not self.wanted
+        return self._now is None and not self.wanted and self._reserve is None
+
+    @property
+    def in_reserve(self) -> bool:
+        """Whether the hub has told this spoke to stay on the stream."""
+        return self._reserve is not None
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -268,13 +308,18 @@ class Membership:
     def neighbours(self) -> int:
         return len(self._now.neighbours) if self._now is not None else 0
 
+    @property
+    def _asks(self) -> bool:
+        """Whether the hub is asked for bootstrap from time to time."""
+        return not self.joined and self._reserve is None and (self._now is not None or self.wanted)
+
     def next_due(self) -> float | None:
         """When a `Tick` has something to do."""
         if self._up:
             dues = [self._next.since + MOVE] if self._next is not None else []
             if self.joined and self._now is not None:
-                dues.append(self._now.lost_at())
-            elif self._now is not None or self.wanted:
+                dues += [] if (lost_at := self._now.lost_at()) is None else [lost_at]
+            elif self._asks:
                 dues.append(self._ask_at)
             return min(dues, default=None)
         if self._now is None or self._now.alone_since is None:
@@ -305,8 +350,7 @@ class Membership:
             case HubUp():
                 return self._hub_up(now)
             case HubDown():
-                self._up = False
-                return []
+                return self._hub_down(now)
             case Tick():
                 return self._tick(now)
 
@@ -327,10 +371,17 @@ class Membership:
         return [self._tell(lagged=True)]
 
     def _neighbour(self, id: str, node_id: str, up: bool, now: float) -> list[Effect]:
+        linked = self._linked
         for swarm in (self._now, self._next):
             if swarm is not None and swarm.id == id:
                 swarm.meet(node_id, up, now)
-        return self._look(now)
+        return self._look(now) or ([self._tell()] if self._up and self._linked and not linked else [])
+
+    @property
+    def _linked(self) -> bool:
+        """Whether the newest generation has another spoke as a neighbour, for a hub that wants to know."""
+        swarm = self._next or self._now
+        return swarm is not None and swarm.managed and swarm.linked
 
     def _look(self, now: float) -> list[Effect]:
         """Whether a swarm is heard now that was not."""
@@ -349,16 +400,20 @@ class Membership:
         return [self._tell()] if self._up else []
 
     def _tell(self, *, want: bool = False, lagged: bool = False) -> TellHub:
-        generation = self._now.generation if self._now is not None else 0
-        return TellHub(generation, self.joined, self.neighbours, want, lagged)
+        swarm = self._now or self._reserve
+        generation, pin = 0 if swarm is None else swarm.generation, self.wanted and self.mode is not None
+        return TellHub(generation, self.joined, self.neighbours, want, lagged, self._linked, pin)
 
     def _told(self, told: Told, now: float) -> list[Effect]:
-        returned, self._returned = self._returned, False
+        returned, self._returned = self._returned and told.mode is None, False  # a managing hub joins by itself
+        self.mode, self._reserve = told.mode, told if told.reserve else None
+        if told.reserve:
+            return self._drop_swarms()
         for swarm in (self._now, self._next):
             if swarm is not None and swarm.id == told.id:
-                swarm.learn(told)
+                swarm.learn(told, now)
                 swarm.generation = told.generation
-                there = self.joined and swarm is self._now and bool(swarm.neighbours) and not returned
+                there = self.joined and swarm is self._now and not swarm.alone and not returned
                 peers: list[Effect] = [] if there else [JoinPeers(told.id, told.bootstrap)]
                 return peers + self._stay(swarm)
         found: list[Effect] = []
@@ -379,17 +434,23 @@ class Membership:
             return [Leave(other.id)]
         return []
 
+    def _drop_swarms(self) -> list[Effect]:
+        """Leaves every generation; the stream goes on where the swarm ended."""
+        again: list[Effect] = [Subscribe()] if self.joined and self._up else []
+        left = [Leave(swarm.id) for swarm in (self._now, self._next) if swarm is not None]
+        self.joined, self._now, self._next = False, None, None
+        return [*again, *left]
+
     def _leave(self) -> list[Effect]:
-        was, self.joined = self.joined, False
-        left: list[Effect] = [Leave(swarm.id) for swarm in (self._now, self._next) if swarm is not None]
-        told = self._tell()
-        self._now = self._next = None
-        again: list[Effect] = [Subscribe()] if was else []
-        return [told, *again, *left] if self._up else left
+        told = replace(self._tell(), joined=False, linked=False, pin=False)
+        self.mode = self._reserve = None
+        return [told, *self._drop_swarms()] if self._up else self._drop_swarms()
 
     def _want(self, now: float) -> list[Effect]:
         self.wanted = True
-        if not self._up or self.joined or now < self._ask_at:
+        if self._up and self.mode in ("hub", "standby"):
+            return [self._tell(want=not self.joined)]
+        if not self._up or not self._asks or now < self._ask_at:
             return []
         return self._ask(now)
 
@@ -400,11 +461,20 @@ class Membership:
     def _ask_later(self, now: float) -> None:
         self._ask_at = now + ASK_EVERY * (1.0 + self._jitter() / 2)
 
+    def _hub_down(self, now: float) -> list[Effect]:
+        self._up = False
+        reserve, self._reserve = self._reserve, None
+        if reserve is None or reserve.mode == "standby":
+            return []
+        self._now = _Swarm(reserve, now)
+        self._ask_later(now)
+        return [Join(reserve.id, reserve.bootstrap)]
+
     def _hub_up(self, now: float) -> list[Effect]:
         self._up = self._returned = True
         if self._now is None:
             return self._ask(now) if self.wanted else []
-        self.joined = self.joined and bool(self._now.neighbours)
+        self.joined = self.joined and not self._now.alone
         if not self.joined:
             return self._ask(now)
         self._now.beat_at, self._now.heard_at = now, now  # it was not there to be heard
@@ -417,9 +487,10 @@ class Membership:
             assert self._now is not None
             old, self._now, self._next = self._now, self._next, None
             return [*self._deaf(now), Leave(old.id)]
-        if self.joined and self._now is not None and now >= self._now.lost_at():
+        lost_at = self._now.lost_at() if self.joined and self._now is not None else None
+        if lost_at is not None and now >= lost_at:
             return self._deaf(now)
-        if not self.joined and (self._now is not None or self.wanted) and now >= self._ask_at:
+        if self._asks and now >= self._ask_at:
             return self._ask(now)
         return []
 

@@ -1,13 +1,18 @@
 """A hub's machine for the swarm of one topic: who belongs to it, who hears it, and so whom the stream leaves out.
 
 Rules:
-1. A spoke is told of the swarm (`Tell`) when it is admitted, when the generation rises, when the lists change, and when
-   it wants fresh bootstrap. It is told of the hub first, then of `BOOTSTRAP` that are joined, of the freshest by lot.
+1. A spoke is told of the swarm (`Tell`) when it is admitted, when the generation rises, when the lists or the mode
+   change, and when it wants fresh bootstrap. It is told of `BOOTSTRAP` other spokes, by preference of joined ones. It
+   is told of the hub too while the swarm is `SMALL`, or if it is of a released version. Without the hub among its
+   bootstrap it joins only by way of another spoke, so that the hub's few neighbours are spokes that can forward.
 2. A spoke that says it hears the present generation goes on by stream for `OVERLAP` and is then taken out (`TakeOut`):
    what is under way on one of the two is on the other too. It is put back the moment it says that it does not hear it.
 3. A ban raises the generation. Those taken out stay so while they move, for `MOVE` at most; who has not said by then
    that it hears the new one is put back. The hub is in both generations meanwhile.
 4. When the topic goes back to streams (`Ended`) everybody is told to leave, and put back when it has, or after `MOVE`.
+5. A spoke that does not join in `ATTEMPTS`, or that lags (`Lagged`), is *in reserve*: the stream feeds it, and it joins
+   only while it has no hub. It is invited again after a `BACKOFF` that grows. A spoke that only publishes is in reserve
+   unless the mode is "gossip". In the mode "standby" nobody is taken out.
 
 So a spoke that is taken out hears this generation, or heard the one before a moment ago; every other is fed by stream.
 Peers are connections; a NodeId may have several. Not here: ids and secrets, sending, and what is published.
@@ -17,7 +22,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
+
+from broker.protocol.messages import Mode
 
 __all__ = [
     "Admit",
@@ -31,7 +38,10 @@ __all__ = [
     "Finished",
     "Gone",
     "Joined",
+    "Lagged",
     "Leave",
+    "Linked",
+    "ModeChanged",
     "NotJoined",
     "Overlay",
     "PutBack",
@@ -56,17 +66,49 @@ SETTLES: Final = 10.0
 """Seconds in which a spoke that was told of the swarm comes to hear it, if it can."""
 WANT_INTERVAL: Final = 1.0
 """Seconds between answers to one spoke that wants bootstrap: it asks every two, and may not make the hub a mill."""
+SMALL: Final = 5
+"""Spokes that can all be the hub's neighbours: the size of iroh-gossip's active view."""
+ATTEMPTS: Final = 3
+"""Invitations in a row before a spoke is in reserve for the first time; later it gets one."""
+ATTEMPT: Final = 3.0
+"""Seconds after an invitation in which a spoke is taken to be looking for neighbours."""
+BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
+"""Seconds in reserve. A slow member begins with the second. One that has stayed for the last begins anew."""
 KNEW: Final = 20_000
 """NodeIds remembered as knowing this generation's id. Beyond it everybody counts as knowing it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """This connection may hear the topic, and can gossip. ``reads``: it subscribes; else it only publishes."""
+    """This connection may hear the topic, and can gossip. ``reads``: it subscribes; else it only publishes.
+    ``kind``: a spoke without the capability ``gossip/2``, one with it, or another hub."""
 
     peer: int
     node_id: str
     reads: bool
+    kind: Literal["released", "spoke", "hub"] = "released"
+
+
+@dataclass(frozen=True, slots=True)
+class Linked:
+    """A spoke says that it has a neighbour that is no hub."""
+
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lagged:
+    """A member is ``slow``, or receives nothing (progress.py)."""
+
+    peer: int
+    slow: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ModeChanged:
+    """The swarm carries something else from now on."""
+
+    mode: Mode
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,15 +173,31 @@ class Tick:
     """Time has passed."""
 
 
-Event = Admit | Joined | NotJoined | Wanted | Revoke | Gone | Banned | Changed | Ended | Tick
+Event = (
+    Admit
+    | Joined
+    | NotJoined
+    | Linked
+    | Lagged
+    | Wanted
+    | Revoke
+    | Gone
+    | Banned
+    | Changed
+    | ModeChanged
+    | Ended
+    | Tick
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """``topic.swarm`` with the present id, to be joined by way of ``bootstrap`` (NodeIds)."""
+    """``topic.swarm`` with the present id, to be joined by way of ``bootstrap`` (NodeIds); if ``reserve``,
+    only while the spoke has no hub."""
 
     peer: int
     bootstrap: tuple[str, ...]
+    reserve: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,10 +244,19 @@ Effect = Tell | Dismiss | TakeOut | PutBack | Enter | Leave | Finished
 
 
 class _Member:
-    __slots__ = ("answer_at", "answered", "heard", "joined", "node_id", "out", "out_at", "reads", "settles_until")
+    __slots__ = ("answer_at", "answered", "attempts", "by_hub", "heard", "joined", "kind", "linked", "node_id", "out",
+                 "out_at", "reads", "retry_at", "settles_until", "strikes")  # fmt: skip
 
-    def __init__(self, node_id: str, reads: bool) -> None:
-        self.node_id, self.reads = node_id, reads
+    def __init__(self, admit: Admit) -> None:
+        self.node_id, self.reads, self.kind = admit.node_id, admit.reads, admit.kind
+        self.linked = False
+        """Whether it has said that it has a neighbour that is no hub."""
+        self.by_hub = False
+        """Whether the hub was among its last bootstrap."""
+        self.attempts = self.strikes = 0
+        """Invitations in vain since it last joined or was in reserve, and times that it was in reserve."""
+        self.retry_at: float | None = None
+        """When it is invited again, while it is in reserve for failing or lagging."""
         self.joined = 0
         """The generation that it says it hears; 0: none."""
         self.heard = 0.0
@@ -209,8 +276,15 @@ class Overlay:
     generation is from before this machine, and who knew it is not known."""
 
     def __init__(
-        self, hub: str, generation: int, choose: Callable[[Sequence[str], int], list[str]], *, unsure: bool = False
+        self,
+        hub: str,
+        generation: int,
+        choose: Callable[[Sequence[str], int], list[str]],
+        *,
+        unsure: bool = False,
+        mode: Mode = "gossip",
     ) -> None:
+        self.mode: Mode = mode
         self._hub, self._choose = hub, choose
         self.generation = generation
         self.entered: list[int] = []
@@ -250,15 +324,30 @@ class Overlay:
         """Whether anybody hears a swarm of this topic: else what is put into it is in the way of heartbeats."""
         return any(one.joined or one.out for one in self._members.values())
 
+    def kind(self, peer: int) -> str | None:
+        """The `Admit.kind` of a member; None for any other peer."""
+        return None if (member := self._members.get(peer)) is None else member.kind
+
+    def contacts(self) -> list[int]:
+        """The members that the hub should have a neighbour among: those that forward to other spokes, if any do."""
+        return [peer for peer, one in self._members.items() if one.linked] or self.joined()
+
     @property
-    def gathered(self) -> bool:
-        """Whether all who were invited hear it, and the stream feeds none of them."""
-        return not self.ending and all(one.out if one.reads else one.joined for one in self._members.values())
+    def has_released(self) -> bool:
+        """Whether a spoke of a released version has joined. It leaves again unless it hears heartbeats."""
+        return any(one.kind == "released" and one.joined for one in self._members.values())
+
+    def forming(self, now: float) -> bool:
+        """Whether a subscriber that was invited a moment ago may yet join."""
+        waiting = (one for one in self._members.values() if one.reads and not one.joined and not one.strikes)
+        return any(one.settles_until is not None and now < one.settles_until for one in waiting)
 
     def settles(self, now: float) -> bool:
-        """Whether somebody who was told a moment ago waits for heartbeats."""
-        waiting = (one.settles_until for one in self._members.values() if one.joined != self.generation)
-        return any(until is not None and now < until for until in waiting)
+        """Whether somebody who was told a moment ago, and can hear them, waits for heartbeats."""
+        waiting = (
+            one for one in self._members.values() if one.joined != self.generation and (one.linked or one.by_hub)
+        )
+        return any(one.settles_until is not None and now < one.settles_until for one in waiting)
 
     @property
     def readers(self) -> int:
@@ -267,7 +356,9 @@ class Overlay:
 
     def next_due(self) -> float | None:
         """When a `Tick` has something to do."""
-        dues = [at for one in self._members.values() for at in (one.out_at, one.answer_at) if at is not None]
+        dues = [
+            at for one in self._members.values() for at in (one.out_at, one.answer_at, one.retry_at) if at is not None
+        ]
         if self._moved_at is not None:
             dues.append(self._moved_at)
         return min(dues, default=None)
@@ -281,8 +372,16 @@ class Overlay:
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         match event:
-            case Admit(peer, node_id, reads):
-                return self._admit(peer, node_id, reads, now)
+            case Admit():
+                return self.admit([event], now)
+            case Linked(peer):
+                if (member := self._members.get(peer)) is not None and not self._in_reserve(member):
+                    member.linked = True
+                return []
+            case Lagged(peer, slow):
+                return self._suspend(peer, now, slow=slow) if peer in self._members and not self.ending else []
+            case ModeChanged(mode):
+                return self._change_mode(mode, now)
             case Joined(peer, generation):
                 return self._joined(peer, generation, now)
             case NotJoined(peer):
@@ -296,23 +395,30 @@ class Overlay:
             case Banned(node_ids, generation, settled):
                 return self._banned(node_ids, generation, now, settled=settled)
             case Changed():
-                return [] if self.ending else [self._tell(peer, now) for peer in self._members]
+                return [] if self.ending else self._tell_all(list(self._members), now)
             case Ended():
                 return self._end(now)
             case Tick():
                 return self._tick(now)
 
-    def _admit(self, peer: int, node_id: str, reads: bool, now: float) -> list[Effect]:
+    def admit(self, admitted: Sequence[Admit], now: float) -> list[Effect]:
+        """Admits several at once, so that each can be the bootstrap of any other."""
         if self.ending:
             return []
-        if (member := self._members.get(peer)) is not None:
-            if reads and not member.reads:
+        small, new = len(self._members) <= SMALL, list[int]()
+        for admit in admitted:
+            if (member := self._members.get(admit.peer)) is None:
+                self._members[admit.peer] = member = _Member(admit)
+                member.answered = now
+                new.append(admit.peer)
+            elif admit.reads and not member.reads:
+                new += [admit.peer] if self._in_reserve(member) else []
                 member.reads = True
                 if member.joined == self.generation:
                     member.out_at = now + OVERLAP
-            return []
-        self._members[peer] = _Member(node_id, reads)
-        return [self._tell(peer, now)]
+        if small and len(self._members) > SMALL:  # they give up their place beside the hub unless they can forward
+            new += [peer for peer, one in self._members.items() if one.by_hub and one.kind == "spoke"]
+        return self._tell_all(new, now)
 
     def _joined(self, peer: int, generation: int, now: float) -> list[Effect]:
         member = self._members.get(peer)
@@ -322,8 +428,11 @@ class Overlay:
             return [Dismiss(peer)] if self.ending else [self._tell(peer, now)]
         if not self.knew(member.node_id):
             return [self._tell(peer, now)]  # it cannot have learnt of it from us
+        if self._in_reserve(member):
+            return []
         fresh = member.joined != generation
-        member.joined, member.heard = generation, now
+        member.joined, member.heard, member.attempts = generation, now, 0
+        member.linked |= member.kind == "released"
         if member.reads and not member.out and member.out_at is None:
             member.out_at = now + OVERLAP
         return self._moved() if fresh else []
@@ -334,7 +443,7 @@ class Overlay:
             return []
         if member.joined:
             member.settles_until = None
-        member.joined, member.out_at = 0, None
+        member.joined, member.out_at, member.linked = 0, None, False
         found = self._back(peer, member)
         if self.ending:
             del self._members[peer]
@@ -343,12 +452,42 @@ class Overlay:
 
     def _wanted(self, peer: int, now: float) -> list[Effect]:
         member = self._members.get(peer)
-        if member is None or self.ending:
+        if member is None or self.ending or (member.retry_at is not None and member.kind != "spoke"):
             return []
         if now < member.answered + WANT_INTERVAL:
             member.answer_at = member.answered + WANT_INTERVAL
             return []
+        if not self._in_reserve(member):
+            member.attempts += 1
+            if member.attempts >= ATTEMPTS:
+                return self._suspend(peer, now, slow=False)
         return [self._tell(peer, now)]
+
+    def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
+        """Puts a spoke in reserve. One of a released version knows no reserve, and is only left without an answer."""
+        member = self._members[peer]
+        if member.joined and now > member.heard + BACKOFF[-1]:
+            member.strikes = 0
+        member.strikes = min(max(member.strikes, slow) + 1, len(BACKOFF))
+        member.retry_at = now + BACKOFF[member.strikes - 1]
+        member.attempts, member.answer_at = ATTEMPTS - 1, None
+        found = self._not_joined(peer)
+        return [*found, *([self._tell(peer, now)] if member.kind == "spoke" else []), *self._moved()]
+
+    def _change_mode(self, mode: Mode, now: float) -> list[Effect]:
+        was_standby, self.mode = self.mode == "standby", mode
+        found: list[Effect] = []
+        if self.ending:
+            return found
+        for peer, member in self._members.items():
+            if mode == "standby":
+                found += self._back(peer, member)
+            elif was_standby and member.reads and member.joined == self.generation:
+                member.out_at, member.out = None, True
+                found.append(TakeOut(peer))
+            if self._in_reserve(member):
+                member.joined, member.linked = 0, False
+        return found + self._tell_all([peer for peer, one in self._members.items() if one.kind == "spoke"], now)
 
     def _revoke(self, peer: int) -> list[Effect]:
         member = self._members.pop(peer, None)
@@ -373,9 +512,10 @@ class Overlay:
         self._moved_at = now + MOVE
         self.entered.append(generation)
         found.append(Enter(generation))
-        for peer, member in self._members.items():
+        for member in self._members.values():
             member.out_at = member.settles_until = None
-            found.append(self._tell(peer, now))
+            member.answered, member.linked = now, False
+        found += self._tell_all(list(self._members), now)
         while len(self.entered) > 2:
             found.append(Leave(self.entered.pop(0)))
         return [*found, *self._moved()]
@@ -385,36 +525,68 @@ class Overlay:
             return []
         self.ending, self._moved_at = True, now + MOVE
         for member in self._members.values():
-            member.out_at = member.answer_at = None
+            member.out_at = member.answer_at = member.retry_at = None
         return [*(Dismiss(peer) for peer in self._members), *self._finished()]
 
     def _tick(self, now: float) -> list[Effect]:
         found: list[Effect] = []
+        due: list[int] = []
         for peer, member in self._members.items():
             if member.out_at is not None and member.out_at <= now:
-                member.out_at, member.out = None, True
-                found.append(TakeOut(peer))
+                member.out_at, member.out = None, self.mode != "standby"
+                found += [TakeOut(peer)] if member.out else []
+            if member.retry_at is not None and member.retry_at <= now:
+                member.retry_at = member.settles_until = None
+                member.answered = member.answer_at = now
             if member.answer_at is not None and member.answer_at <= now:
-                found.append(self._tell(peer, now))
+                due.append(peer)
+        found += self._tell_all(due, now)
         if self._moved_at is not None and self._moved_at <= now:
             found += self._move_over()
         return found
 
     # -- inside
 
-    def _tell(self, peer: int, now: float) -> Tell:
+    def _in_reserve(self, member: _Member) -> bool:
+        only_publishes = not member.reads and self.mode != "gossip"
+        return member.kind == "spoke" and (member.retry_at is not None or only_publishes)
+
+    def _tell(self, peer: int, now: float) -> Effect:
+        return self._tell_all([peer], now)[0]
+
+    def _tell_all(self, peers: Sequence[int], now: float) -> list[Effect]:
+        pools = self._pools(now) if peers else ()
+        return [self._invitation(peer, pools, now) for peer in peers]
+
+    def _pools(self, now: float) -> tuple[list[str], ...]:
+        """NodeIds to draw a bootstrap from, the best first: the members that joined last, spokes that have found each
+        other, and spokes that are looking for neighbours."""
+        spokes = [one for one in self._members.values() if one.kind != "hub" and not self._in_reserve(one)]
+        joined = [one for one in spokes if one.joined == self.generation and (one.linked or len(self) <= SMALL)]
+        joined.sort(key=lambda one: (-one.heard, one.node_id))
+        linked = [one for one in spokes if one.linked and one.joined != self.generation]
+        looking = [one for one in spokes if one.kind == "spoke" and not one.linked and now < one.answered + ATTEMPT]
+        return tuple(list(dict.fromkeys(one.node_id for one in pool)) for pool in (joined[:FRESH], linked, looking))
+
+    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> Tell:
         member = self._members[peer]
+        reserve = self._in_reserve(member)
         member.answered, member.answer_at = now, None
-        if member.settles_until is None:
+        if reserve:
+            member.settles_until = None
+        elif member.settles_until is None:
             member.settles_until = now + SETTLES
         if len(self._knew) >= KNEW:
             self._all_knew = True
         else:
             self._knew.add(member.node_id)
-        joined = {one.node_id: one.heard for one in self._members.values() if one.joined == self.generation}
-        joined.pop(member.node_id, None)
-        freshest = sorted(joined, key=lambda node_id: (-joined[node_id], node_id))[:FRESH]
-        return Tell(peer, (self._hub, *self._choose(freshest, BOOTSTRAP)))
+        member.by_hub = not reserve and (member.kind != "spoke" or len(self) <= SMALL)
+        count, others = 2 * BOOTSTRAP if reserve else BOOTSTRAP, list[str]()
+        for pool in pools[:1] if member.by_hub else pools:
+            if len(others) < count:
+                drawn = self._choose(pool, count + 1)
+                others += [one for one in drawn if one != member.node_id and one not in others]
+        return Tell(peer, (*([self._hub] if member.by_hub else []), *others[:count]), reserve)
 
     def _back(self, peer: int, member: _Member) -> list[Effect]:
         if not member.out:
@@ -426,7 +598,8 @@ class Overlay:
         """Whether the move to the present generation, or the end, is over before its time."""
         if self.ending:
             return self._finished()
-        if self._moved_at is None or any(one.joined != self.generation for one in self._members.values()):
+        moving = (one for one in self._members.values() if not self._in_reserve(one))
+        if self._moved_at is None or any(one.joined != self.generation for one in moving):
             return []
         return self._move_over()
 

@@ -34,6 +34,7 @@ from broker.protocol.topics.verdict import Repair, Summary, Verdict
 
 __all__ = [
     "MAX_SEQ",
+    "REPAIRS",
     "Origin",
     "Positions",
     "Repair",
@@ -354,6 +355,16 @@ class Sequences(Generic[T]):
                 break
             repairs += (Repair(*key, a, b) for a, b in tracker.ask(now, room, on=on))
         return repairs
+
+    def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
+        """An event is arriving in chunks: it is not asked for before ``due``."""
+        if (tracker := self._open.get((topic, author, epoch))) is not None:
+            tracker.postpone(seq, due)
+
+    def keep_asking(self, topic: str, author: str, epoch: str) -> None:
+        """The holes of a sequence are asked of somebody who is known to answer, so they do not expire now."""
+        if (tracker := self._open.get((topic, author, epoch))) is not None:
+            tracker.keep_asking()
 
     def expire(self, now: float) -> list[T]:
         """Give up holes that were asked for in vain: they are lost. Returns the items that waited for them."""

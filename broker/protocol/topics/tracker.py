@@ -313,6 +313,16 @@ class Tracker:
             if hole.due == COMING:
                 hole.due = now + PATIENT
 
+    def postpone(self, seq: int, due: float) -> None:
+        """An event is arriving in chunks: its hole is not asked for before ``due``."""
+        if (place := self._hole_of(seq)) is not None:
+            self.holes[place].due = max(self.holes[place].due, due)
+
+    def keep_asking(self) -> None:
+        """Whoever is asked is known to answer, however late: no hole is given up for having been asked for."""
+        for hole in self.holes:
+            hole.asks = min(hole.asks, len(WAITS) - 2)
+
     def patient(self, due: float, *, anew: bool) -> None:
         """What is missing is probably on its way. ``anew``: over a new connection, so that questions count anew."""
         for hole in self.holes:

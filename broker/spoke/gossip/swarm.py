@@ -14,6 +14,7 @@ from typing import Final
 from broker import _gossip_ext as ext
 from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import Membership
+from broker.protocol.gossip.progress import report_due
 
 __all__ = ["MAX_SOURCES", "Source", "SwarmTopic"]
 
@@ -43,6 +44,11 @@ class SwarmTopic:
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
         self.was_heard = False
+        """Whether a program that asked for gossip has had its answer: the swarm is heard, or the stream serves it."""
+        self.unreported: dict[tuple[str, str], Source] = {}
+        self.unreported_since = 0.0
+        self.unreported_bytes = 0
+        """What the swarm has brought that the hub has not been told of, since when, and its size."""
 
     def heard(self, author: str, epoch: str, newest: int) -> Source:
         """Up to ``newest`` of a sequence was heard."""
@@ -55,6 +61,12 @@ class SwarmTopic:
         return source
 
     def next_due(self) -> float | None:
-        """When its machine has something to do, or its author's heartbeat is due."""
-        due, head = self.machine.next_due(), self.heads.due
-        return head if due is None else due if head is None else min(due, head)
+        """When its machine has something to do, or its author's heartbeat or a report is due."""
+        return min(
+            [due for due in (self.machine.next_due(), self.heads.due, self.report_due) if due is not None], default=None
+        )
+
+    @property
+    def report_due(self) -> float | None:
+        """When the hub is to be told what the swarm has brought."""
+        return report_due(self.unreported_since, self.unreported_bytes) if self.unreported else None

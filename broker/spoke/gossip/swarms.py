@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,10 +21,11 @@ from broker.events import Event
 from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
 from broker.protocol.gossip import membership as m
 from broker.protocol.gossip.pacing import REPORT
+from broker.protocol.gossip.progress import REPORT_BYTES
 from broker.protocol.gossip.references import Frame, runs
 from broker.protocol.messages import Contact, Invitation, PeerList
 from broker.protocol.topics.names import check_topic, matches
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import MANAGED_GOSSIP, CloseCode
 from broker.spoke.gossip.swarm import Source, SwarmTopic
 from broker.spoke.link.link import Link
 from broker.spoke.part import Complaint, Part, Welcome
@@ -41,8 +42,14 @@ MAX_HEADS: Final = 256
 """Of them, those that a hub is told of after a reconnect: the last that spoke."""
 GAP_PATIENCE: Final = (0.25, 0.5)
 """Seconds before a gap is asked for, drawn once by topic: a swarm brings batches out of order, mends what its tree
-missed in 0.2 s (overlay.rs), and a thousand spokes that miss the same one should not ask at once."""
-NOW: Final = ("neighbours", "queued_events", "kept_bytes")
+missed in 0.2 s, and a thousand spokes that miss the same one should not ask at once."""
+GAP_ROUND_TRIPS: Final = 12
+MAX_GAP_DELAY: Final = 1.2
+"""Round trips to the hub that are added to that, and the most seconds: the swarm waits for ten before it mends its tree
+(gossip_ext/src/wire/tree.rs)."""
+CHUNK_SILENCE: Final = 2.0
+"""Seconds without a chunk after which the rest of a large event is asked for by stream."""
+NOW: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
 """Counters of a swarm that are no totals."""
 HEARD_EVERY: Final = 0.25
 """Seconds between two words to a machine that its swarm is heard: it reckons in seconds, and events come faster."""
@@ -71,6 +78,8 @@ class Swarms(Part):
         self._handles: dict[int, _Handle] = {}
         self._alarm = Alarm(link.clock, self._tick)
         self._counts: Counter[str] = Counter()
+        self._managed = False
+        """Whether the hub, or the last one, has the capability ``gossip/2``."""
         self._stream_only: set[str] = set()
         """Patterns of topics that the program wants by stream alone."""
 
@@ -82,12 +91,14 @@ class Swarms(Part):
     # What the program wants.
 
     async def joined(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
-        """Asks for a swarm of this topic, and returns when it is heard. TopicError when the hub will have none."""
+        """Asks for a swarm of this topic, and returns when it is heard, or when this spoke turns out to be served by
+        stream. TopicError when the hub will have none."""
         check_topic(topic)
         if not self._link.options.gossip:
             raise TopicError(f"{topic}: this spoke does not gossip (SpokeOptions.gossip)", code="NO_SWARM")
         entry = self._open(topic)
-        if entry.machine.joined:
+        if self._is_answered(entry):
+            entry.was_heard = True
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         entry.waiters.append(waiter)
@@ -96,16 +107,39 @@ class Swarms(Part):
                 self._handle(entry, m.Want())
                 await waiter
         except TimeoutError:
+            if entry.swarms and self._link.up:
+                entry.was_heard = True
+                log.info("%s: no member of the swarm was reached in %g s; the topic comes by stream", topic, timeout)
+                return
             self._handle(entry, m.NoSwarm())
-            raise ConnectError(
-                f"{topic}: nobody of its swarm was heard within {timeout:g} s; the hub named "
-                f"{len(entry.swarms) or 'no'} swarm, and {entry.machine.neighbours} neighbours answered: "
-                "is UDP between this machine and the hub open in both directions?"
-            ) from None
+            raise ConnectError(f"{topic}: the hub named no swarm within {timeout:g} s; is it connected?") from None
         finally:
             entry.waiters.remove(waiter)
             if entry.machine.idle:
                 self._forget(entry)
+
+    @staticmethod
+    def _is_answered(entry: SwarmTopic) -> bool:
+        machine = entry.machine
+        return (machine.joined or machine.in_reserve) and machine.mode in (None, "gossip")
+
+    def _wake(self, entry: SwarmTopic) -> None:
+        if self._is_answered(entry):
+            entry.was_heard = True
+            for waiter in entry.waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    def carries(self, topic: str) -> bool:
+        """Whether this spoke receives or publishes a topic by gossip now."""
+        entry = self._topics.get(topic)
+        return self.open(topic) or (entry is not None and entry.machine.joined and entry.machine.mode == "hub")
+
+    def arriving(self) -> Iterator[tuple[str, str, str, int]]:
+        """Topic, author, epoch and number of the large events whose chunks are arriving."""
+        for entry in self._topics.values():
+            for swarm in entry.swarms.values():
+                yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_SILENCE))
 
     def was_heard(self, topic: str) -> bool:
         """Whether a swarm of this topic has been heard since it was joined."""
@@ -133,7 +167,10 @@ class Swarms(Part):
             entry.hubs, entry.authors = said.hubs, None if said.authors is None else frozenset(said.authors)
             for swarm in entry.swarms.values():
                 swarm.allow(hubs=said.hubs, authors=_sorted(entry.authors))
-            self._handle(entry, m.Told(said.id, said.generation, self._learn(said.bootstrap), said.hubs))
+            self._handle(
+                entry, m.Told(said.id, said.generation, self._learn(said.bootstrap), said.hubs, said.mode, said.reserve)
+            )
+            self._wake(entry)
             self._publisher().look(topic)
 
     def _may_follow(self, topic: str) -> bool:
@@ -175,6 +212,8 @@ class Swarms(Part):
 
     def hub_up(self, hub: Welcome) -> None:
         """After the subscriptions were made: the hub hears where we are, and what it may lack."""
+        self._managed = MANAGED_GOSSIP in hub.said.capabilities
+        self._require_direct_paths(self._managed)
         if not self._topics and self._link.options.gossip and self._link.endpoint is not None:
             # Whom it let in before may be banned by now, and the hub tells of peers with the first swarm.
             self._link.endpoint.admit_peers([], full=True, framed=True)
@@ -184,7 +223,13 @@ class Swarms(Part):
                 if author != self._me() and source.newest:
                     self._report(entry, author, epoch, source)
 
+    def _require_direct_paths(self, required: bool) -> None:
+        """While a hub can serve everybody by stream, forwarding through a relay would only cost more."""
+        if self._link.endpoint is not None:
+            self._link.endpoint.gossip_direct_only(required)
+
     def hub_down(self) -> None:
+        self._require_direct_paths(False)
         for entry in list(self._topics.values()):
             self._handle(entry, m.HubDown())
 
@@ -219,7 +264,7 @@ class Swarms(Part):
         if not seq and author in topic.hubs:
             self._handle(topic, m.Beat(handle.id))
             return
-        topic.heard(author, epoch, seq)
+        self._note(topic, author, epoch, seq, 0)
         self._subscriptions.on_swarm_head(topic.name, author, epoch, seq)
         self._heard(handle)
 
@@ -244,9 +289,7 @@ class Swarms(Part):
             self._counts["uninvited"] += 1
             return
         count = batch if isinstance(batch, int) else batch[0] if isinstance(batch, tuple) else len(batch)
-        source = entry.heard(author, epoch, first_seq + count - 1)
-        if source.newest - source.told >= REPORT:
-            self._report(entry, author, epoch, source)
+        self._note(entry, author, epoch, first_seq + count - 1, _size(batch))
         if not self._subscriptions.wants(topic):
             return
         try:
@@ -272,7 +315,9 @@ class Swarms(Part):
 
     def open(self, topic: str) -> bool:
         entry = self._topics.get(topic)
-        return entry is not None and bool(entry.machine.ids) and (entry.authors is None or self._me() in entry.authors)
+        if entry is None or not entry.machine.ids or (entry.authors is not None and self._me() not in entry.authors):
+            return False
+        return entry.machine.mode in (None, "gossip") or (entry.machine.mode == "hub" and not self._link.up)
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
         entry = self._topics[topic]
@@ -292,6 +337,10 @@ class Swarms(Part):
     def message_bytes(self, topic: str) -> int:
         entry = self._topics[topic]
         return min((entry.swarms[id].message_bytes() for id in entry.machine.ids), default=0)
+
+    def max_event_bytes(self, topic: str) -> int:
+        entry = self._topics[topic]
+        return min((entry.swarms[id].max_event_bytes() for id in entry.machine.ids), default=0)
 
     def batches(self, topic: str, author: str, epoch: str, a: int, b: int, most: int) -> list[bytes]:
         """Signed batches that are kept and hold any of ``a..b``."""
@@ -352,6 +401,8 @@ class Swarms(Part):
                     self._told_hub(entry, effect)
                 case m.Subscribe():
                     self._subscriptions.again(entry.name)
+        if not entry.swarms:
+            self._subscriptions.gap_patience.pop(entry.name, None)
         if entry.machine.idle and not entry.waiters:
             self._forget(entry)
         self._mind(entry)
@@ -365,10 +416,12 @@ class Swarms(Part):
             hubs=entry.hubs,
             authors=_sorted(entry.authors),
             events="count" if self._link.options.counts_gossip else "parts",
+            chunks=self._managed,
         )
         entry.swarms[id] = swarm
         self._handles[swarm.id] = _Handle(entry, id)
-        self._subscriptions.gap_patience.setdefault(entry.name, self._link.chance.uniform(*GAP_PATIENCE))
+        delay = min(GAP_ROUND_TRIPS * stats.rtt, MAX_GAP_DELAY) if (stats := self._link.stats()) else 0.0
+        self._subscriptions.gap_patience.setdefault(entry.name, self._link.chance.uniform(*GAP_PATIENCE) + delay)
 
     def _leave(self, entry: SwarmTopic, id: str) -> None:
         if (swarm := entry.swarms.pop(id, None)) is not None:
@@ -379,11 +432,7 @@ class Swarms(Part):
     def _told_hub(self, entry: SwarmTopic, said: m.TellHub) -> None:
         self._say(entry.name, said)
         self._publisher().look(entry.name)
-        if said.joined:
-            entry.was_heard = True
-            for waiter in entry.waiters:
-                if not waiter.done():
-                    waiter.set_result(None)
+        self._wake(entry)
 
     def _say(self, topic: str, said: m.TellHub) -> None:
         self._link.control(
@@ -394,20 +443,40 @@ class Swarms(Part):
                 "joined": said.joined,
                 "neighbours": said.neighbours,
                 "want": said.want,
-                **({"lagged": True} if said.lagged else {}),
+                **{flag: True for flag in ("lagged", "linked", "pin") if getattr(said, flag)},
             },
         )
+
+    def _note(self, entry: SwarmTopic, author: str, epoch: str, newest: int, size: int) -> None:
+        """Records what the swarm has brought, and reports it to the hub now or soon."""
+        source = entry.heard(author, epoch, newest)
+        if source.newest - source.told >= REPORT:
+            self._report(entry, author, epoch, source)
+        elif self._managed and source.newest > source.told:
+            before = entry.report_due
+            if before is None:
+                entry.unreported_since, entry.unreported_bytes = self._clock.monotonic(), 0
+            entry.unreported[author, epoch] = source
+            entry.unreported_bytes += size
+            if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:
+                self._report_all(entry)
+            elif entry.report_due != before:
+                self._mind(entry)
+
+    def _report_all(self, entry: SwarmTopic) -> None:
+        for (author, epoch), source in list(entry.unreported.items()):
+            self._report(entry, author, epoch, source)
 
     def _report(self, entry: SwarmTopic, author: str, epoch: str, source: Source) -> None:
         """The hub is told how far this is: it holds the author back (protocol/gossip/pacing.py), or asks for what it
         lacks."""
         source.told = source.newest
+        entry.unreported.pop((author, epoch), None)
         self._link.control("topic.head", {"topic": entry.name, "author": author, "epoch": epoch, "seq": source.newest})
 
     def _forget(self, entry: SwarmTopic) -> None:
         if self._topics.get(entry.name) is entry:
             del self._topics[entry.name]
-            self._subscriptions.gap_patience.pop(entry.name, None)
             self._publisher().look(entry.name)
 
     # Time.
@@ -423,6 +492,8 @@ class Swarms(Part):
         for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
             if entry.heads.tick(now):
                 self._announce(entry)
+            if (due := entry.report_due) is not None and due <= now:
+                self._report_all(entry)
             if (due := entry.machine.next_due()) is not None and due <= now:
                 self._handle(entry, m.Tick())
             self._mind(entry)
@@ -432,6 +503,17 @@ class Swarms(Part):
         if self.open(entry.name) and (newest := self._publisher().newest(entry.name)) is not None:
             for id in entry.machine.ids:
                 entry.swarms[id].head(*newest)
+        if self._managed and self._link.up and self._publisher().is_acknowledged(entry.name):
+            entry.heads.stop()
+
+
+def _size(batch: Batch) -> int:
+    """Bytes of a batch's events, as far as they were handed over."""
+    if isinstance(batch, int):
+        return 0
+    if isinstance(batch, tuple):
+        return len(batch[1])
+    return sum(len(frame) for frame in batch if isinstance(frame, bytes))
 
 
 def _sorted(authors: frozenset[str] | None) -> list[str] | None:

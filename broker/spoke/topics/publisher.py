@@ -62,7 +62,10 @@ class Carrier(Protocol):
         """False: there is no room; `Publisher.look` follows when there is."""
 
     def message_bytes(self, topic: str) -> int:
-        """The largest event that goes whole; the hub gets a larger one by stream too."""
+        """The bytes of events that fill a gossip message."""
+
+    def max_event_bytes(self, topic: str) -> int:
+        """The largest event that the swarm carries; the hub gets a larger one by stream too."""
 
 
 class Published(NamedTuple):
@@ -284,6 +287,10 @@ class Publisher(Part):
         box = self._boxes.get(topic)
         return (box.publication.epoch, box.gossiped) if box is not None and box.gossiped else None
 
+    def is_acknowledged(self, topic: str) -> bool:
+        """Whether the hub has all that was published on a topic."""
+        return (box := self._boxes.get(topic)) is None or not box.publication.unacked
+
     def held(self, topic: str, epoch: str) -> Publication | None:
         """What was published on a topic in this epoch."""
         box = self._boxes.get(topic)
@@ -445,7 +452,7 @@ class Publisher(Part):
         """The swarm only names these. Each goes behind all that is not acknowledged: a hub that has left the swarm
         would take it across the gap. The hub asks for what finds no room here."""
         publication = box.publication
-        most = self._swarms.message_bytes(publication.topic)
+        most = self._swarms.max_event_bytes(publication.topic)
         if not self._connected or max(map(len, frames)) <= most:
             return
         last = max(seq for seq, frame in enumerate(frames, first) if len(frame) > most)

@@ -541,6 +541,10 @@ class Subscription:
         self._mind_losses()
         return self._sequences.wanted(now)
 
+    def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
+        """Asks for an event that is arriving in chunks no sooner than ``due``."""
+        self._sequences.postpone(topic, author, epoch, seq, due)
+
     def next_due(self) -> float | None:
         """When :meth:`wanted` has something to say."""
         return None if self._paused or self._ended else self._sequences.next_due()

@@ -17,12 +17,12 @@ from broker.clock import Alarm, Clock, SystemClock
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
-from broker.protocol.messages import Begin, Head, Lost
+from broker.protocol.messages import Begin, Head, Lost, Sync
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
-from broker.protocol.topics.sequence import Repair
-from broker.protocol.wire import BEGIN, LASTING, CloseCode
+from broker.protocol.topics.sequence import REPAIRS, Repair
+from broker.protocol.wire import BEGIN, LASTING, SYNC, CloseCode
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.subscription import Mark, Policy, Subscription
 
@@ -44,6 +44,12 @@ RUN_EVENTS = 1_024
 MAX_WHY = 16
 """Characters of the hub's word for a loss."""
 
+SYNC_TIMEOUT = 300.0
+"""Seconds that the answer to ``topic.sync`` is waited for: the megabytes ahead of it, on a link of 100 kbit/s."""
+
+CHUNK_WAIT = 0.5
+"""Seconds by which the repair of an event is postponed while its chunks arrive."""
+
 REFUSALS = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
 
@@ -54,7 +60,12 @@ async def _no_swarm(topic: str) -> None:
 class Subscriptions(Part):
     """``send`` hands the hub a control message, which it hears unless the connection ends. The owner of every
     subscription here. ``swarm`` returns when the swarm of a topic is heard; ``ask_members`` asks others than the hub
-    for a hole."""
+    for a hole; ``arriving`` names topic, author, epoch and number of the events whose chunks are arriving.
+
+    What is missing may be waiting in a queue on the way. So before holes are asked for or given up, the hub is sent
+    ``topic.sync``, which it answers behind all that it has sent. No event is sent twice or counts as lost for being
+    late.
+    """
 
     def __init__(
         self,
@@ -63,7 +74,9 @@ class Subscriptions(Part):
         *,
         swarm: Callable[[str], Awaitable[None]] = _no_swarm,
         ask_members: Callable[[Repair], bool] = lambda _hole: False,
+        arriving: Callable[[], Iterable[tuple[str, str, str, int]]] = tuple,
     ) -> None:
+        self._arriving = arriving
         self._send, self.clock, self.swarm, self.ask_members = send, clock, swarm, ask_members
         self._all: dict[Subscription, None] = {}
         self._count = 0
@@ -79,8 +92,10 @@ class Subscriptions(Part):
         self._routes: dict[str, list[Subscription]] = {}
         self._datagram_routes: dict[str, list[Subscription]] = {}
         self._woken: dict[Subscription, None] = {}
-        self._alarm = Alarm(clock, self._ask_repairs)
-        self._connected = self._begins = self._lasting = False
+        self._alarm = Alarm(clock, self._on_holes_due)
+        self._connected = self._begins = self._lasting = self._syncs = False
+        self._sync_deadline: float | None = None
+        """Set while the answer to ``topic.sync`` is awaited."""
         self._hub = ""
         self._asked = 0
         self._questions: dict[str, Subscription] = {}
@@ -91,6 +106,7 @@ class Subscriptions(Part):
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
             "topic.lost": self.on_lost,
+            SYNC: self._on_sync,
         }
         self.frame_bytes = 1_048_576
         """What the hub takes in one message."""
@@ -210,6 +226,7 @@ class Subscriptions(Part):
 
     def hub_up(self, hub: Welcome) -> None:
         self.frame_bytes, self._lasting = hub.max_frame_bytes, LASTING in hub.said.capabilities
+        self._syncs = SYNC in hub.said.capabilities
         self.on_up(hub.node_id, begins=BEGIN in hub.said.capabilities)
 
     def on_up(self, hub: str = "", *, begins: bool = False) -> None:
@@ -230,7 +247,7 @@ class Subscriptions(Part):
         self._mind_holes()
 
     def hub_down(self) -> None:
-        self._connected = False
+        self._connected, self._sync_deadline = False, None
         self._alarm.cancel()
         self._holey.update(self._all)
         self._mind_holes()
@@ -453,6 +470,9 @@ class Subscriptions(Part):
         topic's swarm can be asked, if there is one."""
         if not self._holey or not (self._connected or self.gap_patience):
             return
+        if self._sync_deadline is not None:
+            self._alarm.set(self._sync_deadline)
+            return
         due: float | None = None
         for subscription in list(self._holey):
             if (next_due := subscription.next_due()) is None:
@@ -461,17 +481,43 @@ class Subscriptions(Part):
                 due = next_due
         self._alarm.set(due)
 
-    def _ask_repairs(self) -> None:
+    def _on_holes_due(self) -> None:
         now = self.clock.monotonic()
-        for subscription in list(self._holey):
-            for hole in subscription.wanted(now):
-                if not self._connected:
-                    self.repairs += self.ask_members(hole)
-                else:
-                    self.repairs += 1
-                    self._send("topic.repair", hole.to_json())
-            subscription.wake()  # what is given up settles it
+        if self._sync_deadline is not None:
+            if now >= self._sync_deadline:
+                self._ask_repairs()
+        elif not (self._connected and self._syncs):
+            self._ask_repairs()
+        elif self._is_repair_due(now):
+            self._sync_deadline = now + SYNC_TIMEOUT
+            self._send(SYNC, {})
         self._mind_holes()
+
+    def _on_sync(self, detail: Any) -> None:
+        Sync.read(detail)
+        if self._sync_deadline is not None:
+            self._ask_repairs()
+            self._mind_holes()
+
+    def _is_repair_due(self, now: float) -> bool:
+        for topic, author, epoch, seq in self._arriving():
+            for subscription in self._route(topic):
+                subscription.postpone(topic, author, epoch, seq, now + CHUNK_WAIT)
+        return any((due := one.next_due()) is not None and due <= now for one in self._holey)
+
+    def _ask_repairs(self) -> None:
+        now, self._sync_deadline = self.clock.monotonic(), None
+        asked: dict[Repair, None] = {}
+        for subscription in list(self._holey):
+            if len(asked) < REPAIRS:  # the hub has room for twice as many; the others are due at once again
+                asked.update(dict.fromkeys(subscription.wanted(now)))
+            subscription.wake()  # what is given up settles it
+        for hole in asked:
+            if not self._connected:
+                self.repairs += self.ask_members(hole)
+            else:
+                self.repairs += 1
+                self._send("topic.repair", hole.to_json())
 
 
 def _own(events: Sequence[Event]) -> list[Event]:

@@ -13,6 +13,7 @@ use crate::net::core::Core;
 use crate::python::inbox::Told;
 use crate::wire::batch::{self, Builder, Push};
 use crate::wire::chain::OutChains;
+use crate::wire::chunk;
 use crate::wire::pace::{HOLD, Pace};
 
 /// How long leaving goes on sending what is queued.
@@ -37,6 +38,7 @@ pub async fn run(core: &Core, gossip: &Arc<Gossip>, shared: &Arc<Shared>) {
         open: None,
         pace: Pace::default(),
         began: Instant::now(),
+        turn: 0,
     };
     let limit = async {
         shared.reached(Phase::Leaving).await;
@@ -45,10 +47,7 @@ pub async fn run(core: &Core, gossip: &Arc<Gossip>, shared: &Arc<Shared>) {
     tokio::select! {
         () = sending.run() => {}
         () = limit => {}
-        // Of its own accord: iroh-gossip has ended.
-        () = shared.left() => {}
     }
-    shared.set_left();
 }
 
 /// A batch that is not full yet.
@@ -71,19 +70,23 @@ struct Sending<'a> {
     open: Option<Open>,
     pace: Pace,
     began: Instant,
+    turn: u32,
 }
 
-/// iroh-gossip takes nothing more.
-struct Ended;
+/// Messages that are handed over before other tasks get their turn. Without it a flood would keep this node from hearing
+/// that a neighbour wants to join, or to be spared duplicates.
+const TURN: u32 = 8;
 
 impl Sending<'_> {
     async fn run(&mut self) {
-        while self.step().await.is_ok() {}
+        while self.step().await {}
     }
 
-    async fn step(&mut self) -> Result<(), Ended> {
+    /// False when the swarm is being left and nothing is queued.
+    async fn step(&mut self) -> bool {
         if let Some(outgoing) = self.shared.take() {
-            return self.send(outgoing).await;
+            self.send(outgoing).await;
+            return true;
         }
         let leaving = self.shared.phase() != Phase::In;
         let due = self.open.as_ref().map(|open| match open.holds && !leaving {
@@ -98,20 +101,19 @@ impl Sending<'_> {
                     () = self.shared.work() => {}
                     () = self.shared.reached(Phase::Leaving) => {}
                 }
-                Ok(())
             }
-            None if leaving => Err(Ended),
+            None if leaving => return false,
             None => {
                 tokio::select! {
                     () = self.shared.work() => {}
                     () = self.shared.reached(Phase::Leaving) => {}
                 }
-                Ok(())
             }
         }
+        true
     }
 
-    async fn send(&mut self, outgoing: Outgoing) -> Result<(), Ended> {
+    async fn send(&mut self, outgoing: Outgoing) {
         match outgoing {
             Outgoing::Events {
                 author,
@@ -120,29 +122,30 @@ impl Sending<'_> {
                 frames,
             } => {
                 for (seq, frame) in (first..).zip(&frames) {
-                    self.add(author, epoch, seq, frame).await?;
+                    self.add(author, epoch, seq, frame).await;
                 }
-                Ok(())
             }
             Outgoing::Head { author, epoch, seq } => {
-                self.close().await?;
+                self.close().await;
                 self.head(author, epoch, seq).await
             }
         }
     }
 
-    async fn add(
-        &mut self,
-        author: PublicKey,
-        epoch: u64,
-        seq: u64,
-        frame: &Bytes,
-    ) -> Result<(), Ended> {
+    async fn add(&mut self, author: PublicKey, epoch: u64, seq: u64, frame: &Bytes) {
         let continues = self.open.as_ref().is_some_and(|open| {
             open.author == author && open.epoch == epoch && open.builder.next_seq() == seq
         });
-        if !continues {
-            self.close().await?;
+        let large = self.shared.chunks
+            && (event_bytes(self.shared) + 1..=chunk::MAX_EVENT_BYTES).contains(&frame.len());
+        if !continues || large {
+            self.close().await;
+        }
+        if large {
+            self.open = self.begin(author, epoch, seq);
+            if (self.open.as_ref()).is_some_and(|open| !open.builder.holds(frame)) {
+                self.send_chunks((author, epoch, seq), frame).await;
+            }
         }
         // An empty one takes everything.
         for _ in 0..2 {
@@ -153,13 +156,22 @@ impl Sending<'_> {
                 && open.builder.push(frame) == Push::Added
             {
                 open.bytes += frame.len();
-                return Ok(());
+                return;
             }
-            self.close().await?;
+            self.close().await;
         }
         // No batch can be made of it (join has checked the topic, publish the number): it is as if it had been lost.
         self.taken(1, frame.len());
-        Ok(())
+    }
+
+    async fn send_chunks(&mut self, origin: (PublicKey, u64, u64), event: &[u8]) {
+        let (gossip, shared) = (self.gossip, self.shared);
+        let limit = shared.payload_bytes;
+        for chunk in chunk::split(&shared.topic, &gossip.secret, origin, event, limit) {
+            self.make_room(chunk.len()).await;
+            shared.node(gossip).broadcast_chunk(&chunk);
+            shared.totals.chunks_out.inc();
+        }
     }
 
     fn begin(&mut self, author: PublicKey, epoch: u64, first: u64) -> Option<Open> {
@@ -178,10 +190,10 @@ impl Sending<'_> {
     }
 
     /// Signs and broadcasts the open batch.
-    async fn close(&mut self) -> Result<(), Ended> {
+    async fn close(&mut self) {
         // An empty one would be a batch that nobody opens.
         let Some(open) = self.open.take().filter(|open| open.builder.len() > 0) else {
-            return Ok(());
+            return;
         };
         let (events, references) = (open.builder.len(), open.builder.references());
         let last = open.builder.next_seq() - 1;
@@ -193,40 +205,43 @@ impl Sending<'_> {
         self.shared
             .kept()
             .push(open.author, open.epoch, first, last, kept);
-        self.broadcast(bytes).await?;
+        self.broadcast(bytes).await;
         self.pace.sent(open.since - self.began, events);
         let totals = &self.shared.totals;
         totals.batches_out.inc();
         totals.events_out.add(events as u64);
         totals.references_out.add(references as u64);
         self.taken(events, open.bytes);
-        Ok(())
     }
 
-    async fn head(&mut self, author: PublicKey, epoch: u64, seq: u64) -> Result<(), Ended> {
+    async fn head(&mut self, author: PublicKey, epoch: u64, seq: u64) {
         let started = self.chains.started(&author, epoch, clock_ms);
         let previous = self.chains.previous_of_head(&author, epoch);
         let secret = &self.gossip.secret;
         let topic = &self.shared.topic;
         let Some(bytes) = batch::head(topic, secret, author, epoch, started, seq, previous) else {
-            return Ok(());
+            return;
         };
         self.chains.head_sent(&author, epoch, &bytes);
-        self.broadcast(bytes).await?;
+        self.broadcast(bytes).await;
         self.shared.totals.heads_out.inc();
-        Ok(())
     }
 
-    async fn broadcast(&self, bytes: Bytes) -> Result<(), Ended> {
-        // One that is too long would be taken, never sent, and end the connections it was meant for.
-        debug_assert!(bytes.len() <= self.shared.payload_bytes);
-        let size = bytes.len() as u64;
-        let sender = self.shared.sender().ok_or(Ended)?;
-        if !self.gossip.broadcast(&sender, bytes).await {
-            return Err(Ended);
+    async fn broadcast(&mut self, bytes: Bytes) {
+        self.make_room(bytes.len()).await;
+        self.shared.node(self.gossip).broadcast(bytes);
+    }
+
+    /// Counts a message that is about to be sent, and waits while the neighbours' queues are full.
+    async fn make_room(&mut self, bytes: usize) {
+        // One that is too long would never be sent.
+        debug_assert!(bytes <= self.shared.payload_bytes);
+        self.turn = (self.turn + 1) % TURN;
+        if self.turn == 0 {
+            tokio::task::yield_now().await;
         }
-        self.shared.totals.bytes_out.add(size);
-        Ok(())
+        self.gossip.room(self.shared, None).await;
+        self.shared.totals.bytes_out.add(bytes as u64);
     }
 
     fn taken(&self, events: usize, bytes: usize) {

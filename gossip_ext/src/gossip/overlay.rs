@@ -1,115 +1,63 @@
-//! iroh-gossip on this endpoint: its settings, its handler for the router, where peers can be dialled, and our own dials
-//! before it asks a peer to let us join. Who may gossip is in peers.rs, topics are in swarm.rs.
+//! Gossip on one endpoint: its swarms, its links to peers, and how those are dialled and accepted. Who may gossip is in
+//! peers.rs, one swarm in swarm.rs.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use iroh::address_lookup::EndpointInfo;
 use iroh::address_lookup::memory::MemoryLookup;
 use iroh::endpoint::Connection;
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use iroh::{EndpointAddr, PublicKey, SecretKey};
-use iroh_gossip::api::GossipSender;
-use iroh_gossip::net::Gossip as Overlay;
-use iroh_gossip::proto::{HyparviewConfig, PlumtreeConfig};
-use tokio::sync::OnceCell;
+use iroh_gossip::proto::topic::InEvent;
+use iroh_gossip::proto::{PeerData, TopicId};
+use n0_future::StreamExt;
+use tokio::sync::{Notify, OnceCell};
+use tokio::time::timeout;
 
+use crate::gossip::link::{self, Link};
+use crate::gossip::lock;
+use crate::gossip::message::{self, Framed, Kind};
 use crate::gossip::peers::Live;
 use crate::gossip::swarm::Shared;
 use crate::net::admission::Admission;
-use crate::net::metrics::Counters;
+use crate::net::metrics::{Counters, Traffic};
 use crate::net::sockets::Sockets;
+use crate::net::{close, paths};
 
-/// The protocol of iroh-gossip.
-pub const GOSSIP: &[u8] = iroh_gossip::ALPN;
+/// The ALPN of iroh-gossip.
+pub const GOSSIP: &[u8] = b"/iroh-gossip/1";
 
 /// Below it iroh-gossip panics; above it one message is a second of a slow uplink.
 pub const MESSAGE_BYTES: std::ops::RangeInclusive<usize> = 512..=65_536;
 
-/// Peers whose addresses are remembered: a large realm, some MB.
+/// Peers whose addresses are remembered: a large cluster, some MB.
 const LEARNT: usize = 10_000;
 
-/// How long a peer may take to answer a dial of ours. A relay path needs a second or two.
+/// How long a peer may take to answer a dial. A relay path needs a second or two.
 const DIAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// A connection with a peer that has carried a stream frame from us within this time is used for another swarm too. An
-/// older one may be one half dead without anybody knowing (docs: iroh-gossip's send half ends on a message that is one
-/// byte too long), so a new one is dialled beside it.
+/// How long a connection that began on a relay may take to find a direct path.
+pub const DIRECT_LIMIT: Duration = Duration::from_secs(4);
+
+/// A connection that has carried something from here within this time is used to join another swarm too. The peer of an
+/// older one may have restarted elsewhere, so a new one is dialled beside it.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// Messages that all swarms of this endpoint hand over before iroh-gossip's actor gets its turn. It takes what we publish
-/// before what it hears, so a flood would keep it from hearing that a neighbour wants to join, to be spared duplicates or
-/// to have a message again.
-const BURST: u32 = 8;
-
-/// How long closing may take, before everything is dropped.
+/// How long each step of closing may take, before everything is dropped.
 const CLOSE_LIMIT: Duration = Duration::from_millis(500);
 
-/// iroh-gossip keeps every payload for its own repair, 30 s by default: at 50,000 events/s of 256 B, some 1,400 batches
-/// of 4 KiB, that is 170 MB a swarm. What its repair asks for is some round trips old, or as old as what a slow member has
-/// queued; older holes are asked for over a stream.
-const KEEP_PAYLOADS: Duration = Duration::from_secs(5);
-
-/// How long it knows that it has seen a message, 90 s by default. It must outlive every way that a message can take:
-/// payload caches, and the queues of members that are slow (with 15 s and a machine five times overloaded, messages came
-/// round again and were flooded anew). At that rate it is 84,000 ids, 10 MB. What comes later still is flooded again but
-/// not delivered: the chain calls it stale.
-const KEEP_IDS: Duration = Duration::from_secs(60);
-
-/// How long "I have these" is held, to be one packet for many messages: 5 ms by default. With it a member of 50 sent four
-/// packets a delivery, and a machine with many members spent more on them than on the events.
-const TELL_HAVING: Duration = Duration::from_millis(50);
-
-/// How long after "I have it" a message is waited for before it is asked for, 80 ms by default, and after which a next
-/// neighbour is asked, 40 ms. It is what mends a tree that broke, and every message that comes meanwhile is asked for by
-/// itself, each maybe of another neighbour, which bends the tree anew: at 500 ms a young swarm of 50 took 5 s to come to rest
-/// at 50 messages a second, at 150 one message. Shorter, and a flood brings more messages twice (docs/decisions/0006).
-const ASK_FOR: Duration = Duration::from_millis(150);
-const ASK_NEXT: Duration = Duration::from_millis(75);
-
-/// How often payloads and ids are cleaned. It is also what the watchdog counts as a sign of life.
-pub const EVICT: Duration = Duration::from_millis(500);
-
-/// A neighbour that does not answer within 500 ms (the default) is taken for dead and forgotten; a first dial over a
-/// relay, or a core that is busy, needs longer.
-const NEIGHBOUR_LIMIT: Duration = Duration::from_secs(2);
-
-/// A peer's NodeId and addresses in the lists of peers that go round (shuffles): about 20 addresses. A list that is
-/// larger than a message would end the send half of a connection, so small messages take short lists.
-const PEER_BYTES: usize = 480;
-
-fn membership(message_bytes: usize) -> HyparviewConfig {
-    // Ourselves, 3 of the active view and 4 of the passive, when they fit.
-    let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
-    let defaults = HyparviewConfig::default();
-    let active = defaults.shuffle_active_view_count.min(listed);
-    HyparviewConfig {
-        neighbor_request_timeout: NEIGHBOUR_LIMIT,
-        shuffle_active_view_count: active,
-        shuffle_passive_view_count: defaults.shuffle_passive_view_count.min(listed - active),
-        ..defaults
-    }
-}
-
-fn broadcast() -> PlumtreeConfig {
-    PlumtreeConfig {
-        message_cache_retention: KEEP_PAYLOADS,
-        message_id_retention: KEEP_IDS,
-        cache_evict_interval: EVICT,
-        dispatch_timeout: TELL_HAVING,
-        graft_timeout_1: ASK_FOR,
-        graft_timeout_2: ASK_NEXT,
-        ..PlumtreeConfig::default()
-    }
-}
-
-/// Where peers can be dialled, newest last.
+/// Where peers can be dialled.
 #[derive(Debug, Default)]
 struct Places {
+    /// The peers that a hub has told of, newest last. Their addresses are in the lookup.
     order: VecDeque<PublicKey>,
     known: HashSet<PublicKey>,
+    /// What other members have told.
+    from_swarms: HashMap<PublicKey, EndpointAddr>,
 }
 
 type Dial = Arc<OnceCell<bool>>;
@@ -117,57 +65,58 @@ type Dial = Arc<OnceCell<bool>>;
 /// Gossip on one endpoint.
 #[derive(Debug)]
 pub struct Gossip {
-    /// iroh-gossip.
-    pub overlay: Overlay,
-    /// Of a message, as agreed in the realm.
+    /// Of a message, as agreed in the cluster.
     pub message_bytes: usize,
     /// Signs our batches.
     pub secret: SecretKey,
+    /// The endpoint's counters.
+    pub counters: Arc<Counters>,
+    /// Messages and neighbours, over all swarms.
+    pub traffic: Traffic,
+    /// Whether a connection to a peer that is no hub needs a direct path.
+    pub direct_only: AtomicBool,
     sockets: Arc<Sockets>,
     admission: Arc<Admission>,
-    counters: Arc<Counters>,
     places: Mutex<Places>,
     lookup: MemoryLookup,
+    own_address: Mutex<PeerData>,
+    round_trip: Mutex<Duration>,
     dials: Mutex<HashMap<PublicKey, Dial>>,
-    swarms: Mutex<HashMap<u64, Weak<Shared>>>,
-    /// Messages handed over in this turn.
-    burst: tokio::sync::Mutex<u32>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    links: Mutex<HashMap<PublicKey, Arc<Link>>>,
+    swarms: Mutex<HashMap<TopicId, Weak<Shared>>>,
+    swarm_entered: Notify,
 }
 
 impl Gossip {
-    /// Starts iroh-gossip, which keeps to the first of the sockets. `lookup` is what that was built with.
-    pub fn start(
+    /// Gossip without any swarm. `lookup` is what the sockets were built with.
+    pub fn new(
         sockets: Arc<Sockets>,
-        first: &iroh::Endpoint,
         message_bytes: usize,
         secret: SecretKey,
         lookup: MemoryLookup,
         admission: Arc<Admission>,
         counters: Arc<Counters>,
     ) -> Self {
-        let overlay = Overlay::builder()
-            .max_message_size(message_bytes)
-            .membership_config(membership(message_bytes))
-            .broadcast_config(broadcast())
-            .spawn(first.clone());
         Self {
-            overlay,
             message_bytes,
             secret,
+            counters,
+            traffic: Traffic::default(),
+            direct_only: AtomicBool::new(false),
             sockets,
             admission,
-            counters,
             places: Mutex::default(),
             lookup,
+            own_address: Mutex::default(),
+            round_trip: Mutex::default(),
             dials: Mutex::default(),
+            links: Mutex::default(),
             swarms: Mutex::default(),
-            burst: tokio::sync::Mutex::default(),
+            swarm_entered: Notify::new(),
         }
     }
+
+    // Addresses.
 
     /// Where a peer can be dialled; what was known is replaced.
     pub fn learn(&self, addr: EndpointAddr) {
@@ -185,16 +134,64 @@ impl Gossip {
         self.lookup.set_endpoint_info(addr);
     }
 
-    /// Sees to it that there is a connection with the peer. iroh-gossip dials by itself too, but once a dial of its own has
-    /// failed it keeps what it wanted to say and never dials that peer again; a connection that we bring cures that.
-    pub async fn connect(&self, peer: PublicKey) -> bool {
-        let fresh = |live: &Live| live.written.at.elapsed() < FRESH;
-        if self.admission.peers.connected(&peer, fresh) {
-            return true;
+    /// Records where a member says that a peer can be dialled. It is tried beside what a hub has told.
+    pub fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
+        if let Some(address) = message::decode_address(peer, data) {
+            let known = &mut lock(&self.places).from_swarms;
+            if known.len() >= LEARNT {
+                known.clear();
+            }
+            known.insert(peer, address);
         }
-        // Many swarms want the same peer at once: one dial for all.
+    }
+
+    /// All known addresses of a peer. iroh itself asks a lookup only while it has no path, and a dead one counts for a while.
+    pub fn address(&self, peer: PublicKey) -> EndpointAddr {
+        let known = self.lookup.get_endpoint_info(peer);
+        let address = known.map_or_else(|| peer.into(), EndpointInfo::into_endpoint_addr);
+        let told = lock(&self.places).from_swarms.get(&peer).cloned();
+        address.with_addrs(told.into_iter().flat_map(|told| told.addrs))
+    }
+
+    /// Where other members are told to dial this endpoint.
+    pub fn own_address(&self) -> PeerData {
+        lock(&self.own_address).clone()
+    }
+
+    /// Reads this endpoint's addresses, and tells the swarms if they have changed.
+    pub fn update_own_address(self: &Arc<Self>) {
+        let Some(socket) = self.sockets.current() else {
+            return;
+        };
+        let address = message::encode_address(&socket.iroh.addr());
+        if std::mem::replace(&mut *lock(&self.own_address), address.clone()) != address {
+            self.tell_swarms(&InEvent::UpdatePeerData(address));
+        }
+    }
+
+    // Connections.
+
+    /// The median round trip to the peers.
+    pub fn round_trip(&self) -> Duration {
+        *lock(&self.round_trip)
+    }
+
+    /// Records a new measurement of it.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        *lock(&self.round_trip) = round_trip;
+    }
+
+    /// Makes sure of a connection with the peer that is known to work. False if there can be none.
+    pub async fn connect(self: &Arc<Self>, peer: PublicKey) -> bool {
+        let fresh = |live: &Live| live.written.at.elapsed() < FRESH;
+        let linked = lock(&self.links).contains_key(&peer);
+        (linked && self.admission.peers.connected(&peer, fresh)) || self.dial(peer).await
+    }
+
+    /// Dials a peer. Many swarms want the same peer at once, and share one dial.
+    pub async fn dial(self: &Arc<Self>, peer: PublicKey) -> bool {
         let dial = lock(&self.dials).entry(peer).or_default().clone();
-        let connected = *dial.get_or_init(|| self.dial(peer)).await;
+        let connected = *dial.get_or_init(|| self.dial_once(peer)).await;
         let mut dials = lock(&self.dials);
         if dials
             .get(&peer)
@@ -205,18 +202,13 @@ impl Gossip {
         connected
     }
 
-    async fn dial(&self, peer: PublicKey) -> bool {
-        // With the addresses and not by NodeId alone: iroh asks a lookup only while it has no path to the peer, and one that
-        // has died counts for a while.
-        let known = self.lookup.get_endpoint_info(peer);
-        let addr = known.map_or_else(|| peer.into(), EndpointInfo::into_endpoint_addr);
+    async fn dial_once(self: &Arc<Self>, peer: PublicKey) -> bool {
         let connecting = async {
             let socket = self.sockets.current()?;
-            socket.iroh.connect(addr, GOSSIP).await.ok()
+            socket.iroh.connect(self.address(peer), GOSSIP).await.ok()
         };
-        let connected = tokio::time::timeout(DIAL_LIMIT, connecting).await;
-        if let Ok(Some(connection)) = connected
-            && self.overlay.handle_connection(connection).await.is_ok()
+        if let Ok(Some(connection)) = timeout(DIAL_LIMIT, connecting).await
+            && self.adopt(connection).await
         {
             return true;
         }
@@ -224,27 +216,137 @@ impl Gossip {
         false
     }
 
-    /// Hands a message over. It waits while iroh-gossip is behind: that is the back pressure. Whoever makes iroh-gossip hang,
-    /// the watchdog ends. False when it has ended.
-    pub async fn broadcast(&self, sender: &GossipSender, message: Bytes) -> bool {
-        let mut burst = self.burst.lock().await;
-        *burst += 1;
-        if *burst >= BURST {
-            *burst = 0;
-            tokio::task::yield_now().await;
+    /// Uses a new connection, unless it needs a direct path and finds none.
+    async fn adopt(self: &Arc<Self>, connection: Connection) -> bool {
+        let mut changes = connection.path_events();
+        let direct = async {
+            while self.is_forbidden_relay(&connection) && changes.next().await.is_some() {}
+        };
+        if timeout(DIRECT_LIMIT, direct).await.is_err() {
+            self.close_relayed(&connection);
         }
-        sender.broadcast(message).await.is_ok()
+        if connection.close_reason().is_some() {
+            return false;
+        }
+        self.link(connection.remote_id()).adopt(connection.clone());
+        tokio::spawn(link::read(self.clone(), connection));
+        true
     }
 
-    /// A swarm that is joined.
-    pub fn enter(&self, swarm: &Arc<Shared>) {
-        lock(&self.swarms).insert(swarm.id, Arc::downgrade(swarm));
+    /// Whether a connection goes through a relay and must not. A relay usually shares the hub's uplink, so forwarding
+    /// through it costs more than the hub's own stream.
+    pub fn is_forbidden_relay(&self, connection: &Connection) -> bool {
+        let peer = connection.remote_id();
+        let is_hub = |swarm: &Arc<Shared>| swarm.rules().hubs.contains(&peer);
+        self.direct_only.load(Ordering::Relaxed)
+            && paths::kind(&connection.paths()) != "direct"
+            && !self.swarms().iter().any(is_hub)
     }
 
-    /// It is left.
-    pub fn forget(&self, swarm: u64) {
-        lock(&self.swarms).remove(&swarm);
-        self.admission.peers.forgive(swarm);
+    /// Closes a connection for that reason.
+    pub fn close_relayed(&self, connection: &Connection) {
+        self.counters.gossip_relayed.inc();
+        let close = close::relayed();
+        connection.close(close.code.into(), close.reason.as_bytes());
+    }
+
+    fn link(self: &Arc<Self>, peer: PublicKey) -> Arc<Link> {
+        let start = || {
+            let link = Arc::new(Link::new(peer));
+            tokio::spawn(link::run(self.clone(), link.clone()));
+            link
+        };
+        lock(&self.links).entry(peer).or_insert_with(start).clone()
+    }
+
+    /// Forgets a link that has no connection any more, and tells the swarms.
+    pub fn disconnected(self: &Arc<Self>, peer: &PublicKey) {
+        lock(&self.links).remove(peer);
+        self.tell_swarms(&InEvent::PeerDisconnected(*peer));
+    }
+
+    // Messages.
+
+    /// Queues a message for a peer, which is dialled if need be. False if the message was dropped for lack of room.
+    pub fn send(self: &Arc<Self>, peer: PublicKey, topic: TopicId, message: Framed) -> bool {
+        let (kind, bytes) = (message.kind, message.bytes.len() as u64);
+        if !self.link(peer).send(topic, message) {
+            return false;
+        }
+        if kind == Kind::Payload {
+            self.traffic.gossip_data_out.inc();
+            self.traffic.gossip_data_bytes_out.add(bytes);
+        } else {
+            self.traffic.gossip_control_out.inc();
+            self.traffic.gossip_control_bytes_out.add(bytes);
+        }
+        true
+    }
+
+    /// Counts a message that has arrived.
+    pub fn count_in(&self, kind: Kind, bytes: usize) {
+        if kind == Kind::Payload {
+            self.traffic.gossip_data_in.inc();
+            self.traffic.gossip_data_bytes_in.add(bytes as u64);
+        } else {
+            self.traffic.gossip_control_in.inc();
+            self.traffic.gossip_control_bytes_in.add(bytes as u64);
+        }
+    }
+
+    /// Waits a moment for the neighbours of a swarm whose queues are full, except the one that a payload came `from`.
+    pub async fn room(&self, swarm: &Shared, from: Option<&PublicKey>) {
+        let full: Vec<_> = {
+            let protocol = swarm.protocol();
+            let links = lock(&self.links);
+            let others = protocol
+                .neighbours
+                .iter()
+                .filter(|peer| Some(*peer) != from);
+            let links = others.filter_map(|peer| links.get(peer));
+            links.filter(|link| link.is_full()).cloned().collect()
+        };
+        for link in full {
+            link.room().await;
+        }
+    }
+
+    // Swarms.
+
+    /// Adds a swarm. One with the same id that is still being left ends now.
+    pub fn enter(self: &Arc<Self>, swarm: &Arc<Shared>) {
+        let before = lock(&self.swarms).insert(swarm.topic_id, Arc::downgrade(swarm));
+        if let Some(before) = before.as_ref().and_then(Weak::upgrade) {
+            before.node(self).quit();
+        }
+        self.swarm_entered.notify_waiters();
+    }
+
+    /// Removes a swarm that was left.
+    pub fn forget(&self, swarm: &Arc<Shared>) {
+        let mut swarms = lock(&self.swarms);
+        let here = swarms.get(&swarm.topic_id);
+        if here.is_some_and(|here| here.as_ptr() == Arc::as_ptr(swarm)) {
+            swarms.remove(&swarm.topic_id);
+        }
+        self.admission.peers.forgive(swarm.id);
+    }
+
+    /// The swarm with this id, if it is joined.
+    pub fn swarm(&self, id: &TopicId) -> Option<Arc<Shared>> {
+        lock(&self.swarms).get(id)?.upgrade()
+    }
+
+    /// Waits until the swarm with this id is joined.
+    pub async fn entered(&self, id: &TopicId) -> Arc<Shared> {
+        loop {
+            let mut entered = pin!(self.swarm_entered.notified());
+            entered.as_mut().enable();
+            match self.swarm(id) {
+                Some(swarm) => return swarm,
+                None => entered.await,
+            }
+        }
     }
 
     /// Every swarm that is joined.
@@ -255,27 +357,13 @@ impl Gossip {
             .collect()
     }
 
-    /// What iroh-gossip counts of its own messages and neighbours, over all swarms.
-    pub fn counters(&self) -> [(&'static str, u64); 10] {
-        let metrics = self.overlay.metrics();
-        [
-            ("gossip_control_in", metrics.msgs_ctrl_recv.get()),
-            ("gossip_control_out", metrics.msgs_ctrl_sent.get()),
-            ("gossip_control_bytes_in", metrics.msgs_ctrl_recv_size.get()),
-            (
-                "gossip_control_bytes_out",
-                metrics.msgs_ctrl_sent_size.get(),
-            ),
-            ("gossip_data_in", metrics.msgs_data_recv.get()),
-            ("gossip_data_out", metrics.msgs_data_sent.get()),
-            ("gossip_data_bytes_in", metrics.msgs_data_recv_size.get()),
-            ("gossip_data_bytes_out", metrics.msgs_data_sent_size.get()),
-            ("gossip_neighbours_up", metrics.neighbor_up.get()),
-            ("gossip_neighbours_down", metrics.neighbor_down.get()),
-        ]
+    fn tell_swarms(self: &Arc<Self>, event: &InEvent<PublicKey>) {
+        for swarm in self.swarms() {
+            swarm.node(self).handle(event.clone());
+        }
     }
 
-    /// Leaves every swarm and ends iroh-gossip, within bounds.
+    /// Leaves every swarm and hands what is queued to QUIC, within bounds.
     pub async fn close(&self) {
         let swarms = self.swarms();
         swarms.iter().for_each(|swarm| swarm.leave());
@@ -285,19 +373,26 @@ impl Gossip {
             }
         };
         // Too late is no matter: the endpoint ends every connection.
-        let _ = tokio::time::timeout(CLOSE_LIMIT, left).await;
-        // An actor that hangs on a neighbour would hang here too; it ends when the endpoint does.
-        let _ = tokio::time::timeout(CLOSE_LIMIT, self.overlay.shutdown()).await;
+        let _ = timeout(CLOSE_LIMIT, left).await;
+        let links: Vec<_> = lock(&self.links).values().cloned().collect();
+        let flushed = async {
+            for link in links.iter().filter(|link| link.is_connected()) {
+                link.flushed().await;
+            }
+        };
+        let _ = timeout(CLOSE_LIMIT, flushed).await;
     }
 }
 
 /// `/iroh-gossip/1` for iroh's routers. None of them ends it: one may be replaced.
 #[derive(Debug)]
-pub struct Handler(pub Overlay);
+pub struct Handler(pub Weak<Gossip>);
 
 impl ProtocolHandler for Handler {
     async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
-        let handled = self.0.handle_connection(connection).await;
-        handled.map_err(AcceptError::from_err)
+        if let Some(gossip) = self.0.upgrade() {
+            gossip.adopt(connection).await;
+        }
+        Ok(())
     }
 }

@@ -37,7 +37,7 @@ impl Seen {
     }
 }
 
-/// One gossip connection. Weak, since it must not live for longer than iroh-gossip wants it.
+/// One gossip connection. Weak, since it must not live for longer than its link wants it.
 #[derive(Debug, Clone)]
 pub struct Live {
     /// Of the connection, while there is one.
@@ -56,6 +56,10 @@ pub struct Live {
     pub written: Seen,
     /// Stream frames from the peer.
     pub read: Seen,
+    /// The round trip on its path.
+    pub round_trip: Duration,
+    /// Whether its path is not a direct one.
+    pub relayed: bool,
     /// What QUIC counted, when it was last read.
     quic: Quic,
     congestion: Arc<AtomicU64>,
@@ -73,6 +77,8 @@ impl Live {
             heard: Seen::new(now),
             written: Seen::new(now),
             read: Seen::new(now),
+            round_trip: Duration::ZERO,
+            relayed: false,
             quic: Quic::default(),
             congestion: Arc::default(),
         }
@@ -112,7 +118,9 @@ impl Live {
             return false;
         };
         let stats = connection.stats();
-        self.quic = Reading::of(&connection, &self.congestion).quic;
+        let reading = Reading::of(&connection, &self.congestion);
+        (self.quic, self.round_trip) = (reading.quic, reading.rtt);
+        self.relayed = reading.path != "direct";
         // An acknowledgement alone is never answered. What goes on without an answer is asked again and again.
         let asked = stats.frame_tx.stream + stats.frame_tx.ping;
         self.asked.look(asked, now);
@@ -140,8 +148,6 @@ struct State {
     live: HashMap<PublicKey, Vec<Live>>,
     /// What QUIC counted of connections that are no more in `live`.
     ended: Quic,
-    /// Those that iroh-gossip is made to lose: it must not dial them now.
-    doomed: HashSet<PublicKey>,
 }
 
 impl State {
@@ -176,12 +182,6 @@ impl Peers {
         self.lock().refusal(peer)
     }
 
-    /// Whether this peer may be dialled.
-    pub fn may_dial(&self, peer: &PublicKey) -> bool {
-        let state = self.lock();
-        !state.doomed.contains(peer) && state.refusal(peer).is_none()
-    }
-
     /// From now on, or no longer, peers may connect on `alkhub/1` too.
     pub fn frame(&self, framed: bool) {
         self.lock().framed = framed;
@@ -191,15 +191,6 @@ impl Peers {
     pub fn framed(&self, peer: &PublicKey) -> bool {
         let state = self.lock();
         state.framed && state.refusal(peer).is_none()
-    }
-
-    /// From now on, or no longer, a dial to this peer fails at once.
-    pub fn doom(&self, peer: PublicKey, doomed: bool) {
-        let mut state = self.lock();
-        match doomed {
-            true => state.doomed.insert(peer),
-            false => state.doomed.remove(&peer),
-        };
     }
 
     /// Lets a connection in, unless its peer is refused here or by `denied`. That is asked under the lock: whoever

@@ -1,24 +1,22 @@
-//! What a swarm hears: neighbours, batches and heads, each checked before Python sees it, and that gossip overran us.
+//! What a swarm hears: neighbours, batches, heads and chunks, each checked before Python sees it, and that gossip overran us.
 
 use std::collections::{BTreeSet, HashMap};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use iroh::PublicKey;
-use iroh_gossip::api::{Event, GossipReceiver, Message};
-use n0_future::Stream;
 use tokio::time::Instant;
 
-use crate::gossip::overlay::Gossip;
-use crate::gossip::swarm::{self, Shared};
+use crate::gossip::node::Payload;
+use crate::gossip::swarm::Shared;
 use crate::net::core::Core;
 use crate::python::inbox::Told;
 use crate::python::process::PerProcess;
-use crate::wire::batch::{Fault, HASH, Kind, Memory, Opened};
+use crate::wire::batch::{Fault, HASH, Header, Item, Kind, Memory, Opened, epoch_text};
 use crate::wire::chain::{Chains, Verdict};
+use crate::wire::chunk::{self, EventId};
+use crate::wire::event::Template;
 use crate::wire::run::{self, Checked};
 
 /// Messages that are opened in one go, before other tasks get their turn. A signature costs 50 us, more than all the rest;
@@ -37,56 +35,30 @@ const FORGET: Duration = Duration::from_secs(10);
 /// Neighbours whose faults are counted: more than a swarm has.
 const SUSPECTS: usize = 64;
 
-/// After an overrun the neighbours are asked anew, no more often than this.
-const RENEW: Duration = Duration::from_secs(1);
-
 /// Of all swarms of the process. The one thread of the runtime is who asks it.
 static MEMORY: PerProcess<Mutex<Memory>> = PerProcess::new(Mutex::default);
 
-/// How long a new subscription may take to name the neighbours that there are; iroh-gossip does so at once.
-const NAMING: Duration = Duration::from_millis(500);
-
 /// Hears until the swarm is left.
-pub async fn run(
-    core: &Core,
-    gossip: &Arc<Gossip>,
-    shared: &Arc<Shared>,
-    receiver: GossipReceiver,
-) {
+pub async fn run(core: &Core, shared: &Arc<Shared>) {
     let mut hearing = Hearing {
         core,
-        gossip,
         shared,
-        receiver,
         chains: Chains::default(),
-        began: Instant::now(),
         suspects: HashMap::new(),
-        renewed: None,
-        naming: None,
+        neighbours: BTreeSet::new(),
     };
     tokio::select! {
         () = hearing.run() => {}
         () = shared.left() => {}
     }
-    hearing.end();
-    shared.set_left();
+    hearing.tell_neighbours();
 }
 
-fn size(event: &Event) -> usize {
-    match event {
-        Event::Received(message) => message.content.len(),
-        _ => 0,
-    }
-}
-
-/// The batches among the events, opened together.
-fn open_all(topic: &str, turn: &[Event]) -> Vec<Option<Checked>> {
+/// Opens the batches among the payloads together; `None` for a chunk.
+fn open_all(topic: &str, turn: &[Payload]) -> Vec<Option<Checked>> {
     let data: Vec<Option<&[u8]>> = turn
         .iter()
-        .map(|event| match event {
-            Event::Received(message) => Some(&*message.content),
-            _ => None,
-        })
+        .map(|payload| Some(&*payload.content).filter(|content| !chunk::is_chunk(content)))
         .collect();
     let mut memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
     run::open(topic, &data, &mut memory)
@@ -94,17 +66,12 @@ fn open_all(topic: &str, turn: &[Event]) -> Vec<Option<Checked>> {
 
 struct Hearing<'a> {
     core: &'a Core,
-    gossip: &'a Arc<Gossip>,
     shared: &'a Arc<Shared>,
-    receiver: GossipReceiver,
     chains: Chains,
-    began: Instant,
     /// When a neighbour's faults began, and how many there are.
     suspects: HashMap<PublicKey, (Instant, usize)>,
-    /// When the subscription was renewed.
-    renewed: Option<Instant>,
-    /// The neighbours that it has named since, until when.
-    naming: Option<(Instant, BTreeSet<PublicKey>)>,
+    /// The neighbours that Python knows of.
+    neighbours: BTreeSet<PublicKey>,
 }
 
 impl Hearing<'_> {
@@ -114,87 +81,47 @@ impl Hearing<'_> {
             if shared.inbox.full() {
                 shared.inbox.room().await;
             }
-            let Some(event) = self.next().await else {
-                return;
-            };
-            let turn = self.gather(event);
-            let busy = turn.len() >= TURN;
-            let opened = open_all(&shared.topic, &turn);
-            for (event, opened) in turn.into_iter().zip(opened) {
-                self.hear(event, opened).await;
+            self.tell_neighbours();
+            let turn = self.take_turn();
+            for (payload, batch) in turn.iter().zip(open_all(&shared.topic, &turn)) {
+                self.check(payload, batch);
             }
-            if busy {
-                tokio::task::yield_now().await;
+            match turn.len() {
+                0 => shared.arrived.notified().await,
+                TURN => tokio::task::yield_now().await,
+                _ => {}
             }
         }
     }
 
-    /// This event and what else is there already, as far as there is room for it.
-    fn gather(&mut self, event: Event) -> Vec<Event> {
-        let mut room = self.shared.inbox.left() / GROWTH;
-        let mut turn = vec![event];
-        let mut context = Context::from_waker(Waker::noop());
-        while turn.len() < TURN {
-            room = room.saturating_sub(size(&turn[turn.len() - 1]));
-            if room == 0 {
-                break;
-            }
-            // Whoever waits next registers its own waker.
-            match Pin::new(&mut self.receiver).poll_next(&mut context) {
-                Poll::Ready(Some(Ok(event))) => turn.push(event),
-                _ => break,
-            }
+    /// Takes the payloads that are waiting, as far as the inbox has room for them.
+    fn take_turn(&self) -> Vec<Payload> {
+        let mut room = (self.shared.inbox.left() / GROWTH).max(1);
+        let mut protocol = self.shared.protocol();
+        if std::mem::take(&mut protocol.overrun) && self.shared.lag() {
+            self.shared.tell(self.core, Told::Lagged);
+        }
+        let mut turn = Vec::new();
+        while turn.len() < TURN
+            && room > 0
+            && let Some(payload) = protocol.received.pop_front()
+        {
+            room = room.saturating_sub(payload.content.len());
+            turn.push(payload);
         }
         turn
     }
 
-    /// `None` when iroh-gossip has ended.
-    async fn next(&mut self) -> Option<Event> {
-        loop {
-            let until = self.naming.as_ref().map(|(until, _)| *until);
-            let receiver = &mut self.receiver;
-            let next = std::future::poll_fn(|context| Pin::new(&mut *receiver).poll_next(context));
-            let Some(until) = until else {
-                return next.await?.ok();
-            };
-            match tokio::time::timeout_at(until, next).await {
-                Ok(event) => return event?.ok(),
-                Err(_) => self.named(),
-            }
+    /// Tells Python how the neighbours have changed.
+    fn tell_neighbours(&mut self) {
+        let protocol = self.shared.protocol();
+        if protocol.neighbours == self.neighbours {
+            return;
         }
-    }
-
-    async fn hear(&mut self, event: Event, opened: Option<Checked>) {
-        match event {
-            Event::NeighborUp(peer) => {
-                if let Some((_, named)) = &mut self.naming {
-                    named.insert(peer);
-                }
-                self.neighbour(peer, true);
-            }
-            Event::NeighborDown(peer) => {
-                if let Some((_, named)) = &mut self.naming {
-                    named.remove(&peer);
-                }
-                self.neighbour(peer, false);
-            }
-            Event::Received(message) => {
-                if let Some(opened) = opened {
-                    self.message(&message, opened);
-                }
-            }
-            Event::Lagged => self.lagged().await,
-        }
-    }
-
-    fn neighbour(&self, peer: PublicKey, up: bool) {
-        let mut neighbours = self.shared.neighbours();
-        let changed = match up {
-            true => neighbours.insert(peer),
-            false => neighbours.remove(&peer),
-        };
-        drop(neighbours);
-        if changed {
+        let before = std::mem::replace(&mut self.neighbours, protocol.neighbours.clone());
+        drop(protocol);
+        for &peer in before.symmetric_difference(&self.neighbours) {
+            let up = self.neighbours.contains(&peer);
             match up {
                 true => self.shared.totals.neighbours_up.inc(),
                 false => self.shared.totals.neighbours_down.inc(),
@@ -203,59 +130,89 @@ impl Hearing<'_> {
         }
     }
 
-    /// An overrun may have taken news of neighbours with it. A second subscription begins with those that there are.
-    async fn lagged(&mut self) {
-        if self.shared.lag() {
-            self.shared.tell(self.core, Told::Lagged);
-        }
-        let now = Instant::now();
-        if self.renewed.is_some_and(|renewed| now - renewed < RENEW) {
-            return;
-        }
-        let options = swarm::options(self.shared);
-        let overlay = &self.gossip.overlay;
-        let subscribed = overlay.subscribe_with_opts(self.shared.topic_id, options);
-        if let Ok(topic) = subscribed.await {
-            let (sender, receiver) = topic.split();
-            self.shared.set_sender(sender);
-            self.receiver = receiver;
-            self.renewed = Some(now);
-            self.naming = Some((now + NAMING, BTreeSet::new()));
-        }
-    }
-
-    /// Who was not named is no neighbour any more.
-    fn named(&mut self) {
-        let Some((_, named)) = self.naming.take() else {
-            return;
-        };
-        let gone: Vec<_> = self
-            .shared
-            .neighbours()
-            .difference(&named)
-            .copied()
-            .collect();
-        gone.into_iter()
-            .for_each(|peer| self.neighbour(peer, false));
-    }
-
-    fn message(&mut self, message: &Message, checked: Checked) {
+    fn check(&mut self, payload: &Payload, batch: Option<Checked>) {
         let totals = &self.shared.totals;
-        totals.bytes_in.add(message.content.len() as u64);
-        match checked.opened {
-            Ok(opened) => self.opened(opened, checked.hash, &message.content),
-            Err(fault) => {
-                match fault {
-                    Fault::Malformed(_) => totals.malformed.inc(),
-                    Fault::WrongTopic => totals.wrong_topic.inc(),
-                    Fault::BadSignature => totals.bad_signature.inc(),
-                }
-                // Honest neighbours pass on what others made up, since iroh-gossip does not ask us before it does.
-                if message.scope.is_direct() {
-                    self.suspect(message.delivered_from);
-                }
+        totals.bytes_in.add(payload.content.len() as u64);
+        let checked = match batch {
+            Some(Checked { opened, hash }) => {
+                opened.map(|opened| self.opened(opened, hash, &payload.content))
+            }
+            None => self.chunk(&payload.content),
+        };
+        let Err(fault) = checked else { return };
+        match fault {
+            Fault::Malformed(_) => totals.malformed.inc(),
+            Fault::WrongTopic => totals.wrong_topic.inc(),
+            Fault::BadSignature => totals.bad_signature.inc(),
+        }
+        // Honest neighbours pass on what others made up, since a payload is forwarded before it is checked.
+        if let Some(origin) = payload.origin {
+            self.suspect(origin);
+        }
+    }
+
+    fn chunk(&self, content: &Bytes) -> Result<(), Fault> {
+        let shared = self.shared;
+        let chunk = chunk::open(&shared.topic, content)?;
+        let id = chunk.event;
+        if !shared.rules().allow(&id.signer, &id.author) {
+            shared.totals.not_allowed.inc();
+            return Ok(());
+        }
+        shared.totals.chunks_in.inc();
+        let whole = shared.reassembly().add(chunk, shared.began.elapsed());
+        // Its batch has overtaken this chunk, and has left a gap.
+        if let Some(item) = whole.and_then(|event| self.large_event(&id, event)) {
+            let header = Header {
+                signer: id.signer,
+                author: id.author,
+                epoch: id.epoch,
+                first: id.seq,
+                started: 0,
+                previous: [0; HASH],
+                kind: Kind::Events,
+            };
+            let items = vec![item];
+            shared.tell(self.core, Told::Batch(Arc::new(Opened { header, items })));
+        }
+        Ok(())
+    }
+
+    /// An event that was put together, unless it contradicts its batch about topic, author, epoch or number.
+    fn large_event(&self, id: &EventId, event: Bytes) -> Option<Item> {
+        let (author, epoch) = (id.author.to_string(), epoch_text(id.epoch));
+        if Template::new(&self.shared.topic, author, epoch).fits(&event, id.seq) {
+            return Some(Item::Message(event));
+        }
+        self.shared.totals.malformed.inc();
+        None
+    }
+
+    /// Replaces the references of a batch by the events whose chunks have arrived.
+    fn with_large_events(&self, opened: Arc<Opened>) -> Arc<Opened> {
+        if opened.items.iter().all(Item::is_here) {
+            return opened;
+        }
+        let Opened { header, mut items } = Arc::unwrap_or_clone(opened);
+        for (seq, item) in (header.first..).zip(&mut items) {
+            let Item::Reference { size, hash } = *item else {
+                continue;
+            };
+            let id = EventId {
+                signer: header.signer,
+                author: header.author,
+                epoch: header.epoch,
+                seq,
+                hash,
+                size,
+            };
+            let now = self.shared.began.elapsed();
+            let whole = self.shared.reassembly().announce(id, now);
+            if let Some(event) = whole.and_then(|event| self.large_event(&id, event)) {
+                *item = event;
             }
         }
+        Arc::new(Opened { header, items })
     }
 
     fn suspect(&mut self, peer: PublicKey) {
@@ -283,7 +240,10 @@ impl Hearing<'_> {
             return;
         }
         let count = items.len() as u64;
-        match self.chains.check(header, count, hash, self.began.elapsed()) {
+        match self
+            .chains
+            .check(header, count, hash, self.shared.began.elapsed())
+        {
             Verdict::New => self.deliver(opened, bytes),
             Verdict::Stale => totals.stale.inc(),
             Verdict::BadChain => totals.bad_chain.inc(),
@@ -308,19 +268,9 @@ impl Hearing<'_> {
                 self.shared
                     .kept()
                     .push(author, epoch, first, last, bytes.clone());
-                Told::Batch(opened)
+                Told::Batch(self.with_large_events(opened))
             }
         };
         self.shared.tell(self.core, told);
-    }
-
-    /// Left: there are no neighbours any more, and Python is told so.
-    fn end(&self) {
-        let gone = std::mem::take(&mut *self.shared.neighbours());
-        let core = self.core;
-        for peer in gone {
-            self.shared.totals.neighbours_down.inc();
-            self.shared.tell(core, Told::Neighbour { peer, up: false });
-        }
     }
 }

@@ -1,18 +1,20 @@
 //! One topic's swarm: what its tasks and Python share. What Python asks of it is in python/swarm.rs, what is sent in broadcast.rs,
 //! what comes in receive.rs; it decides nothing about order, holes or who should be in it.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use iroh::PublicKey;
-use iroh_gossip::TopicId;
-use iroh_gossip::api::{GossipSender, JoinOptions};
+use iroh_gossip::proto::TopicId;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use crate::gossip::broadcast;
 use crate::gossip::kept::Kept;
+use crate::gossip::lock;
+use crate::gossip::node::{self, Node, Protocol};
 use crate::gossip::overlay::Gossip;
 use crate::gossip::receive;
 use crate::net::connection::InboxShare;
@@ -24,21 +26,19 @@ use crate::python::keys;
 use crate::python::runtime::{self, Writer};
 use crate::python::swarm::Join;
 use crate::wire::batch;
+use crate::wire::chunk::Reassembly;
 use crate::wire::event;
 
-/// What publish may have queued beyond what iroh-gossip has taken (64 batches more): some ms of a flood. A queue with
+/// What publish may have queued beyond what is queued for the neighbours: some ms of a flood. A queue with
 /// nothing in it takes any single publish.
 const QUEUE_BYTES: usize = 1024 * 1024;
 
 /// The same in events.
 const QUEUE_EVENTS: usize = 4096;
 
-/// Messages that iroh-gossip may queue for one subscription beside its ring of 256, when it is unlimited: a burst. Fewer
-/// when messages are so large that this would hold more than inbox_bytes.
-const SUBSCRIPTION: usize = 1024;
-
-/// Fewest of them: some turns of its forwarding task, which moves 64 a turn.
-const SUBSCRIPTION_LEAST: usize = 128;
+/// Payloads that wait to be checked, fewer when they are so large that they would hold more than inbox_bytes. Beyond it the
+/// oldest are dropped, and Python is told.
+const RECEIVED: std::ops::RangeInclusive<usize> = 384..=1280;
 
 /// What Python is told of a batch's events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,8 +151,16 @@ pub struct Shared {
     pub topic_id: TopicId,
     /// What a payload may hold.
     pub payload_bytes: usize,
-    /// Messages that a subscription may hold.
-    pub subscription: usize,
+    /// Payloads that may wait to be checked.
+    pub max_received: usize,
+    /// Whether events that fit no batch are sent in chunks.
+    pub chunks: bool,
+    /// When the swarm was joined.
+    pub began: Instant,
+    /// Signals a payload or a change of neighbours.
+    pub arrived: Notify,
+    /// Signals a timer that is due sooner than all others.
+    pub timers_changed: Notify,
     /// What Python wants of events.
     pub events: Telling,
     /// Undrained bytes.
@@ -161,43 +169,41 @@ pub struct Shared {
     pub totals: Totals,
     phase: watch::Sender<Phase>,
     rules: RwLock<Rules>,
-    neighbours: Mutex<BTreeSet<PublicKey>>,
+    protocol: Mutex<Protocol>,
+    reassembly: Mutex<Reassembly>,
     kept: Mutex<Kept>,
     queue: Mutex<Queue>,
     dirty: AtomicBool,
     queued: Notify,
     lag_waits: AtomicBool,
-    /// To iroh-gossip, while joined.
-    sender: Mutex<Option<GossipSender>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
     /// Before anything of it runs.
     pub fn new(core: &Core, gossip: &Gossip, join: &Join, topic_id: TopicId) -> Result<Self> {
-        let subscription =
-            (join.inbox_bytes / gossip.message_bytes).clamp(SUBSCRIPTION_LEAST, SUBSCRIPTION);
+        let fit = join.inbox_bytes / gossip.message_bytes;
         Ok(Self {
             id: core.next_id(),
             topic: join.topic.clone(),
             topic_id,
             payload_bytes: batch::usable(gossip.message_bytes),
-            subscription,
+            max_received: fit.clamp(*RECEIVED.start(), *RECEIVED.end()),
+            chunks: join.chunks,
+            began: Instant::now(),
+            arrived: Notify::new(),
+            timers_changed: Notify::new(),
             events: join.events,
             inbox: InboxShare::new(join.inbox_bytes),
             totals: Totals::default(),
             phase: watch::Sender::new(Phase::In),
             rules: RwLock::new(Rules::parse(&join.hubs, join.authors.as_deref())?),
-            neighbours: Mutex::default(),
+            protocol: Mutex::new(Protocol::new(gossip)),
+            reassembly: Mutex::default(),
             kept: Mutex::new(Kept::new(join.keep_bytes)),
             queue: Mutex::default(),
             dirty: AtomicBool::new(false),
             queued: Notify::new(),
             lag_waits: AtomicBool::new(false),
-            sender: Mutex::new(None),
         })
     }
 
@@ -223,9 +229,23 @@ impl Shared {
         lock(&self.kept)
     }
 
-    /// The neighbours.
-    pub fn neighbours(&self) -> MutexGuard<'_, BTreeSet<PublicKey>> {
-        lock(&self.neighbours)
+    /// The state of iroh-gossip's protocol.
+    pub fn protocol(&self) -> MutexGuard<'_, Protocol> {
+        lock(&self.protocol)
+    }
+
+    /// The same, to make a step with.
+    pub fn node<'a>(&'a self, gossip: &'a Arc<Gossip>) -> Node<'a> {
+        Node {
+            gossip,
+            swarm: self,
+            protocol: self.protocol(),
+        }
+    }
+
+    /// The large events that are not whole yet.
+    pub fn reassembly(&self) -> MutexGuard<'_, Reassembly> {
+        lock(&self.reassembly)
     }
 
     /// How far leaving has come.
@@ -261,21 +281,7 @@ impl Shared {
 
     /// What was queued is sent, or it is too late for it.
     pub fn set_left(&self) {
-        *lock(&self.sender) = None;
         self.advance(Phase::Left);
-    }
-
-    /// To iroh-gossip; `None` when it is left.
-    pub fn sender(&self) -> Option<GossipSender> {
-        lock(&self.sender).clone()
-    }
-
-    /// From now on this way to iroh-gossip, unless it is left.
-    pub fn set_sender(&self, sender: GossipSender) {
-        let mut here = lock(&self.sender);
-        if self.phase() < Phase::Left {
-            *here = Some(sender);
-        }
     }
 
     /// The next thing to broadcast.
@@ -401,29 +407,19 @@ impl Writer for Shared {
     }
 }
 
-/// Subscribes, runs both directions until it is left, and forgets the swarm.
+/// Joins by way of `peers`, runs both directions until the swarm is left, and forgets it.
 pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peers: Vec<PublicKey>) {
-    let subscribed = tokio::select! {
-        subscribed = gossip.overlay.subscribe_with_opts(shared.topic_id, options(&shared)) => subscribed.ok(),
-        () = shared.reached(Phase::Leaving) => None,
+    ask(&gossip, &shared, peers);
+    let sending = async {
+        tokio::select! {
+            () = broadcast::run(&core, &gossip, &shared) => {}
+            () = node::run_timers(&gossip, &shared) => {}
+        }
+        shared.node(&gossip).quit();
+        shared.set_left();
     };
-    if let Some(topic) = subscribed {
-        let (sender, receiver) = topic.split();
-        shared.set_sender(sender);
-        ask(&gossip, &shared, peers);
-        let reading = receive::run(&core, &gossip, &shared, receiver);
-        tokio::join!(broadcast::run(&core, &gossip, &shared), reading);
-    }
-    shared.set_left();
-    gossip.forget(shared.id);
-}
-
-/// How iroh-gossip is to be subscribed. Nobody is asked yet: we dial first.
-pub fn options(shared: &Shared) -> JoinOptions {
-    JoinOptions {
-        bootstrap: BTreeSet::new(),
-        subscription_capacity: shared.subscription,
-    }
+    tokio::join!(sending, receive::run(&core, &shared));
+    gossip.forget(&shared);
 }
 
 /// Asks each peer to let us join, once there is a connection with it.
@@ -432,11 +428,8 @@ pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
         let (gossip, shared) = (gossip.clone(), shared.clone());
         tokio::spawn(async move {
             let joining = async {
-                if gossip.connect(peer).await
-                    && let Some(sender) = shared.sender()
-                {
-                    // It fails when iroh-gossip is shut down.
-                    let _ = sender.join_peers(vec![peer]).await;
+                if gossip.connect(peer).await {
+                    shared.node(&gossip).join(peer);
                 }
             };
             tokio::select! {

@@ -116,7 +116,7 @@ impl EndpointHooks for Hook {
     ) -> BeforeConnectOutcome {
         let denied = self.0.denial(&remote.id).is_some();
         // On `alkhub/1` whoever is not denied may be dialled.
-        let may = !denied && (alpn != GOSSIP || self.0.peers.may_dial(&remote.id));
+        let may = !denied && (alpn != GOSSIP || self.0.peers.refusal(&remote.id).is_none());
         match may {
             true => BeforeConnectOutcome::Accept,
             false => BeforeConnectOutcome::Reject,

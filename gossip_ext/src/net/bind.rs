@@ -258,7 +258,7 @@ impl Recipe {
 pub fn router(core: &Arc<Core>, socket: &Socket) -> Router {
     let mut router = Router::builder(socket.iroh.clone());
     if let Some(gossip) = core.gossip() {
-        router = router.accept(GOSSIP, Handler(gossip.overlay.clone()));
+        router = router.accept(GOSSIP, Handler(Arc::downgrade(&gossip)));
     }
     if core.relays.is_some() {
         router = router.accept(PROBE, Answers);
@@ -296,9 +296,8 @@ pub async fn bind(settings: Settings) -> Result<Arc<Core>> {
     let first = recipe.socket(FIRST, &recipe.settings.bind).await?;
     let sockets = Arc::new(Sockets::new(first.clone()));
     let gossip = recipe.settings.gossip_message_bytes.map(|message_bytes| {
-        Arc::new(Gossip::start(
+        Arc::new(Gossip::new(
             sockets.clone(),
-            &first.iroh,
             message_bytes,
             recipe.settings.secret.clone(),
             recipe.places.clone(),

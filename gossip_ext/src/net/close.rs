@@ -96,12 +96,17 @@ pub fn unused() -> Close {
     Close::new(NORMAL, "this gossip connection is not used any more")
 }
 
-/// The peer does not answer, or takes nothing, and holds up every swarm of this node.
+/// A gossip connection between two spokes found no direct path.
+pub fn relayed() -> Close {
+    Close::new(NORMAL, "gossip between spokes needs a direct path")
+}
+
+/// A gossip peer does not answer, or takes nothing.
 pub fn stalled(silent: Duration) -> Close {
     Close::new(
         SLOW_CONSUMER,
         format!(
-            "this peer takes no gossip and holds up everybody else's (last heard {:.1} s ago)",
+            "this peer has taken no gossip for {:.1} s",
             silent.as_secs_f64()
         ),
     )
@@ -164,7 +169,7 @@ pub fn slow_frame(held: usize, announced: Option<u32>, limit: Duration) -> Close
     Close::new(
         SLOW_FRAME,
         format!(
-            "a frame was not whole within {} s: {held} of {whole} bytes came",
+            "a frame stalled for {} s, or arrived too slowly: {held} of {whole} bytes came",
             limit.as_secs_f64()
         ),
     )

@@ -95,10 +95,38 @@ counters! {
         gossip_dials_failed,
         /// Gossip connections ended because their peer was removed, denied or shunned.
         gossip_cut,
-        /// Gossip connections ended because their peer held up everybody else.
+        /// Gossip connections ended because their peer took nothing.
         gossip_stalled,
         /// Gossip connections ended because nobody used them.
         gossip_unused,
+        /// Gossip connections ended because they had no direct path.
+        gossip_relayed,
+    }
+}
+
+counters! {
+    /// What `Endpoint.counters` adds while the endpoint gossips: totals over all swarms.
+    Traffic {
+        /// Messages received that are no payloads.
+        gossip_control_in,
+        /// Messages sent that are no payloads.
+        gossip_control_out,
+        /// Bytes of the former.
+        gossip_control_bytes_in,
+        /// Bytes of the latter.
+        gossip_control_bytes_out,
+        /// Payloads received, duplicates included.
+        gossip_data_in,
+        /// Payloads sent or forwarded, once for each neighbour.
+        gossip_data_out,
+        /// Bytes of the former.
+        gossip_data_bytes_in,
+        /// Bytes of the latter.
+        gossip_data_bytes_out,
+        /// Neighbours that came.
+        gossip_neighbours_up,
+        /// Neighbours that went.
+        gossip_neighbours_down,
     }
 }
 
@@ -145,5 +173,13 @@ counters! {
         neighbours_down,
         /// Publishes refused because the queue was full.
         publish_full,
+        /// Bytes of all messages sent to neighbours, forwarded ones included.
+        sent_bytes,
+        /// Messages not sent to a neighbour because its queue was full.
+        unsent,
+        /// Chunks broadcast.
+        chunks_out,
+        /// Valid chunks received.
+        chunks_in,
     }
 }

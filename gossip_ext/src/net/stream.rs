@@ -24,6 +24,10 @@ const PIECES: usize = 128;
 /// close when that is acknowledged: one round trip later.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
+/// Bytes a second at which a frame must arrive on average, after a start of one frame_timeout. It bounds how long a peer
+/// that trickles holds a buffer, and is below any link that can carry QUIC's handshake in time.
+const MIN_FRAME_RATE: u64 = 1_000;
+
 /// Runs a connection to its end and reports it.
 pub async fn run(
     core: Arc<Core>,
@@ -104,7 +108,8 @@ async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: 
         let read = match began {
             None => fill(&mut recv, &mut decoder).await,
             Some(began) => {
-                let deadline = began + core.options.frame_timeout;
+                let earned = Duration::from_millis(decoder.held() as u64 * 1_000 / MIN_FRAME_RATE);
+                let deadline = (began + earned).min(Instant::now()) + core.options.frame_timeout;
                 match tokio::time::timeout_at(deadline, fill(&mut recv, &mut decoder)).await {
                     Ok(read) => read,
                     Err(_) => {

@@ -490,7 +490,7 @@ impl Endpoint {
 
     #[pyo3(signature = (
         topic, id, peers, *, hubs=Vec::new(), authors=None, inbox_bytes=4_194_304, keep_bytes=1_048_576,
-        events="frames",
+        events="frames", chunks=false,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn join(
@@ -503,6 +503,7 @@ impl Endpoint {
         inbox_bytes: usize,
         keep_bytes: usize,
         events: &str,
+        chunks: bool,
     ) -> Result<Swarm> {
         self.check_open()?;
         let gossip = self.core.gossip().ok_or(Error::NoGossip)?;
@@ -515,8 +516,15 @@ impl Endpoint {
             inbox_bytes,
             keep_bytes,
             events: Telling::parse(events)?,
+            chunks,
         };
         Swarm::join(&self.core, gossip, join)
+    }
+
+    fn gossip_direct_only(&self, direct_only: bool) {
+        if let Some(gossip) = self.core.gossip() {
+            (gossip.direct_only).store(direct_only, std::sync::atomic::Ordering::Relaxed);
+        }
     }
 
     fn overview(&self, rtt_bounds: Vec<f64>) -> Overview {
@@ -526,7 +534,7 @@ impl Endpoint {
     fn counters(&self) -> HashMap<&'static str, u64> {
         let mut totals: HashMap<_, _> = self.core.counters.read().into_iter().collect();
         if let Some(gossip) = self.core.gossip() {
-            totals.extend(gossip.counters());
+            totals.extend(gossip.traffic.read());
         }
         totals.extend(self.core.sockets.totals());
         totals.insert(

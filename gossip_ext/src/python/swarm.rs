@@ -2,10 +2,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use iroh::PublicKey;
-use iroh_gossip::TopicId;
+use iroh_gossip::proto::TopicId;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -17,6 +18,7 @@ use crate::python::error::{Error, Result};
 use crate::python::keys;
 use crate::python::runtime;
 use crate::wire::batch::{self, MAX_SEQ};
+use crate::wire::chunk;
 
 /// Bytes of a topic: its length is one byte on the wire.
 const TOPIC_BYTES: usize = 255;
@@ -48,6 +50,8 @@ pub struct Join {
     pub keep_bytes: usize,
     /// What is wanted of events.
     pub events: Telling,
+    /// Whether events that fit no batch are sent in chunks.
+    pub chunks: bool,
 }
 
 /// One topic's gossip overlay, as this endpoint is in it.
@@ -80,6 +84,8 @@ impl Swarm {
                 join.topic.len()
             )));
         }
+        let _inside = runtime::runtime()?.enter();
+        gossip.update_own_address();
         let shared = Arc::new(Shared::new(core, &gossip, &join, TopicId::from_bytes(id))?);
         let peers = peers(core, &join.peers)?;
         gossip.enter(&shared);
@@ -149,8 +155,12 @@ impl Swarm {
     fn relay(&self, py: Python<'_>, message: Vec<u8>) -> Result<()> {
         self.check_in()?;
         let gossip = self.core.gossip().ok_or(Error::Closed)?;
-        let sender = self.shared.sender().ok_or(Error::Closed)?;
-        py.detach(|| runtime::block_on(gossip.broadcast(&sender, message.into())))?;
+        py.detach(|| {
+            runtime::block_on(async {
+                gossip.room(&self.shared, None).await;
+                self.shared.node(&gossip).broadcast(message.into());
+            })
+        })?;
         Ok(())
     }
 
@@ -175,7 +185,7 @@ impl Swarm {
     }
 
     fn neighbours(&self) -> Vec<String> {
-        let neighbours = self.shared.neighbours();
+        let neighbours = &self.shared.protocol().neighbours;
         neighbours.iter().map(ToString::to_string).collect()
     }
 
@@ -183,10 +193,31 @@ impl Swarm {
         broadcast::event_bytes(&self.shared)
     }
 
+    fn max_event_bytes(&self) -> usize {
+        match self.shared.chunks {
+            true => chunk::MAX_EVENT_BYTES,
+            false => self.message_bytes(),
+        }
+    }
+
+    fn arriving(&self, within: f64) -> Result<Vec<(String, String, u64)>> {
+        let within = Duration::try_from_secs_f64(within).map_err(Error::value)?;
+        let since = self.shared.began.elapsed().saturating_sub(within);
+        let row =
+            |id: &chunk::EventId| (id.author.to_string(), batch::epoch_text(id.epoch), id.seq);
+        Ok(self.shared.reassembly().arriving(since).map(row).collect())
+    }
+
     fn counters(&self) -> HashMap<&'static str, u64> {
         let mut totals: HashMap<_, _> = self.shared.totals.read().into_iter().collect();
+        let (dropped, held) = {
+            let reassembly = self.shared.reassembly();
+            (reassembly.dropped, reassembly.held_bytes())
+        };
         totals.extend([
-            ("neighbours", self.shared.neighbours().len() as u64),
+            ("neighbours", self.shared.protocol().neighbours.len() as u64),
+            ("chunks_dropped", dropped),
+            ("chunk_bytes", held as u64),
             ("queued_events", self.shared.queued_events() as u64),
             ("kept_bytes", self.shared.kept().bytes() as u64),
         ]);

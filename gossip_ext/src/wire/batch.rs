@@ -161,6 +161,11 @@ impl Builder {
         Push::Added
     }
 
+    /// Whether the event [`Self::next_seq`] fits an empty batch, and so would not go in as a reference.
+    pub fn holds(&self, message: &[u8]) -> bool {
+        self.inline(message, self.next_seq()).is_some()
+    }
+
     /// The shortest form that holds the whole event; `None` when not even an empty batch has room for it.
     fn inline<'a>(&self, message: &'a [u8], seq: u64) -> Option<Form<'a>> {
         let form = match self.template.split(message, seq) {

@@ -1,0 +1,264 @@
+"""How far the members of one swarm have received what the swarm carries, as the hub sees it.
+
+The hub records the swarm's events in checkpoints, and each member reports the newest sequence number that the swarm has
+brought it of each publisher. From that follow:
+
+1. The window: the hub puts no more than `WINDOW` bytes into the swarm ahead of its slowest member.
+2. Lagging members, which go back to the stream. A member is *slow* when it has not confirmed a checkpoint `MAX_LAG`
+   after half of the members did, or twice the time that those needed. It is *cut off* when it confirms nothing for
+   `MAX_SILENCE`, plus the time that the checkpoint's bytes take at `MIN_RATE`.
+3. Whether gossip helps. It does not when half of the members are later than streams would be, unless the hub's own
+   neighbours are late too, which shows that the hub's uplink is the limit. Nor does it when half of the members fetch
+   most bytes from the hub as repairs. A single member cannot decide either.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+__all__ = ["REPORT_BYTES", "REPORT_DELAY", "WINDOW", "Lagging", "Progress", "report_due"]
+
+Key = tuple[str, str]
+"""A publisher's NodeId and epoch."""
+
+WINDOW: Final = 2 * 1024 * 1024
+"""Bytes; what a member can queue for one neighbour (gossip_ext/src/gossip/link.rs)."""
+REPORT_BYTES: Final = WINDOW // 4
+"""A member reports at once when it has received so many bytes since its last report."""
+REPORT_DELAY: Final = 0.25
+"""Seconds after which a member reports `BURST_BYTES` or more; also the time between the hub's checks."""
+QUIET_REPORT_DELAY: Final = 1.0
+"""Seconds after which a member reports less than that."""
+BURST_BYTES: Final = 16_384
+CHECKPOINT_BYTES: Final = 65_536
+MAX_CHECKPOINTS: Final = 4_096
+"""Beyond it the newest checkpoint grows."""
+MAX_SEQUENCES: Final = 1_024
+"""Positions of one member that match no checkpoint yet. One that is forgotten makes the member look late."""
+MAX_LAG: Final = 3.0
+"""Seconds. Programs that pause for 2 s are usual."""
+MAX_SILENCE: Final = 5.0
+MIN_RATE: Final = 25_000.0
+"""Bytes a second."""
+LEADERS: Final = 3
+"""The first so many members to confirm a checkpoint stand for the hub's neighbours."""
+SLACK: Final = 2.0
+"""Seconds that gossip may be later than streams: it takes more hops, and its reports come late."""
+
+
+def report_due(since: float, unreported_bytes: int) -> float:
+    """Returns when a member reports what it has been receiving since the time ``since``."""
+    return since + (REPORT_DELAY if unreported_bytes >= BURST_BYTES else QUIET_REPORT_DELAY)
+
+
+class Lagging(NamedTuple):
+    """A member that goes back to the stream: it is slower than the others (``slow``), or receives nothing."""
+
+    peer: int
+    slow: bool
+
+
+@dataclass(slots=True)
+class _Checkpoint:
+    """Events that entered the swarm at about the time ``at``, after ``offset`` bytes of earlier ones.
+
+    ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when so many members
+    had confirmed them."""
+
+    at: float
+    offset: int
+    streams_at: float
+    size: int = 0
+    newest: dict[Key, int] = field(default_factory=dict)
+    waiting: int = 0
+    confirmed: int = 0
+    leaders_at: float | None = None
+    half_at: float | None = None
+
+    def count(self, now: float) -> None:
+        """Notes the times at which enough members have confirmed."""
+        if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
+            self.leaders_at = now
+        if self.half_at is None and self.confirmed >= self.waiting:
+            self.half_at = now
+
+
+@dataclass(slots=True)
+class _Member:
+    """``next`` is the number of the first checkpoint that the member has not confirmed, ``moved_at`` when it last
+    confirmed one, and ``repaired`` the bytes that it fetched as repairs since the swarm was last idle."""
+
+    node_id: str
+    next: int
+    moved_at: float
+    positions: dict[Key, int] = field(default_factory=dict)
+    repaired: int = 0
+
+
+class Progress:
+    """The progress of the members of one swarm. ``uplink`` is the hub's, in bytes a second."""
+
+    def __init__(self, uplink: float) -> None:
+        self.uplink = uplink
+        self._members: dict[int, _Member] = {}
+        self._closed: deque[_Checkpoint] = deque()
+        self._first = 0
+        """The number of the first of ``_closed``."""
+        self._open: _Checkpoint | None = None
+        self._bytes = 0
+        self._busy_offset = 0
+        self._busy_since = 0.0
+        """``_bytes`` and the time when the swarm was last idle."""
+        self._streams_at = 0.0
+        self._due = 0.0
+
+    # -- what is known
+
+    @property
+    def idle(self) -> bool:
+        """Whether every member has confirmed everything."""
+        return self._open is None and not self._closed
+
+    @property
+    def room(self) -> int:
+        """Bytes that may enter the swarm now."""
+        oldest = self._closed[0] if self._closed else self._open
+        return WINDOW if oldest is None else WINDOW - (self._bytes - oldest.offset)
+
+    @property
+    def unsent(self) -> int:
+        """Bytes that the leading members have not confirmed, and that may still be crossing the hub's uplink."""
+        oldest = next((one for one in self._closed if one.leaders_at is None), self._open)
+        return 0 if oldest is None else self._bytes - oldest.offset
+
+    def next_due(self) -> float | None:
+        """When `check` has something to do."""
+        return None if self.idle else self._due
+
+    # -- members
+
+    def follow(self, peer: int, node_id: str, now: float) -> None:
+        """Expects a member to receive everything that enters the swarm from now on."""
+        if peer not in self._members:
+            self._close()
+            self._members[peer] = _Member(node_id, self._first + len(self._closed), now)
+
+    def unfollow(self, peer: int, now: float) -> None:
+        """Expects nothing more of a member."""
+        if (member := self._members.pop(peer, None)) is None:
+            return
+        for index in range(member.next - self._first, len(self._closed)):
+            self._closed[index].waiting -= 1
+            self._closed[index].count(now)
+        if not self._members:
+            self._open = None
+        self._forget_confirmed()
+
+    def reported(self, peer: int, key: Key, seq: int, now: float) -> None:
+        """Records the newest number of a sequence that the swarm has brought a member."""
+        if (member := self._members.get(peer)) is None:
+            return
+        member.positions.pop(key, None)
+        if len(member.positions) >= MAX_SEQUENCES:
+            del member.positions[next(iter(member.positions))]
+        member.positions[key] = seq
+        self._advance(member, now)
+        self._forget_confirmed()
+
+    def repaired(self, peer: int, size: int) -> None:
+        """Records that the hub has sent a member so many bytes as a repair."""
+        if (member := self._members.get(peer)) is not None:
+            member.repaired += size
+
+    # -- events
+
+    def add(self, key: Key, seq: int, size: int, now: float) -> None:
+        """Records that the events of a sequence up to ``seq``, of ``size`` bytes together, have entered the swarm."""
+        if not self._members:
+            return
+        if self.idle:
+            self._due, self._busy_offset = now + REPORT_DELAY, self._bytes
+            self._streams_at = self._busy_since = now
+        if self._open is None:
+            self._open = _Checkpoint(now, self._bytes, now)
+        self._streams_at = max(self._streams_at, now) + size * len(self._members) / self.uplink
+        self._open.streams_at, self._open.newest[key] = self._streams_at, seq
+        self._open.size += size
+        self._bytes += size
+        if self._open.size >= CHECKPOINT_BYTES and len(self._closed) < MAX_CHECKPOINTS:
+            self._close()
+
+    # -- time
+
+    def check(self, now: float) -> list[Lagging]:
+        """Returns the members that lag. The caller unfollows them."""
+        if self.idle or now < self._due:
+            return []
+        self._due = now + REPORT_DELAY
+        if len(self._closed) < MAX_CHECKPOINTS:
+            self._close()
+        for member in self._members.values():
+            self._advance(member, now)
+        self._forget_confirmed()
+        return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now))]
+
+    def too_slow(self, now: float) -> float | None:
+        """Returns the bytes a second that gossip achieves if it does not help, else None."""
+        late = next((one for one in self._closed if one.half_at is None), None)
+        if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
+            return None
+        if late.leaders_at is None:
+            uplink_at = late.at + (late.offset + late.size - self._busy_offset) / MIN_RATE
+        else:
+            uplink_at = late.at + 2 * (late.leaders_at - late.at)
+        carried = self._bytes - self._busy_offset
+        repairing = sum(2 * member.repaired > carried for member in self._members.values())
+        if now < max(late.streams_at, uplink_at) + SLACK and 2 * repairing <= len(self._members):
+            return None
+        return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
+
+    # -- inside
+
+    def _close(self) -> None:
+        if self._open is not None:
+            self._open.waiting = len(self._members)
+            self._closed.append(self._open)
+            self._open = None
+
+    def _advance(self, member: _Member, now: float) -> None:
+        """Confirms the checkpoints that a member's positions cover. The swarm does not bring it its own events."""
+        while (index := member.next - self._first) < len(self._closed):
+            checkpoint = self._closed[index]
+            for key, seq in checkpoint.newest.items():
+                if member.positions.get(key, 0) < seq and key[0] != member.node_id:
+                    return
+            for key, seq in checkpoint.newest.items():
+                if member.positions.get(key) == seq:
+                    del member.positions[key]
+            member.next, member.moved_at = member.next + 1, now
+            checkpoint.waiting -= 1
+            checkpoint.confirmed += 1
+            checkpoint.count(now)
+
+    def _forget_confirmed(self) -> None:
+        if not self._closed or self._closed[0].waiting:
+            return
+        while self._closed and not self._closed[0].waiting:
+            self._closed.popleft()
+            self._first += 1
+        if self.idle:
+            for member in self._members.values():
+                member.repaired = 0
+
+    def _lag(self, peer: int, member: _Member, now: float) -> Lagging | None:
+        if (index := member.next - self._first) >= len(self._closed):
+            return None
+        checkpoint = self._closed[index]
+        half_at = checkpoint.half_at
+        if half_at is not None and now > half_at + max(MAX_LAG, half_at - checkpoint.at):
+            return Lagging(peer, slow=member.moved_at > half_at)
+        if now > max(checkpoint.at, member.moved_at) + MAX_SILENCE + checkpoint.size / MIN_RATE:
+            return Lagging(peer, slow=False)
+        return None

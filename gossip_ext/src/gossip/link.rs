@@ -1,0 +1,284 @@
+//! The way to one gossip peer, shared by all swarms: a queue that is bounded in bytes, its writer, and the readers.
+//!
+//! The wire is iroh-gossip's: one unidirectional stream for each swarm, which begins with the swarm's id. A slow peer holds
+//! up its swarms for [`MAX_BLOCK`] at most. After that it misses payloads until its queue is half empty.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use iroh::PublicKey;
+use iroh::endpoint::{Connection, RecvStream, SendStream};
+use iroh_gossip::proto::TopicId;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::gossip::lock;
+use crate::gossip::message::{self, Framed, Kind};
+use crate::gossip::overlay::Gossip;
+use crate::net::{close, stream};
+use crate::wire::frame::Decoder;
+
+/// Bytes that wait for one peer, beside the megabyte that QUIC holds. A hub keeps less than that under way in a swarm.
+const QUEUE_BYTES: usize = 2 * 1024 * 1024;
+
+/// Payloads are dropped beyond this, and other messages beyond twice as much. Senders wait at [`QUEUE_BYTES`], so only
+/// answers to grafts get here.
+const MAX_QUEUE_BYTES: usize = 2 * QUEUE_BYTES;
+
+/// Memory that a queued message is charged beside its bytes.
+const MESSAGE_COST: usize = 128;
+
+/// How long a swarm waits for room in one peer's queue.
+const MAX_BLOCK: Duration = Duration::from_millis(500);
+
+/// How long QUIC may take to accept one message before the peer is disconnected.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request to join waits for this endpoint to enter that swarm: the hub invites both at the same time.
+const JOIN_WAIT: Duration = Duration::from_secs(2);
+
+/// Messages that one stream hands over before other tasks get their turn.
+const TURN: u32 = 8;
+
+#[derive(Debug, Default)]
+struct Queue {
+    messages: VecDeque<(TopicId, Framed)>,
+    bytes: usize,
+    /// The peer has used up [`MAX_BLOCK`], and gets no payloads now.
+    slow: bool,
+}
+
+/// The sending side towards one peer.
+#[derive(Debug)]
+pub struct Link {
+    /// The peer.
+    pub peer: PublicKey,
+    queue: Mutex<Queue>,
+    queued: Notify,
+    written: Notify,
+    /// The newest connection, on which messages are sent. Both ends may dial, and all connections are read.
+    connection: watch::Sender<Option<Connection>>,
+}
+
+impl Link {
+    /// A link without a connection. [`run`] dials unless one is adopted first.
+    pub fn new(peer: PublicKey) -> Self {
+        Self {
+            peer,
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            written: Notify::new(),
+            connection: watch::Sender::new(None),
+        }
+    }
+
+    /// Sends on this connection from the next message on.
+    pub fn adopt(&self, connection: Connection) {
+        self.connection.send_replace(Some(connection));
+    }
+
+    /// Whether a connection was adopted.
+    pub fn is_connected(&self) -> bool {
+        self.connection.borrow().is_some()
+    }
+
+    /// Queues a message. False if it was dropped for lack of room.
+    pub fn send(&self, topic: TopicId, message: Framed) -> bool {
+        let mut queue = lock(&self.queue);
+        let full = match message.kind {
+            Kind::Payload => queue.slow || queue.bytes > MAX_QUEUE_BYTES,
+            _ => queue.bytes > 2 * MAX_QUEUE_BYTES,
+        };
+        if !full {
+            queue.bytes += message.bytes.len() + MESSAGE_COST;
+            queue.messages.push_back((topic, message));
+            self.queued.notify_one();
+        }
+        !full
+    }
+
+    /// Whether a sender should wait for [`Self::room`].
+    pub fn is_full(&self) -> bool {
+        let queue = lock(&self.queue);
+        queue.bytes > QUEUE_BYTES && !queue.slow
+    }
+
+    /// Waits until the queue has room, or marks the peer as slow.
+    pub async fn room(&self) {
+        if timeout(MAX_BLOCK, self.until(|| !self.is_full()))
+            .await
+            .is_err()
+        {
+            lock(&self.queue).slow = true;
+        }
+    }
+
+    /// Waits until QUIC has taken everything that is queued.
+    pub async fn flushed(&self) {
+        self.until(|| lock(&self.queue).bytes == 0).await;
+    }
+
+    async fn until(&self, condition: impl Fn() -> bool) {
+        loop {
+            let mut written = pin!(self.written.notified());
+            written.as_mut().enable();
+            if condition() {
+                return;
+            }
+            written.await;
+        }
+    }
+
+    async fn next(&self) -> (TopicId, Framed) {
+        loop {
+            if let Some(next) = lock(&self.queue).messages.pop_front() {
+                return next;
+            }
+            self.queued.notified().await;
+        }
+    }
+
+    fn release(&self, bytes: usize) {
+        let mut queue = lock(&self.queue);
+        queue.bytes -= bytes + MESSAGE_COST;
+        queue.slow &= queue.bytes > QUEUE_BYTES / 2;
+        self.written.notify_waiters();
+    }
+
+    fn clear(&self) {
+        *lock(&self.queue) = Queue::default();
+        self.written.notify_waiters();
+    }
+}
+
+/// Writes to a peer until no connection to it is left, and then tells the swarms.
+pub async fn run(gossip: Arc<Gossip>, link: Arc<Link>) {
+    let mut newest = link.connection.subscribe();
+    if newest.borrow().is_none() {
+        tokio::select! {
+            _ = gossip.dial(link.peer) => {}
+            _ = newest.changed() => {}
+        }
+    }
+    loop {
+        let connection = newest.borrow_and_update().clone();
+        match connection.filter(|connection| connection.close_reason().is_none()) {
+            Some(connection) => write(&gossip, &link, &connection, &mut newest).await,
+            None => break,
+        }
+    }
+    link.clear();
+    gossip.disconnected(&link.peer);
+}
+
+/// Returns when the connection has ended, or another one has taken its place.
+async fn write(
+    gossip: &Gossip,
+    link: &Link,
+    connection: &Connection,
+    newest: &mut watch::Receiver<Option<Connection>>,
+) {
+    let mut streams = HashMap::new();
+    let mut closed = pin!(connection.closed());
+    loop {
+        let (topic, message) = tokio::select! {
+            biased;
+            _ = newest.changed() => return,
+            _ = &mut closed => return,
+            next = link.next() => next,
+        };
+        let bytes = message.bytes.len();
+        let writing = write_one(connection, &mut streams, topic, message);
+        let written = timeout(WRITE_TIMEOUT, writing).await;
+        link.release(bytes);
+        let close = match written {
+            Ok(Some(())) => continue,
+            Ok(None) => close::unused(),
+            Err(_) => {
+                gossip.counters.gossip_stalled.inc();
+                close::stalled(WRITE_TIMEOUT)
+            }
+        };
+        connection.close(close.code.into(), close.reason.as_bytes());
+        return;
+    }
+}
+
+async fn write_one(
+    connection: &Connection,
+    streams: &mut HashMap<TopicId, SendStream>,
+    topic: TopicId,
+    message: Framed,
+) -> Option<()> {
+    let stream = match streams.entry(topic) {
+        Entry::Occupied(entry) => entry.into_mut(),
+        Entry::Vacant(entry) => {
+            let mut stream = connection.open_uni().await.ok()?;
+            let header = message::framed(topic.as_bytes());
+            stream.write_chunk(header).await.ok()?;
+            entry.insert(stream)
+        }
+    };
+    stream.write_chunk(message.bytes).await.ok()?;
+    if message.kind == Kind::Disconnect {
+        // A stream that is dropped is finished.
+        streams.remove(&topic);
+    }
+    Some(())
+}
+
+/// Reads the streams of a connection until it ends.
+pub async fn read(gossip: Arc<Gossip>, connection: Connection) {
+    let mut streams = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = connection.accept_uni() => match accepted {
+                Ok(stream) => {
+                    streams.spawn(read_stream(gossip.clone(), connection.remote_id(), stream));
+                }
+                Err(_) => break,
+            },
+            Some(_) = streams.join_next() => {}
+        }
+    }
+    // What arrived before the end can still be read.
+    streams.detach_all();
+}
+
+/// Hands the messages of one stream to their swarm. Ends with the stream, or at the first frame that is invalid.
+async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStream) -> Option<()> {
+    let mut decoder = Decoder::new(gossip.message_bytes);
+    let mut next = async || loop {
+        if let Some(frame) = decoder.next_frame().ok()? {
+            return Some(frame);
+        }
+        stream::fill(&mut stream, &mut decoder).await.ok()??;
+    };
+    let topic = TopicId::from_bytes(next().await?[..].try_into().ok()?);
+    let mut turn = 0;
+    loop {
+        let frame = next().await?;
+        let kind = Kind::of(&frame);
+        gossip.count_in(kind, frame.len());
+        let swarm = match kind {
+            Kind::Join => timeout(JOIN_WAIT, gossip.entered(&topic)).await.ok(),
+            _ => gossip.swarm(&topic),
+        };
+        if let Some(swarm) = swarm {
+            if kind == Kind::Payload {
+                gossip.room(&swarm, Some(&peer)).await;
+            }
+            swarm
+                .node(&gossip)
+                .receive(peer, kind, message::decode(&frame)?);
+        }
+        turn = (turn + 1) % TURN;
+        if turn == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! When a member of a swarm changes its place in iroh-gossip's broadcast tree (Plumtree). Pure: time is an argument.
+//!
+//! Plumtree asks a neighbour for a message a fixed time after that neighbour announced it (a graft), and tells whoever
+//! sends a message a second time to stop (a prune). On a real network a burst waits in queues for longer than any fixed
+//! time. Every graft then brings duplicates, and crossing prunes cut the member off. Hence two rules:
+//!
+//! 1. A graft waits until nothing new has arrived for some round trips. While messages arrive it waits longer, up to a
+//!    limit, so that a member still leaves a parent that is too slow.
+//! 2. A neighbour is not pruned while the newest message came from one that has been pruned already.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The shortest wait before a graft. Shorter, and a flood on one machine brings more messages twice.
+pub const MIN_WAIT: Duration = Duration::from_millis(150);
+
+/// Round trips without a new message before a graft: QUIC needs two or three to replace a lost packet.
+const SILENT_ROUND_TRIPS: u32 = 4;
+const MAX_SILENCE: Duration = Duration::from_millis(600);
+
+/// Round trips that a graft waits while other messages arrive.
+const BUSY_ROUND_TRIPS: u32 = 10;
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// Announced messages that are waited for. Beyond it the oldest is due at once.
+const MAX_PENDING: usize = 16_384;
+
+#[derive(Debug)]
+struct Pending<T> {
+    since: Duration,
+    /// Whether a neighbour has been asked for this message already.
+    retry: bool,
+    timer: T,
+}
+
+/// The state of one member. `P` identifies a neighbour, and `T` is iroh-gossip's timer for one graft.
+#[derive(Debug)]
+pub struct Tree<P, T> {
+    pending: VecDeque<Pending<T>>,
+    /// Who sent the newest message, and when.
+    parent: Option<(P, Duration)>,
+    pruned: Vec<P>,
+}
+
+impl<P, T> Default for Tree<P, T> {
+    fn default() -> Self {
+        Self {
+            pending: VecDeque::new(),
+            parent: None,
+            pruned: Vec::new(),
+        }
+    }
+}
+
+impl<P: PartialEq, T> Tree<P, T> {
+    /// Records that a message arrived for the first time.
+    pub fn received(&mut self, from: P, now: Duration) {
+        self.parent = Some((from, now));
+    }
+
+    /// Holds the timer of a graft until [`Self::take_due`] returns it.
+    pub fn hold(&mut self, timer: T, retry: bool, now: Duration) {
+        self.pending.push_back(Pending {
+            since: now,
+            retry,
+            timer,
+        });
+    }
+
+    /// When the oldest graft is due, if no message arrives meanwhile.
+    pub fn next_due(&self, round_trip: Duration) -> Option<Duration> {
+        let since = self.pending.front()?.since;
+        if self.pending.len() > MAX_PENDING {
+            return Some(since);
+        }
+        let silence = (round_trip * SILENT_ROUND_TRIPS).clamp(MIN_WAIT, MAX_SILENCE);
+        let limit = (round_trip * BUSY_ROUND_TRIPS).clamp(MIN_WAIT, MAX_WAIT);
+        let last = self.parent.as_ref().map_or(since, |(_, at)| *at);
+        Some((since.max(last) + silence).min(since + limit))
+    }
+
+    /// Takes the oldest graft if it is due.
+    pub fn take_due(&mut self, round_trip: Duration, now: Duration) -> Option<T> {
+        self.next_due(round_trip).filter(|due| *due <= now)?;
+        self.pending.pop_front().map(|pending| pending.timer)
+    }
+
+    /// Takes the grafts of all messages that nobody has been asked for. Call it when one graft was sent: the new parent
+    /// sends only later messages by itself, and those would keep the others waiting.
+    pub fn take_unasked(&mut self) -> Vec<T> {
+        let pending = std::mem::take(&mut self.pending).into_iter();
+        let (retries, unasked): (VecDeque<_>, _) = pending.partition(|pending| pending.retry);
+        self.pending = retries;
+        unasked.into_iter().map(|pending| pending.timer).collect()
+    }
+
+    /// Decides whether to prune a neighbour that sent a duplicate, and records it if so.
+    pub fn prune(&mut self, peer: P) -> bool {
+        if self.pruned.contains(&peer) {
+            return true;
+        }
+        let parent = self.parent.as_ref().map(|(parent, _)| parent);
+        if parent.is_some_and(|parent| self.pruned.contains(parent)) {
+            return false;
+        }
+        self.pruned.push(peer);
+        true
+    }
+
+    /// Records that a peer is not pruned any more: it was grafted, or it is no neighbour.
+    pub fn unprune(&mut self, peer: &P) {
+        self.pruned.retain(|pruned| pruned != peer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    #[test]
+    fn a_graft_waits_for_some_round_trips_of_silence() {
+        let mut tree = Tree::<u8, _>::default();
+        tree.hold("graft", false, ms(0));
+        assert_eq!(tree.next_due(Duration::ZERO), Some(MIN_WAIT));
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(399)), None);
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(400)), Some("graft"));
+        assert_eq!(tree.next_due(ROUND_TRIP), None);
+    }
+
+    #[test]
+    fn arriving_messages_postpone_a_graft_up_to_a_limit() {
+        let mut tree = Tree::default();
+        tree.hold("graft", false, ms(0));
+        tree.received(1, ms(300));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(700)));
+        tree.received(1, ms(900));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(MAX_WAIT));
+    }
+
+    #[test]
+    fn retries_stay_when_the_unasked_are_taken() {
+        let mut tree = Tree::<u8, _>::default();
+        tree.hold("first", false, ms(0));
+        tree.hold("retry", true, ms(1));
+        tree.hold("second", false, ms(2));
+        assert_eq!(tree.take_unasked(), ["first", "second"]);
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(401)), Some("retry"));
+    }
+
+    #[test]
+    fn two_parents_that_take_turns_are_not_both_pruned() {
+        let mut tree = Tree::<_, ()>::default();
+        tree.received('a', ms(0));
+        assert!(tree.prune('b'));
+        tree.received('b', ms(1));
+        assert!(!tree.prune('a'));
+        tree.unprune(&'b');
+        assert!(tree.prune('a'));
+    }
+}
