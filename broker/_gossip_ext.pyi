@@ -321,13 +321,17 @@ class Endpoint:
         keep_bytes: int = 1_048_576,
         events: Literal["frames", "parts", "count"] = "frames",
         chunks: bool = False,
+        hub_fed: bool = False,
+        candidates: Sequence[str] = ...,
     ) -> Swarm:
         """Joins a topic's swarm by way of ``peers`` (NodeIds whose addresses were learnt; none: others join by way of
         us). ``hubs`` may publish, and sign on behalf of other authors; ``authors``: who else may publish (None: all).
         ``inbox_bytes`` bounds what was received and not drained: beyond it gossip overruns us and LAGGED says so.
         ``keep_bytes`` of the newest signed batches are kept for :meth:`Swarm.batches`. Joining a second id of a topic
         beside the first is allowed (a new generation). ``chunks``: events that fit no batch are sent in chunks; they
-        are always received. RuntimeError without gossip_message_bytes."""
+        are always received. ``candidates``: peers of which two are asked to be neighbours, which costs the swarm far
+        fewer new connections than ``peers`` do. ``hub_fed``: all messages are expected to start at the hub, so the tree
+        is kept shallow towards it. RuntimeError without gossip_message_bytes."""
 
     def gossip_direct_only(self, direct_only: bool) -> None:
         """Whether gossip connections need a direct path, except those to a swarm's hubs. A new connection has 4 s to

@@ -47,7 +47,7 @@ JOIN_INTERVAL: Final = 1.0
 """Seconds between the hub's attempts to become a neighbour of members."""
 QUEUED: Final = 1024 * 1024
 """Bytes that may wait for the members to make room. More of an ``auto`` topic waits before the ring (valve.py)."""
-BURST: Final = 262_144
+BURST: Final = 65_536
 """Bytes on their way into the swarm from which on the topic's streams and repairs wait."""
 MAX_SWARM_FIRST: Final = 5.0
 """Seconds that they wait at most. After that they share the uplink until the burst is over."""
@@ -176,6 +176,7 @@ class TopicSwarm(Intake):
 
     def _install(self, installed: bool) -> None:
         """Becomes the topic's intake, or gives that back to the ring."""
+        self.channel.credit = 0  # the ingress throttle decides again
         if installed == (self.channel.intake is self):
             return
         if installed:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from broker import _gossip_ext as ext
 from broker.clock import Clock
-from broker.config import HubConfig
+from broker.config import HubConfig, TopicsConfig
 from broker.config_values import relay_url
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits
@@ -60,7 +60,8 @@ STANDBY_TIME: Final = 600.0
 DISTANT: Final = 0.01
 """Seconds of round trip from which on a subscriber is taken to be across a wide-area network."""
 ASSUMED_UPLINK: Final = 12_500_000.0
-"""Bytes a second (100 Mbit/s) that the hub's uplink is taken to carry to distant subscribers until it is measured."""
+"""Bytes a second (100 Mbit/s) that the hub's uplink is taken to carry to distant subscribers until it is measured or
+configured."""
 MEASURED_TIME: Final = 600.0
 """Seconds for which a measurement of the uplink counts."""
 BACKOFF: Final = 300.0
@@ -217,7 +218,10 @@ class Swarms(Part):
 
     def uplink(self, now: float) -> float:
         """Bytes a second that the hub's uplink is taken to carry."""
-        return min(self._measured if self.is_measured(now) else ASSUMED_UPLINK, self._budget.uplink_bytes)
+        configured = self._budget.uplink_bytes
+        if self.is_measured(now):
+            return min(self._measured, configured)
+        return ASSUMED_UPLINK if configured == TopicsConfig().uplink_bytes else configured
 
     def is_measured(self, now: float) -> bool:
         """Whether streams have filled the uplink of late."""

@@ -42,6 +42,8 @@ JOIN_MOST: Final = 20.0
 WORTH_MOVING: Final = 0.25
 WORTH_FORMING: Final = 1.0
 """Seconds that streams must need for a burst for it to go to a swarm that is ready, and to wait for one that is not."""
+WAIT: Final = 0.3
+"""Seconds after a quiet time in which only the first events go by stream, while a swarm is ready to take a burst."""
 LEAST_WIDTH: Final = 125_000.0
 """Bytes a second. An uplink that seems narrower was cut for a moment."""
 
@@ -153,19 +155,25 @@ class Valve(Part, Intake):
         line, full = self._look(backlog, now)
         if full:
             swarms.measured(max(line.rate * len(channel.group), LEAST_WIDTH), now)
-        if (full or self._is_burst(backlog, swarm, waiting, now)) and swarms.may_move(channel, now, measured=full):
-            if (swarm := swarms.open(channel, standby=True)) is None:
-                return UNWATCHED
-            backlog.gathering_since, backlog.until = now, now + JOIN
-            return self._gather(backlog, swarm, now, now)
-        return line.room if line.rate < QUICK else UNWATCHED
+        predictable = backlog.distant or swarms.is_measured(now)  # on a local network it is cheap to try the streams
+        if not predictable or not swarms.may_move(channel, now, measured=full):
+            return line.room if line.rate < QUICK else UNWATCHED
+        ready = swarm is not None and not swarm.overlay.forming(now)
+        rate = swarms.uplink(now) / max(len(channel.group), 1)
+        if full or waiting > rate * (WORTH_MOVING if ready else WORTH_FORMING):
+            return self._start_gathering(backlog, now)
+        # A burst arrives piece by piece. If its beginning filled the uplink, the publisher's acknowledgements would be
+        # lost and the rest would not arrive for seconds.
+        if ready and line.busy_since < now < line.busy_since + WAIT:
+            return 0
+        return min(line.room, line.pace(rate, now))
 
-    def _is_burst(self, backlog: _Backlog, swarm: TopicSwarm | None, waiting: int, now: float) -> bool:
-        """Whether the bytes that wait would keep the streams busy for long. On a local network it is cheaper to try."""
-        if not backlog.distant and not self._swarms.is_measured(now):
-            return False
-        seconds = waiting * len(backlog.channel.group) / self._swarms.uplink(now)
-        return seconds > (WORTH_MOVING if swarm is not None and not swarm.overlay.forming(now) else WORTH_FORMING)
+    def _start_gathering(self, backlog: _Backlog, now: float) -> int:
+        if (swarm := self._swarms.open(backlog.channel, standby=True)) is None:
+            backlog.probes.clear()
+            return UNWATCHED
+        backlog.gathering_since, backlog.until = now, now + JOIN
+        return self._gather(backlog, swarm, now, now)
 
     def _look(self, backlog: _Backlog, now: float) -> tuple[Line, bool]:
         """The topic's line, and whether it is full."""

@@ -26,6 +26,10 @@ PROOF: Final = 2.0
 """Seconds in which a full line loses packets, also one with a long queue. What was lost earlier says nothing."""
 QUICK: Final = 2_000_000.0
 """Bytes a second for each subscriber from which a swarm would be no quicker."""
+QUIET: Final = 1.0
+"""Seconds without a look, and so with hardly an event, after which the next events may begin a burst."""
+PACED: Final = 0.025
+"""Seconds' worth of bytes that paced streams are given at once."""
 LEAST_SHARE: Final = 0.05
 """Of what a full line carries, below which a topic is not what fills it."""
 
@@ -61,12 +65,15 @@ class _Probe:
 class Line:
     """See the module. All bytes are those of one subscriber."""
 
-    __slots__ = ("_at", "_given", "_probes", "_since", "index")
+    __slots__ = ("_at", "_given", "_paced_at", "_probes", "_since", "_tokens", "busy_since", "index")
 
     def __init__(self) -> None:
         self._probes: dict[int, _Probe] = {}
         self._at = self._since = -math.inf
         self._given = 0
+        self._tokens, self._paced_at = 0.0, -math.inf
+        self.busy_since = -math.inf
+        """The first look after `QUIET`."""
         self.index = 0
         """For whoever looks: how far the topic's ring was the last time."""
 
@@ -83,6 +90,8 @@ class Line:
 
     def look(self, readings: Mapping[int, Reading], given: int, now: float) -> bool:
         """The streams were ``given`` so many bytes since the last look. True: the line is full."""
+        if now - self._at > QUIET:
+            self.busy_since = now
         spans, self._at = (now - self._at) / SPAN, now
         known = self._probes
         self._probes = {peer: known.get(peer) or _Probe(one, one) for peer, one in readings.items()}
@@ -92,7 +101,14 @@ class Line:
             probe.carried = probe.carried * math.exp(-spans) + sent / max(spans, 1.0)
             probe.last = readings[peer]
         self._given += given
+        self._tokens -= given if known else 0
         return self._is_full(now)
+
+    def pace(self, rate: float, now: float) -> int:
+        """Returns the bytes that the streams may be given now at ``rate`` bytes a second. Call it after `look`."""
+        self._tokens = min(self._tokens + (now - self._paced_at) * rate, PACED * rate)
+        self._paced_at = now
+        return math.ceil(self._tokens)
 
     def _is_full(self, now: float) -> bool:
         probes = self._probes.values()

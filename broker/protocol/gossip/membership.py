@@ -67,6 +67,8 @@ ASK_EVERY: Final = 2.0
 """Seconds between questions for bootstrap; up to a half more by jitter, since all are silent at once."""
 LAG_EVERY: Final = 0.2
 """Seconds between words that it was overrun: one wave counts as one (protocol/gossip/pacing.py)."""
+JOINS: Final = 2
+"""Of the spokes that a hub names, those that a further attempt joins by way of: each join moves five neighbours."""
 REMEMBERED: Final = 32
 """Peers to join by way of while the hub is away."""
 
@@ -414,7 +416,11 @@ class Membership:
                 swarm.learn(told, now)
                 swarm.generation = told.generation
                 there = self.joined and swarm is self._now and not swarm.alone and not returned
-                peers: list[Effect] = [] if there else [JoinPeers(told.id, told.bootstrap)]
+                peers: list[Effect] = (
+                    []
+                    if there
+                    else [JoinPeers(told.id, told.bootstrap[:JOINS] if swarm.needs_spoke else told.bootstrap)]
+                )
                 return peers + self._stay(swarm)
         found: list[Effect] = []
         fresh = _Swarm(told, now)

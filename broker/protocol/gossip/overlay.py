@@ -56,6 +56,8 @@ BOOTSTRAP: Final = 2
 """Members a spoke is told of besides the hub, and a hub comes in by. Each is asked to let it in, and has others let it
 in, who all let one go for it: with more, those who come together lose their neighbours faster than they find some
 (docs/decisions/0006)."""
+CANDIDATES: Final = 5
+"""Spokes that a spoke is told of in place of the hub. It tries two, and the others when those fail."""
 FRESH: Final = 64
 """The bootstrap is drawn from so many that said last that they hear the swarm."""
 OVERLAP: Final = 0.5
@@ -66,12 +68,14 @@ SETTLES: Final = 10.0
 """Seconds in which a spoke that was told of the swarm comes to hear it, if it can."""
 WANT_INTERVAL: Final = 1.0
 """Seconds between answers to one spoke that wants bootstrap: it asks every two, and may not make the hub a mill."""
-SMALL: Final = 5
-"""Spokes that can all be the hub's neighbours: the size of iroh-gossip's active view."""
+SMALL: Final = 3
+"""Spokes that can all be the hub's neighbours (gossip_ext/src/gossip/node.rs)."""
 ATTEMPTS: Final = 3
 """Invitations in a row before a spoke is in reserve for the first time; later it gets one."""
 ATTEMPT: Final = 3.0
 """Seconds after an invitation in which a spoke is taken to be looking for neighbours."""
+FEW: Final = 10
+"""A swarm is ready when it has so many times as many members as are still joining."""
 BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
 """Seconds in reserve. A slow member begins with the second. One that has stayed for the last begins anew."""
 KNEW: Final = 20_000
@@ -338,9 +342,11 @@ class Overlay:
         return any(one.kind == "released" and one.joined for one in self._members.values())
 
     def forming(self, now: float) -> bool:
-        """Whether a subscriber that was invited a moment ago may yet join."""
-        waiting = (one for one in self._members.values() if one.reads and not one.joined and not one.strikes)
-        return any(one.settles_until is not None and now < one.settles_until for one in waiting)
+        """Whether enough subscribers are about to join that it is worth waiting for them: more than one in `FEW`."""
+        readers = [one for one in self._members.values() if one.reads]
+        waiting = (one for one in readers if not one.joined and (one.linked or not one.attempts))
+        coming = sum(one.settles_until is not None and now < one.settles_until for one in waiting)
+        return coming * FEW > sum(bool(one.joined) for one in readers)
 
     def settles(self, now: float) -> bool:
         """Whether somebody who was told a moment ago, and can hear them, waits for heartbeats."""
@@ -581,8 +587,9 @@ class Overlay:
         else:
             self._knew.add(member.node_id)
         member.by_hub = not reserve and (member.kind != "spoke" or len(self) <= SMALL)
-        count, others = 2 * BOOTSTRAP if reserve else BOOTSTRAP, list[str]()
-        for pool in pools[:1] if member.by_hub else pools:
+        count, others = BOOTSTRAP if member.by_hub else CANDIDATES, list[str]()
+        settled = member.joined == self.generation and member.linked and member.kind == "spoke"
+        for pool in () if settled else pools[:1] if member.by_hub else pools:
             if len(others) < count:
                 drawn = self._choose(pool, count + 1)
                 others += [one for one in drawn if one != member.node_id and one not in others]

@@ -42,10 +42,15 @@ MAX_LAG: Final = 3.0
 MAX_SILENCE: Final = 5.0
 MIN_RATE: Final = 25_000.0
 """Bytes a second."""
-LEADERS: Final = 3
+LEADERS: Final = 2
 """The first so many members to confirm a checkpoint stand for the hub's neighbours."""
-SLACK: Final = 2.0
-"""Seconds that gossip may be later than streams: it takes more hops, and its reports come late."""
+SLACK: Final = 1.5
+"""Seconds that gossip may fall further behind streams than it was at the beginning of a burst."""
+STAKE: Final = 0.15
+"""The part of what streams would still need that is added to that: the more there is, the more a wrong verdict
+costs."""
+SLACK_FACTOR: Final = 1.5
+"""How many times as long as the leaders half of the members may need where the hub's uplink is the limit."""
 
 
 def report_due(since: float, unreported_bytes: int) -> float:
@@ -111,6 +116,8 @@ class Progress:
         self._busy_offset = 0
         self._busy_since = 0.0
         """``_bytes`` and the time when the swarm was last idle."""
+        self._path_delay: float | None = None
+        """How late the beginning of the present burst was. Every hop starts slowly, which says nothing of the rate."""
         self._streams_at = 0.0
         self._due = 0.0
 
@@ -181,6 +188,7 @@ class Progress:
         if self.idle:
             self._due, self._busy_offset = now + REPORT_DELAY, self._bytes
             self._streams_at = self._busy_since = now
+            self._path_delay = None
         if self._open is None:
             self._open = _Checkpoint(now, self._bytes, now)
         self._streams_at = max(self._streams_at, now) + size * len(self._members) / self.uplink
@@ -209,17 +217,24 @@ class Progress:
         late = next((one for one in self._closed if one.half_at is None), None)
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
-        if late.leaders_at is None:
-            uplink_at = late.at + (late.offset + late.size - self._busy_offset) / MIN_RATE
-        else:
-            uplink_at = late.at + 2 * (late.leaders_at - late.at)
+        expected = self._expected(late)
+        at_stake = STAKE * max(self._streams_at - now, 0.0)
+        deadline = expected + at_stake + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
         carried = self._bytes - self._busy_offset
         repairing = sum(2 * member.repaired > carried for member in self._members.values())
-        if now < max(late.streams_at, uplink_at) + SLACK and 2 * repairing <= len(self._members):
+        if now < deadline and 2 * repairing <= len(self._members):
             return None
         return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
 
     # -- inside
+
+    def _expected(self, checkpoint: _Checkpoint) -> float:
+        """When streams would have delivered a checkpoint, or later if the hub's uplink is narrower than assumed."""
+        if checkpoint.leaders_at is None:
+            uplink_at = checkpoint.at + (checkpoint.offset + checkpoint.size - self._busy_offset) / MIN_RATE
+        else:
+            uplink_at = checkpoint.at + SLACK_FACTOR * (checkpoint.leaders_at - checkpoint.at)
+        return max(checkpoint.streams_at, uplink_at)
 
     def _close(self) -> None:
         if self._open is not None:
@@ -241,6 +256,8 @@ class Progress:
             checkpoint.waiting -= 1
             checkpoint.confirmed += 1
             checkpoint.count(now)
+            if self._path_delay is None and checkpoint.half_at is not None and checkpoint.size >= BURST_BYTES:
+                self._path_delay = max(now - self._expected(checkpoint), 0.0)
 
     def _forget_confirmed(self) -> None:
         if not self._closed or self._closed[0].waiting:

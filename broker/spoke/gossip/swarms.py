@@ -409,14 +409,17 @@ class Swarms(Part):
 
     def _join(self, entry: SwarmTopic, id: str, bootstrap: tuple[str, ...]) -> None:
         assert self._link.endpoint is not None
+        by_spokes = entry.machine.mode is not None and set(bootstrap).isdisjoint(entry.hubs)
         swarm = self._link.endpoint.join(
             entry.name,
             bytes.fromhex(id),
-            bootstrap,
+            () if by_spokes else bootstrap,
+            candidates=bootstrap if by_spokes else (),
             hubs=entry.hubs,
             authors=_sorted(entry.authors),
             events="count" if self._link.options.counts_gossip else "parts",
             chunks=self._managed,
+            hub_fed=entry.machine.mode in ("hub", "standby"),
         )
         entry.swarms[id] = swarm
         self._handles[swarm.id] = _Handle(entry, id)

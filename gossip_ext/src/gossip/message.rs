@@ -19,7 +19,7 @@ const BROADCAST: u8 = 1;
 /// The kinds of message that are treated differently here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A request to enter the swarm.
+    /// A request to enter the swarm, or to become a neighbour.
     Join,
     /// The end of a neighbourhood, and so the last message of a stream.
     Disconnect,
@@ -39,7 +39,7 @@ impl Kind {
     /// The kind of an encoded message.
     pub fn of(encoded: &[u8]) -> Self {
         match encoded {
-            [MEMBERSHIP, 0, ..] => Self::Join,
+            [MEMBERSHIP, 0 | 4, ..] => Self::Join,
             [MEMBERSHIP, 5, ..] => Self::Disconnect,
             [BROADCAST, 0, ..] => Self::Payload,
             [BROADCAST, 1, ..] => Self::Prune,
@@ -91,6 +91,13 @@ pub fn from_origin(content: &Bytes) -> Option<Message> {
     let id = batch::hash(content);
     let fields = (BROADCAST, kind, id, content, whole_swarm, hops);
     decode(&postcard::to_allocvec(&fields).ok()?)
+}
+
+/// A list of peers as a member sends it. Whoever is handed this remembers them, and asks one to be its neighbour.
+pub fn peer_list(peers: &[PublicKey]) -> Option<Message> {
+    let kind = 3u8;
+    let without_addresses: Vec<_> = peers.iter().map(|peer| (peer, None::<()>)).collect();
+    decode(&postcard::to_allocvec(&(MEMBERSHIP, kind, without_addresses)).ok()?)
 }
 
 type Addresses = (Option<RelayUrl>, BTreeSet<SocketAddr>);

@@ -45,16 +45,31 @@ const SHUFFLE: Duration = Duration::from_secs(60);
 /// A peer that does not answer within 500 ms (the default) is taken for dead; a first dial needs longer.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Neighbours that a newcomer asks for. It gets as many again from later newcomers, and has room for five.
+const FIRST_NEIGHBOURS: usize = 2;
+
 /// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
 const PEER_BYTES: usize = 480;
 
-fn config(message_bytes: usize) -> Config {
+/// Neighbours of a hub; a spoke has five. Each costs the hub's uplink a copy of everything it feeds the swarm.
+const HUB_NEIGHBOURS: usize = 3;
+
+/// Hops that another parent must save for a member to change to it, where all messages start at the hub. With the default
+/// of 7 a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long. With several
+/// origins a low value would change the tree for each of them in turn.
+const SHORTCUT_HOPS: u16 = 2;
+
+fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
     // This node, 3 of the active view and 4 of the passive, when they fit.
     let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
     let defaults = HyparviewConfig::default();
     let active = defaults.shuffle_active_view_count.min(listed);
     Config {
         membership: HyparviewConfig {
+            active_view_capacity: match is_hub {
+                true => HUB_NEIGHBOURS,
+                false => defaults.active_view_capacity,
+            },
             neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
             shuffle_interval: SHUFFLE,
             shuffle_active_view_count: active,
@@ -66,6 +81,10 @@ fn config(message_bytes: usize) -> Config {
             message_id_retention: KEEP_IDS,
             cache_evict_interval: EVICT,
             dispatch_timeout: ANNOUNCE,
+            optimization_threshold: match hub_fed {
+                true => SHORTCUT_HOPS.into(),
+                false => PlumtreeConfig::default().optimization_threshold,
+            },
             graft_timeout_1: FIRST_GRAFT,
             graft_timeout_2: NEXT_GRAFT,
             ..PlumtreeConfig::default()
@@ -106,8 +125,11 @@ pub struct Protocol {
 
 impl Protocol {
     /// The state before any peer is known.
-    pub fn new(gossip: &Gossip) -> Self {
-        let (me, config) = (gossip.secret.public(), config(gossip.message_bytes));
+    pub fn new(gossip: &Gossip, is_hub: bool, hub_fed: bool) -> Self {
+        let (me, config) = (
+            gossip.secret.public(),
+            config(gossip.message_bytes, is_hub, hub_fed),
+        );
         let address = Some(gossip.own_address());
         Self {
             state: Some(State::with_rng(me, address, config, rand::make_rng())),
@@ -150,6 +172,19 @@ impl Node<'_> {
     /// Asks a peer to let this node into the swarm.
     pub fn join(&mut self, peer: PublicKey) {
         self.handle(InEvent::Command(Command::Join(vec![peer])));
+    }
+
+    /// Enters the swarm by asking some of these peers to be neighbours; the others replace those that fail. A join would
+    /// bring five neighbours, each of which drops another: when 100 spokes joined at once, each made ten connections.
+    pub fn approach(&mut self, candidates: &[PublicKey]) {
+        if let Some(list) = message::peer_list(candidates) {
+            for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
+                self.handle(InEvent::RecvMessage(
+                    self.gossip.secret.public(),
+                    list.clone(),
+                ));
+            }
+        }
     }
 
     /// Sends a batch or a head to the whole swarm.

@@ -182,7 +182,13 @@ impl Shared {
     /// Before anything of it runs.
     pub fn new(core: &Core, gossip: &Gossip, join: &Join, topic_id: TopicId) -> Result<Self> {
         let fit = join.inbox_bytes / gossip.message_bytes;
+        let rules = Rules::parse(&join.hubs, join.authors.as_deref())?;
         Ok(Self {
+            protocol: Mutex::new(Protocol::new(
+                gossip,
+                rules.hubs.contains(&core.id),
+                join.hub_fed,
+            )),
             id: core.next_id(),
             topic: join.topic.clone(),
             topic_id,
@@ -196,8 +202,7 @@ impl Shared {
             inbox: InboxShare::new(join.inbox_bytes),
             totals: Totals::default(),
             phase: watch::Sender::new(Phase::In),
-            rules: RwLock::new(Rules::parse(&join.hubs, join.authors.as_deref())?),
-            protocol: Mutex::new(Protocol::new(gossip)),
+            rules: RwLock::new(rules),
             reassembly: Mutex::default(),
             kept: Mutex::new(Kept::new(join.keep_bytes)),
             queue: Mutex::default(),

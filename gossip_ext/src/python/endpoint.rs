@@ -490,7 +490,7 @@ impl Endpoint {
 
     #[pyo3(signature = (
         topic, id, peers, *, hubs=Vec::new(), authors=None, inbox_bytes=4_194_304, keep_bytes=1_048_576,
-        events="frames", chunks=false,
+        events="frames", chunks=false, hub_fed=false, candidates=Vec::new(),
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn join(
@@ -504,6 +504,8 @@ impl Endpoint {
         keep_bytes: usize,
         events: &str,
         chunks: bool,
+        hub_fed: bool,
+        candidates: Vec<String>,
     ) -> Result<Swarm> {
         self.check_open()?;
         let gossip = self.core.gossip().ok_or(Error::NoGossip)?;
@@ -517,6 +519,8 @@ impl Endpoint {
             keep_bytes,
             events: Telling::parse(events)?,
             chunks,
+            hub_fed,
+            candidates,
         };
         Swarm::join(&self.core, gossip, join)
     }

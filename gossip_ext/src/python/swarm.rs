@@ -40,6 +40,8 @@ pub struct Join {
     pub id: Vec<u8>,
     /// NodeIds to join by way of.
     pub peers: Vec<String>,
+    /// NodeIds to choose the first neighbours from.
+    pub candidates: Vec<String>,
     /// Who may sign for others.
     pub hubs: Vec<String>,
     /// Who may publish.
@@ -52,6 +54,8 @@ pub struct Join {
     pub events: Telling,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
+    /// Whether messages are expected to start at the hub alone.
+    pub hub_fed: bool,
 }
 
 /// One topic's gossip overlay, as this endpoint is in it.
@@ -87,8 +91,9 @@ impl Swarm {
         let _inside = runtime::runtime()?.enter();
         gossip.update_own_address();
         let shared = Arc::new(Shared::new(core, &gossip, &join, TopicId::from_bytes(id))?);
-        let peers = peers(core, &join.peers)?;
+        let (peers, candidates) = (peers(core, &join.peers)?, peers(core, &join.candidates)?);
         gossip.enter(&shared);
+        shared.node(&gossip).approach(&candidates);
         runtime::runtime()?.spawn(swarm::run(core.clone(), gossip, shared.clone(), peers));
         Ok(Self {
             core: core.clone(),

@@ -14,9 +14,10 @@ use std::time::Duration;
 /// The shortest wait before a graft. Shorter, and a flood on one machine brings more messages twice.
 pub const MIN_WAIT: Duration = Duration::from_millis(150);
 
-/// Round trips without a new message before a graft: QUIC needs two or three to replace a lost packet.
-const SILENT_ROUND_TRIPS: u32 = 4;
-const MAX_SILENCE: Duration = Duration::from_millis(600);
+/// Round trips without a new message before a graft: QUIC needs two or three to replace a lost packet, and a
+/// parent that is some hops further from the origin as many again to begin a burst.
+const SILENT_ROUND_TRIPS: u32 = 6;
+const MAX_SILENCE: Duration = Duration::from_millis(800);
 
 /// Round trips that a graft waits while other messages arrive.
 const BUSY_ROUND_TRIPS: u32 = 10;
@@ -128,8 +129,8 @@ mod tests {
         let mut tree = Tree::<u8, _>::default();
         tree.hold("graft", false, ms(0));
         assert_eq!(tree.next_due(Duration::ZERO), Some(MIN_WAIT));
-        assert_eq!(tree.take_due(ROUND_TRIP, ms(399)), None);
-        assert_eq!(tree.take_due(ROUND_TRIP, ms(400)), Some("graft"));
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(599)), None);
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(600)), Some("graft"));
         assert_eq!(tree.next_due(ROUND_TRIP), None);
     }
 
@@ -138,7 +139,7 @@ mod tests {
         let mut tree = Tree::default();
         tree.hold("graft", false, ms(0));
         tree.received(1, ms(300));
-        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(700)));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(900)));
         tree.received(1, ms(900));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(MAX_WAIT));
     }
@@ -150,7 +151,7 @@ mod tests {
         tree.hold("retry", true, ms(1));
         tree.hold("second", false, ms(2));
         assert_eq!(tree.take_unasked(), ["first", "second"]);
-        assert_eq!(tree.take_due(ROUND_TRIP, ms(401)), Some("retry"));
+        assert_eq!(tree.take_due(ROUND_TRIP, ms(601)), Some("retry"));
     }
 
     #[test]
