@@ -15,7 +15,7 @@ from sphinx.application import Sphinx
 
 project = html_title = "broker"
 html_theme = "furo"
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
 include_patterns = ["*.md", "**/README.md", "docs/**"]
 exclude_patterns = [".*", "build", "dist"]

@@ -15,6 +15,7 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
@@ -41,6 +42,7 @@ COLUMNS: dict[Kind, Columns] = {
         "NodeId": lambda row: f"{row['node_id'][:10]}…",
         "transport": lambda row: row.get("transport"),
         "path": lambda row: row.get("path"),
+        "carrier": lambda row: row.get("carrier"),
         "RTT ms": lambda row: row.get("rtt_ms"),
         "queued": lambda row: row.get("queued"),
         "dropped": lambda row: row.get("dropped"),
@@ -55,6 +57,7 @@ COLUMNS: dict[Kind, Columns] = {
     "topics": {
         "topic": lambda row: row["topic"],
         "subscribers": lambda row: row.get("subscribers"),
+        "by gossip": lambda row: row.get("by_gossip"),
         "carrier": lambda row: row.get("carrier"),
         "authors": lambda row: row.get("authors"),
         "events": lambda row: row.get("events"),
@@ -86,12 +89,20 @@ def ls(
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
     """Lists the spokes, operations, topics or names of a hub as they are now."""
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 

@@ -31,10 +31,12 @@ __all__ = [
     "KeyFile",
     "LogFormatOption",
     "LogLevelOption",
+    "NoGossip",
     "RelayCaOption",
     "RelaysOption",
     "SpokeName",
     "TicketArgument",
+    "check_gossip",
     "kept",
     "read_json",
     "relay_urls",
@@ -92,6 +94,10 @@ RelayCaOption = Annotated[
         show_default=False,
     ),
 ]
+NoGossip = Annotated[
+    bool,
+    typer.Option("--no-gossip", help="Join no gossip swarm: send and receive events only through the hub."),
+]
 DrainTimeout = Annotated[
     float,
     typer.Option(
@@ -118,6 +124,7 @@ class Common:
     connect_timeout: float = 10.0
     relays: tuple[str, ...] = ()
     relay_ca: Path | None = None
+    gossip: bool = True
 
     @staticmethod
     def start(
@@ -130,6 +137,7 @@ class Common:
         connect_timeout: float = 10.0,
         relay: list[str] | None = None,
         relay_ca: Path | None = None,
+        no_gossip: bool = False,
     ) -> Common:
         """From the options, with logging begun."""
         start_logging(level or "warning", format or "text")
@@ -140,6 +148,7 @@ class Common:
             connect_timeout=connect_timeout,
             relays=relay_urls(relay),
             relay_ca=relay_ca,
+            gossip=not no_gossip,
         )
 
     @property
@@ -157,12 +166,18 @@ class Common:
             name=self.name or default_name,
             secret=self.secret,
             timeout=self.connect_timeout,
-            options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca),
+            options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip),
         )
 
     def plain(self, writer: LineWriter) -> bool:
         """Whether output is for programs: asked for, or no terminal to look at."""
         return self.json or not writer.terminal
+
+
+def check_gossip(carrier: Carrier, no_gossip: bool) -> None:
+    """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip``."""
+    if no_gossip and carrier == "gossip":
+        raise UsageError("--no-gossip and --carrier gossip exclude each other")
 
 
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:

@@ -48,6 +48,10 @@ class Session:
     """Times the fan-out found its queue full."""
     dropped: int = 0
     """Events it was to get and that are named lost."""
+    reported_lost: int = 0
+    """Events that it reports as lost. They include those of ``dropped``."""
+    reported_dropped: int = 0
+    """Events that it reports as discarded from its own queue."""
 
     def stamp(self) -> None:
         """Its calls carry its scopes from now on. A new value: calls that are under way keep theirs."""

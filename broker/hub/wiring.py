@@ -37,6 +37,9 @@ from broker.hub.names.presence import Presences
 from broker.hub.part import Agenda, Part
 from broker.hub.realm.links import RealmLinks
 from broker.hub.realm.realm import Realm
+from broker.hub.reports.receipts import Receipts
+from broker.hub.reports.reports import Reports
+from broker.hub.reports.savings import GossipSavings
 from broker.hub.router import Router
 from broker.hub.sessions import Sessions
 from broker.hub.sharing.dealers import Dealers
@@ -143,8 +146,9 @@ class HubRouter(Router):
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, machines.open_batch)
         self.valve = Valve(transport, sessions, swarms, metrics, agenda, clock)
         topic_messages = TopicMessages(
-            sessions, topics, limits, swarm_messages, self.valve, chance, patience=config.topics.patience
-        )
+            sessions, topics, limits, swarm_messages, self.valve, chance, patience=config.topics.patience,
+            on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
+        )  # fmt: skip
 
         # Names, presence and wills.
         author = Author(transport.node_id, topics, chance, config.topics.most_topics)
@@ -179,6 +183,12 @@ class HubRouter(Router):
             rivals=lambda: realm.shared and not realm.one_store,
         )  # fmt: skip
         self.shortcuts = Shortcuts(config, sessions, calls, self.introductions, metrics)
+        receipts: Receipts = Receipts(
+            sessions, subscriptions, admission, realm, operations, listings, metrics, clock,
+            restarted=last.port is not None,
+        )  # fmt: skip
+        savings = GossipSavings(sessions, topics, swarms, realm, metrics, clock)
+        metrics.registry.register(savings)
         health = Health(metrics.registry.collect, not_ready)
         self.watch = Watch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
 
@@ -188,6 +198,7 @@ class HubRouter(Router):
             limits,
             self.registrations,
             self.valve,  # before those that forget who is gone
+            receipts,  # likewise
             topics,
             topics.reservations,
             topic_messages,
@@ -196,6 +207,8 @@ class HubRouter(Router):
             name_messages,
             Presences(topics.kept, author, sessions, admission, agenda, clock),
             self.datagrams,
+            Reports(transport, sessions, topics, receipts, metrics, clock),
+            savings,
             swarms,
             swarms.members,
             swarm_messages,

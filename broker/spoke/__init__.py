@@ -6,6 +6,7 @@ from broker.spoke.direct.directs import Neighbour
 from broker.spoke.names.presence import Will
 from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
+from broker.spoke.reports.receipts import Receipt, Receipts
 from broker.spoke.spoke import Spoke, connect
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Subscription
@@ -17,6 +18,8 @@ __all__ = [
     "NamedSubscription",
     "Neighbour",
     "Published",
+    "Receipt",
+    "Receipts",
     "RollCall",
     "Spoke",
     "SpokeOptions",

@@ -15,6 +15,7 @@ from broker.clock import Clock
 from broker.protocol.messages import HubError
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
+from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PROTOCOL_VERSION
 from broker.spoke.calls.answers import Answers, Ended
@@ -34,6 +35,7 @@ from broker.spoke.names.memberships import Memberships
 from broker.spoke.names.presence import Attendance
 from broker.spoke.options import SpokeOptions
 from broker.spoke.part import Complaint, Part, Welcome, controls_of
+from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.datagrams import Datagrams
 from broker.spoke.topics.listeners import Listeners
 from broker.spoke.topics.publisher import Publisher
@@ -43,7 +45,7 @@ __all__ = ["Life"]
 
 log = logging.getLogger("broker.spoke")
 
-CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN)
+CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS)
 INVITE_BYTES: Final = 512
 """Of a hub.register, for the secret of an invite."""
 
@@ -86,12 +88,14 @@ class Life:
         self.repairs = Repairs(link, self.swarms, self.publisher)
         self.members: Members = Members(link, self.swarms, self.repairs)
         self.names = Memberships(link)
+        self.subscriptions.observer = reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.parts: tuple[Part, ...] = (
             StallWatch(link, self.calls),
             self.names,
             listeners,
             Attendance(link, self.calls, presence),
             self.subscriptions,
+            reporter,  # after the subscriptions: the hub ignores reports on topics that are not subscribed to
             self.calls,
             self.answers,
             self.publisher,

@@ -33,6 +33,7 @@ from broker.spoke.link.network import Network, by_ticket
 from broker.spoke.names.presence import Will
 from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
+from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.topics.listeners import Listener, Listeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
@@ -324,6 +325,37 @@ class Spoke(Offering):
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
         """Returns when the hub has acknowledged everything published. CallTimeout names what is still open."""
         await self._publisher.flush(timeout)
+
+    async def receipts(
+        self,
+        topic: str,
+        event: Published,
+        last: Published | None = None,
+        *,
+        timeout: float = 0.0,
+        max_offline: float | None = None,
+    ) -> Receipts:
+        """Ask the hub which subscribers have received an event that this spoke published.
+
+        A receipt means that the event reached the subscribing spoke, not that its program has processed it.
+
+        Args:
+            topic: The event's topic.
+            event: What :meth:`publish` returned.
+            last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
+            timeout: Seconds to wait for subscribers that are behind or offline, or for a first subscriber.
+                With 0 the current state is returned.
+            max_offline: Leave out subscribers that have been offline for this many seconds or longer.
+        Returns:
+            The state of each subscriber, also after the timeout. Check ``complete``.
+        Raises:
+            AccessDenied: This spoke may not publish to the topic.
+            OperationNotFound: The hub is too old to support receipts.
+            HubAway: There was no connection to the hub when the timeout passed.
+            ValueError: The event is a datagram, or ``last`` does not follow it.
+        """
+        self._alive()
+        return await fetch_receipts(self._calls, topic, event, last or event, timeout=timeout, max_offline=max_offline)
 
     @overload
     def subscribe(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from grafana.boards.topics import AT_BOTH
+from grafana.boards.topics import DELIVERED, PUBLISHED
 from grafana.panel import Board, Panel
 
 __all__ = ["OVERVIEW"]
@@ -81,9 +81,9 @@ OVERVIEW: Final = Board(
                 width=12,
                 stacked=True,
                 queries={
-                    "{{instance}} {{carrier}}": "sum by (instance, carrier) (rate(broker_events_published_total[30s]))"
+                    "{{instance}} {{carrier}}": "sum by (instance, carrier) (rate(broker_events_originated_total[30s]))"
                 },
-                text=AT_BOTH,
+                text=PUBLISHED,
             ),
             Panel(
                 title="Deliveries",
@@ -93,6 +93,7 @@ OVERVIEW: Final = Board(
                 queries={
                     "{{instance}} {{carrier}}": "sum by (instance, carrier) (rate(broker_events_delivered_total[30s]))"
                 },
+                text=DELIVERED,
             ),
         ],
         "Who is slow": [
@@ -120,7 +121,10 @@ OVERVIEW: Final = Board(
                 queries={
                     "dropped": "sum(rate(broker_events_dropped_total[30s]))",
                     "lost": "sum(rate(broker_events_lost_total[30s]))",
+                    "dropped by subscribers": "sum(rate(broker_subscriber_dropped_events_total[30s]))",
+                    "lost at subscribers": "sum(rate(broker_subscriber_lost_events_total[30s]))",
                 },
+                text="As counted by hubs, and as reported by subscribers. A lost event usually appears in both.",
             ),
             Panel(
                 title="Repaired",

@@ -8,7 +8,12 @@ from grafana.panel import Board, Panel
 
 __all__ = ["TOPICS"]
 
-AT_BOTH = "Each hub counts what comes to it: an event that gossip brings to two hubs is counted at both."
+PUBLISHED = "Each event counts once, at the hub that its publisher is connected to."
+DELIVERED = "What hubs sent, plus what subscribers report as received by gossip alone. Reports take a few seconds."
+NO_REPORTS = "no subscriber has reported an event yet"
+GOSSIP_BYTES = 'rate(broker_subscriber_received_bytes_total{topic=~"$topic",carrier="gossip"}[30s])'
+SWARM_BYTES = 'rate(broker_topic_gossip_sent_bytes_total{topic=~"$topic"}[30s])'
+LATENCY = 'sum by (le) (rate(broker_delivery_seconds_bucket{topic=~"$topic"}[30s]))'
 
 TOPICS: Final = Board(
     uid="topics",
@@ -22,9 +27,9 @@ TOPICS: Final = Board(
                 unit="cps",
                 width=12,
                 queries={
-                    "{{topic}}": 'topk(20, sum by (topic) (rate(broker_events_published_total{topic=~"$topic"}[30s])))'
+                    "{{topic}}": 'topk(20, sum by (topic) (rate(broker_events_originated_total{topic=~"$topic"}[30s])))'
                 },
-                text=AT_BOTH,
+                text=PUBLISHED,
             ),
             Panel(
                 title="Delivered by topic",
@@ -33,6 +38,7 @@ TOPICS: Final = Board(
                 queries={
                     "{{topic}}": 'topk(20, sum by (topic) (rate(broker_events_delivered_total{topic=~"$topic"}[30s])))'
                 },
+                text=DELIVERED,
             ),
             Panel(
                 title="Duplicates dropped",
@@ -41,6 +47,45 @@ TOPICS: Final = Board(
             ),
             Panel(title="Events kept", unit="none", queries={"{{instance}}": "broker_ring_events"}),
             Panel(title="Bytes kept", unit="bytes", queries={"{{instance}}": "broker_ring_bytes"}),
+        ],
+        "Subscribers": [
+            Panel(
+                title="Subscribers by carrier",
+                unit="none",
+                stacked=True,
+                queries={"{{carrier}}": 'sum by (carrier) (broker_topic_subscribers{topic=~"$topic"})'},
+                text="Counted once per topic. gossip: those that the hub sends nothing by stream.",
+            ),
+            Panel(
+                title="Delivery latency",
+                unit="s",
+                queries={"p50": f"histogram_quantile(0.5, {LATENCY})", "p99": f"histogram_quantile(0.99, {LATENCY})"},
+                text="From publish to arrival at a subscriber. Sampled, and corrected for clock offsets.",
+                empty=NO_REPORTS,
+            ),
+            Panel(
+                title="Bytes received by subscribers",
+                unit="Bps",
+                stacked=True,
+                queries={
+                    "{{carrier}}": "sum by (carrier)"
+                    ' (rate(broker_subscriber_received_bytes_total{topic=~"$topic"}[30s]))'
+                },
+            ),
+            Panel(
+                title="Gossip savings",
+                unit="Bps",
+                width=12,
+                queries={"delivered by gossip": f"sum({GOSSIP_BYTES})", "sent by hubs": f"sum({SWARM_BYTES})"},
+                text="Without gossip the hubs would have sent what it delivered. The difference is the saving.",
+            ),
+            Panel(
+                title="Saved by topic",
+                unit="Bps",
+                width=12,
+                queries={"{{topic}}": f"topk(20, sum by (topic) ({GOSSIP_BYTES}) - sum by (topic) ({SWARM_BYTES}))"},
+                text="Below zero, gossip costs the hubs more than streams would.",
+            ),
         ],
         "Gossip": [
             Panel(title="Topics by gossip", unit="none", queries={"{{instance}}": 'broker_swarms{job="hub"}'}),
@@ -65,7 +110,10 @@ TOPICS: Final = Board(
             Panel(
                 title="Gossip bytes",
                 unit="Bps",
-                queries={"{{direction}}": "sum by (direction) (rate(broker_swarm_bytes_total[30s]))"},
+                queries={
+                    "{{direction}}": 'sum by (direction) (rate(broker_gossip_message_bytes_total{job="hub"}[30s]))'
+                },
+                text="All gossip messages of the hubs, including those that they forward.",
             ),
             Panel(
                 title="Bad batches",

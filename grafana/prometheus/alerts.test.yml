@@ -259,6 +259,44 @@ tests:
               summary: "hub a gave up 10 deliveries in three minutes"
               runbook: docs/runbook.md#deliveriesdropped
 
+  - name: subscribers drop events at one hub, and lose the first events of a topic at another
+    interval: 2s
+    input_series:
+      - {series: 'broker_subscriber_dropped_events_total{job="hub", instance="a", topic="t"}', values: "0x10 10x40"}
+      - {series: 'broker_subscriber_lost_events_total{job="hub", instance="a", topic="t"}', values: "0x50"}
+      - {series: 'broker_subscriber_dropped_events_total{job="hub", instance="b", topic="other"}', values: "0x50"}
+      - {series: 'broker_subscriber_lost_events_total{job="hub", instance="b", topic="other"}', values: "0x50"}
+      - {series: 'broker_subscriber_dropped_events_total{job="hub", instance="b", topic="t"}', values: "_x10 0x40"}
+      - {series: 'broker_subscriber_lost_events_total{job="hub", instance="b", topic="t"}', values: "_x10 7x40"}
+    alert_rule_test:
+      - {eval_time: 16s, alertname: SubscribersMissEvents, exp_alerts: []}
+      - eval_time: 60s
+        alertname: SubscribersMissEvents
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a}
+            exp_annotations:
+              summary: "subscribers of hub a dropped or lost 10 events in three minutes"
+              runbook: docs/runbook.md#subscribersmissevents
+          - exp_labels: {severity: warn, job: hub, instance: b}
+            exp_annotations:
+              summary: "subscribers of hub b dropped or lost 7 events in three minutes"
+              runbook: docs/runbook.md#subscribersmissevents
+
+  - name: gossip does not pay off, for one reason and then the other
+    interval: 2s
+    input_series:
+      - {series: 'broker_gossip_ineffective{job="hub", instance="a", topic="t", reason="serves_nobody"}', values: "1x30 stale"}
+      - {series: 'broker_gossip_ineffective{job="hub", instance="a", topic="t", reason="saves_nothing"}', values: "_x31 1x60"}
+    alert_rule_test:
+      - {eval_time: 100s, alertname: GossipIneffective, exp_alerts: []}
+      - eval_time: 130s
+        alertname: GossipIneffective
+        exp_alerts:
+          - exp_labels: {severity: warn, job: hub, instance: a, topic: t}
+            exp_annotations:
+              summary: "gossip serves nobody or saves nothing for topic t at hub a"
+              runbook: docs/runbook.md#gossipineffective
+
   - name: calls fail, one in ten
     interval: 2s
     input_series:

@@ -89,6 +89,21 @@ groups:
         annotations:
           summary: "hub {{ $labels.instance }} gave up {{ $value | humanize }} deliveries in three minutes"
           runbook: docs/runbook.md#deliveriesdropped
+      - alert: SubscribersMissEvents
+        # The increase of the sums, as in EventsLost.
+        expr: increase(sum by (job, instance) (broker_subscriber_dropped_events_total + broker_subscriber_lost_events_total)[3m:]) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "subscribers of hub {{ $labels.instance }} dropped or lost {{ $value | humanize }} events in three minutes"
+          runbook: docs/runbook.md#subscribersmissevents
+      - alert: GossipIneffective
+        # Without `reason`, which can alternate and would restart the wait.
+        expr: sum without (reason) (broker_gossip_ineffective) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "gossip serves nobody or saves nothing for topic {{ $labels.topic }} at hub {{ $labels.instance }}"
+          runbook: docs/runbook.md#gossipineffective
       - alert: CallsFailing
         # Of the sums, as in EventsLost: what fails first may fail all at once.
         expr: rate(sum by (instance) (broker_calls_total{code!~"OK|ABORTED"})[3m:]) / rate(sum by (instance) (broker_calls_total)[3m:]) > 0.05

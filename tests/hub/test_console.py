@@ -11,6 +11,7 @@ from broker.hub.console import watch
 from broker.hub.console.health import RULES, Health
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.metrics.names import FAMILIES, NameMetrics
+from broker.protocol.reports.message import Counts
 from tests.rig import a_hub, a_peer, until
 
 
@@ -106,6 +107,7 @@ def test_the_rules_are_those_of_prometheus():
 TROUBLES = {
     "EventsLost": lambda metrics: setattr(metrics.topic("t"), "lost", 1),
     "DeliveriesDropped": lambda metrics: setattr(metrics.topic("t"), "dropped", 1),
+    "SubscribersMissEvents": lambda metrics: metrics.topic_totals("t").add(Counts(dropped=1)),
     "CallsFailing": lambda metrics: metrics.call_ended("a", "TIMEOUT", 0.1),
     "CallsSlow": lambda metrics: metrics.call_ended("a", "OK", 2),
     "LoopLag": lambda metrics: metrics.loop_lagged(0.3),

@@ -9,8 +9,9 @@ list (administration.py).
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import orjson
@@ -143,11 +144,12 @@ class Listings:
 
     def _spokes(self, after: str) -> Iterator[tuple[str, Row]]:
         keys = {f"{session.node_id} {session.peer:020}": session for session in self._sessions.values()}
+        by_gossip = Counter(chain.from_iterable(channel.by_gossip for channel in self._topics.channels.values()))
         for key in sorted(keys):
             if key > after:
-                yield key, self._spoke(keys[key])
+                yield key, self._spoke(keys[key], by_gossip[keys[key].peer])
 
-    def _spoke(self, session: Session) -> Row:
+    def _spoke(self, session: Session, gossip_topics: int) -> Row:
         stats = self._transport.stats(session.peer)
         return {
             "node_id": session.node_id,
@@ -157,7 +159,9 @@ class Listings:
             "rtt_ms": round(stats.rtt * 1000, 3) if stats else None,
             "queued": stats.queued_frames if stats else 0,
             "queued_bytes": stats.queued_bytes if stats else 0,
-            "dropped": session.dropped,
+            "carrier": "gossip" if gossip_topics else "stream",
+            "gossip_topics": gossip_topics,
+            "dropped": max(session.dropped, session.reported_lost) + session.reported_dropped,
             "slow": session.slow,
             "lagging": self._topics.readers.lag_of(session.peer),
             "operations": len(session.registration.operations),
@@ -168,7 +172,7 @@ class Listings:
         patterns = dict(topics.subscriptions.rows())
         for name in self._names.after(after, topics.channels, patterns):
             if (channel := topics.channels.get(name)) is None:
-                nothing = {"carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
+                nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
                 yield (
@@ -176,6 +180,7 @@ class Listings:
                     {
                         "topic": name,
                         "subscribers": len(topics.subscriptions.match(name)),
+                        "by_gossip": len(channel.by_gossip),
                         "carrier": channel.intake.name,
                         "authors": len({author for author, _, _ in channel.ring.heads()}),
                         "events": channel.published,

@@ -18,6 +18,7 @@ from broker.protocol.calls.answering import Refused
 from broker.protocol.calls.table import HUB, CallTable, Complain, Effect, Ended, Send
 from broker.protocol.codec import decode, encode, encode_again
 from broker.protocol.registration import Registration
+from broker.protocol.reports.message import RECEIPTS
 
 __all__ = ["CallMessages"]
 
@@ -52,7 +53,8 @@ class CallMessages(Part):
         grant, refused = session.grant, self._limits.call(session)
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
-            if type(operation) is str and not grant.may("call", operation):
+            # Receipts check the right to publish to the topic instead.
+            if type(operation) is str and operation != RECEIPTS and not grant.may("call", operation):
                 refused = Refused("ACCESS_DENIED", grant.denial("call", operation))
         self.perform(
             self.table.requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)

@@ -63,7 +63,21 @@ RULES: Final = (
     Rule(
         "DeliveriesDropped", "warn", 0,
         lambda _, grown: grown["dropped"] and f"{grown['dropped']:,.0f} deliveries given up in three minutes",
-        "A subscriber's patience ran out, or its policy drops. It has been told which events.",
+        "A subscriber stayed behind until the hub no longer had its events. It has been told which.",
+        "topics",
+    ),
+    Rule(
+        "SubscribersMissEvents", "warn", 0,
+        lambda _, grown: grown["missed"]
+        and f"subscribers dropped or lost {grown['missed']:,.0f} events in three minutes",
+        "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired. See who drops.",
+        "spokes",
+    ),
+    Rule(
+        "GossipIneffective", "warn", 120,
+        lambda now, _: now["ineffective"]
+        and f"gossip serves nobody or saves nothing ({now['ineffective']:,.0f} topics)",
+        "The log names the topics. Check that subscribers can reach each other, or use streams (topics.carriers).",
         "topics",
     ),
     Rule(
@@ -213,6 +227,8 @@ class Health:
         return {
             "at": now,
             **{what: total(f"broker_events_{what}") for what in ("published", "delivered", "lost", "dropped")},
+            "missed": total("broker_subscriber_dropped_events") + total("broker_subscriber_lost_events"),
+            "ineffective": total("broker_gossip_ineffective"),
             "spokes": total("broker_spokes_connected"),
             "relayed": self.by("path", "broker_spokes_connected")["relay"],
             "slow": total("broker_slow_consumers"),

@@ -43,6 +43,11 @@ class Histogram:
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
+    def add_many(self, value: float, count: int) -> None:
+        """Record a sample that stands for ``count`` observations."""
+        self.counts[bisect_left(self.bounds, value)] += count
+        self.total += value * count
+
     def buckets(self) -> list[tuple[str, float]]:
         """(upper bound, count up to it), as the library wants them."""
         return list(zip(self.edges, map(float, accumulate(self.counts)), strict=True))

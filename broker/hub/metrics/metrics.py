@@ -22,6 +22,7 @@ from prometheus_client.registry import Collector
 
 from broker.hub.metrics.exposition import CounterTable, Histogram, HistogramTable, TracedHistogram
 from broker.hub.metrics.extension import extension_families
+from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.protocol.wire import CloseCode
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ COMPLAINTS: Final = (
 """Codes of ``hub.error`` that are no close code besides."""
 EVENT_COUNTS: Final = {
     "published": "Events that authors have published.",
-    "delivered": "Events handed to subscribers, once each.",
+    "originated": "Published events whose publisher is connected to this hub. A cluster counts each event once.",
+    "delivered": "Events that the hub sent to subscribers, plus those that subscribers received by gossip alone.",
     "dropped": "Deliveries given up because a subscriber was too slow.",
     "repaired": "Deliveries made from the ring: after a hole, a reconnect or a lag, and of the past.",
     "lost": "Deliveries that can no longer be made: the range left the ring.",
@@ -68,10 +70,14 @@ EVENT_COUNTS: Final = {
 class TopicCounters:
     """The counts of one topic on one carrier. Whoever routes its events holds this object and adds to it."""
 
-    __slots__ = ("delivered", "dropped", "duplicates", "lost", "published", "repaired")
+    __slots__ = ("delivered", "dropped", "duplicates", "lost", "originated", "published", "repaired", "totals")
 
-    def __init__(self) -> None:
-        self.published = self.delivered = self.dropped = self.repaired = self.lost = self.duplicates = 0
+    def __init__(self, totals: TopicTotals | None = None) -> None:
+        self.totals = totals or TopicTotals(OTHER)
+        """The counters that the topic's carriers share."""
+        self.published = self.originated = self.delivered = self.dropped = self.repaired = self.lost = (
+            self.duplicates
+        ) = 0
 
 
 class _Operation:
@@ -133,25 +139,28 @@ class _Topics:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._names: set[str] = set()
+        self._other = TopicTotals(OTHER)
+        self._totals: dict[str, TopicTotals] = {}
         # From the start, so that the sum over topics is there before any of them loses something.
-        self._counters: dict[tuple[str, str], TopicCounters] = {(OTHER, "stream"): TopicCounters()}
+        self._counters: dict[tuple[str, str], TopicCounters] = {(OTHER, "stream"): TopicCounters(self._other)}
+
+    def totals(self, name: str) -> TopicTotals:
+        if name not in self._totals and name != OTHER and len(self._totals) < self._limit:
+            self._totals[name] = TopicTotals(name)
+        return self._totals.get(name, self._other)
 
     def of(self, name: str, carrier: str) -> TopicCounters:
-        if name not in self._names:
-            if len(self._names) >= self._limit:
-                name = OTHER
-            else:
-                self._names.add(name)
-        counters = self._counters.get((name, carrier))
+        totals = self.totals(name)
+        counters = self._counters.get((totals.label, carrier))
         if counters is None:
-            counters = self._counters[(name, carrier)] = TopicCounters()
+            counters = self._counters[(totals.label, carrier)] = TopicCounters(totals)
         return counters
 
     def families(self, prefix: str) -> Iterator[Metric]:
         for attribute, text in EVENT_COUNTS.items():
             rows = [(labels, getattr(counters, attribute)) for labels, counters in self._counters.items()]
             yield CounterTable(f"{prefix}_events_{attribute}", text, ("topic", "carrier"), rows)
+        yield from total_families([*self._totals.values(), self._other])
 
 
 def close_word(code: int | None) -> str:
@@ -254,6 +263,10 @@ class HubMetrics(Collector):
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
         """The counters to keep at hand for a topic; a shared one when the label limit is reached."""
         return self._topics.of(name, carrier)
+
+    def topic_totals(self, name: str) -> TopicTotals:
+        """Return a topic's counters that do not depend on the carrier; shared ones beyond the label limit."""
+        return self._topics.totals(name)
 
     def connected(self) -> None:
         """A spoke has registered for the first time on a connection."""

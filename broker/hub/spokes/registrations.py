@@ -21,6 +21,7 @@ from broker.hub.sessions import MAX_SHOWN, Sessions
 from broker.hub.spokes.dialling import Dialling
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
+from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import (
     BEGIN,
@@ -39,7 +40,7 @@ __all__ = ["Registrations"]
 
 log = logging.getLogger("broker.hub")
 
-CAPABILITIES = ("topic.ack", "topic.repair", SYNC, BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING)
+CAPABILITIES = ("topic.ack", "topic.repair", SYNC, BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING, REPORTS)
 
 
 class Registrations(Part):

@@ -85,6 +85,7 @@ class Channel:
         "counters",
         "credit",
         "forgotten",
+        "gossip_bytes",
         "group",
         "intake",
         "kept",
@@ -93,6 +94,8 @@ class Channel:
         "paused",
         "pending",
         "published",
+        "published_bytes",
+        "replicated",
         "ring",
         "swarm_first",
         "topic",
@@ -106,7 +109,11 @@ class Channel:
         """Bytes of the ring that the hub's total has."""
         self.forgotten = 0
         """Authors of the ring, of those that the hub's count has."""
-        self.published = 0
+        self.published = self.published_bytes = 0
+        self.gossip_bytes = 0
+        """Bytes that subscribers report as received by gossip alone."""
+        self.replicated = 0
+        """Pending events whose publisher is connected to another hub."""
         self.unacked = 0
         """Events since the last acknowledgements."""
         self.pending: list[bytes] = []

@@ -62,6 +62,7 @@ class Datagrams(Part):
         route = self._route(message.type)
         handed, left = route.group.datagram(_stamped(session.node_id, message, payload)) if len(route.group) else (0, 0)
         route.counters.published += 1
+        route.counters.originated += 1
         route.counters.delivered += handed
         route.counters.dropped += left
 

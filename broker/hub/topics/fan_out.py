@@ -115,9 +115,15 @@ class FanOut(Intake):
         self.moved[channel] = None
         members = len(channel.group)
         refused = channel.group.send(pending) if members else []
-        channel.published += len(pending)
-        counters.published += len(pending)
-        counters.delivered += len(pending) * (members - len(refused))
+        count, size = len(pending), sum(map(len, pending))
+        channel.published += count
+        channel.published_bytes += size
+        counters.published += count
+        counters.originated += count - channel.replicated
+        channel.replicated = 0
+        counters.totals.events += count
+        counters.totals.bytes += size
+        counters.delivered += count * (members - len(refused))
         if refused:
             self._on_refused(channel, refused, ring.next_index - len(pending))
 

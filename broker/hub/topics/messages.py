@@ -5,7 +5,7 @@ Not here: what a topic is (topics.py).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol
 
@@ -40,7 +40,8 @@ class Gossip(Protocol):
 
 
 class TopicMessages(Part):
-    """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none."""
+    """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none.
+    ``on_unsubscribe`` is called with the patterns that a spoke gives up."""
 
     def __init__(
         self,
@@ -52,7 +53,9 @@ class TopicMessages(Part):
         chance: Random,
         *,
         patience: float,
+        on_unsubscribe: Callable[[Session, list[str]], None],
     ) -> None:
+        self._on_unsubscribe = on_unsubscribe
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
         self._valve, self._chance, self._kept = valve, chance, topics.kept
         self.patience = min(patience, MAX_PATIENCE)
@@ -192,7 +195,7 @@ class TopicMessages(Part):
         return allowed
 
     def unsubscribe(self, session: Session, detail: Any) -> None:
-        self.topics.unsubscribe(session.peer, Unsubscribe.read(detail).topics)
+        self._on_unsubscribe(session, self.topics.unsubscribe(session.peer, Unsubscribe.read(detail).topics))
         self._gossip.unsubscribed(session.peer)
 
     def pause(self, session: Session, detail: Any) -> None:

@@ -170,6 +170,7 @@ class Topics(Part, Listener):
         """Consecutive events that have passed their topic's intake."""
         if channel.kept is None and any_expires(frames):
             self.keep(channel, wanted=True)
+        replicated = self._realm.shared and not self._is_local(author)
         at = 0
         while some := frames[at : at + self._fan_out.most_pending - len(channel.pending)]:
             new = channel.ring.extend(author, epoch, first_seq + at, some)
@@ -181,8 +182,15 @@ class Topics(Part, Listener):
                 self._fan_out.dirty.append(channel)
             channel.pending += some[-new:]
             channel.unacked += new
+            if replicated:
+                channel.replicated += new
             if len(channel.pending) >= self._fan_out.most_pending:
                 self._fan_out.flush(channel)
+
+    def _is_local(self, author: str) -> bool:
+        """Return whether a publisher is this hub or one of its own spokes."""
+        is_spoke = author in self._sessions.by_node and author not in self._realm.others
+        return is_spoke or author == self._transport.node_id
 
     def announced(
         self, peer: int, topic: str, author: str, epoch: str, seq: int, acked: int, first: int = 1, gossiped: int = 0
@@ -567,7 +575,8 @@ class Topics(Part, Listener):
         """Its acknowledgements are withheld no longer."""
         self._fan_out.released(channel)
 
-    def unsubscribe(self, peer: int, patterns: Sequence[str]) -> None:
+    def unsubscribe(self, peer: int, patterns: Sequence[str]) -> list[str]:
+        """Remove a peer's patterns, and return those that it had."""
         gone = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
         for pattern in gone:
             self._pauses.remove(peer, pattern)
@@ -578,6 +587,7 @@ class Topics(Part, Listener):
                 self._fan_out.released(channel)
             else:
                 self._look_again(channel, peer)
+        return gone
 
     def pause(self, peer: int, patterns: Sequence[str]) -> None:
         """The subscriber's own queue is full. A topic of which all its patterns are paused is read by it no more."""

@@ -24,6 +24,7 @@ from broker.protocol.gossip.pacing import REPORT
 from broker.protocol.gossip.progress import REPORT_BYTES
 from broker.protocol.gossip.references import Frame, runs
 from broker.protocol.messages import Contact, Invitation, PeerList
+from broker.protocol.reports.sizes import stream_bytes
 from broker.protocol.topics.names import check_topic, matches
 from broker.protocol.wire import MANAGED_GOSSIP, CloseCode
 from broker.spoke.gossip.swarm import Source, SwarmTopic
@@ -307,7 +308,8 @@ class Swarms(Part):
             return
         for seq, events in found:
             if events:
-                self._subscriptions.on_gossip(topic, author, epoch, seq, events)
+                size = stream_bytes(topic, first_seq, batch) * len(events) // count
+                self._subscriptions.on_gossip(topic, author, epoch, seq, events, size=size)
             else:
                 self._subscriptions.on_swarm_head(topic, author, epoch, seq)
 
@@ -330,7 +332,7 @@ class Swarms(Part):
         entry.heard(self._me(), epoch, first_seq + len(frames) - 1)
         if self._subscriptions.wants(topic):  # nobody else brings us our own
             events = [decode(frame, Event) for frame in frames]
-            self._subscriptions.on_gossip(topic, self._me(), epoch, first_seq, events)
+            self._subscriptions.on_gossip(topic, self._me(), epoch, first_seq, events, size=sum(map(len, frames)))
             self._subscriptions.on_batch()
         return True
 

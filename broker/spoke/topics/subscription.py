@@ -36,9 +36,11 @@ from broker.clock import Clock, Timer
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
+from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.names import matches
 from broker.protocol.topics.positions import MARKS, Beginning, Positions, for_hub
 from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
+from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.unread import Unread
 
 __all__ = ["Policy", "Since", "Subscription"]
@@ -149,6 +151,10 @@ class Subscription:
         self._last_verdict = "complete"
         self.tag = ""
         """What the hub is told to call it; set by the owner."""
+        self.observer = Observer()
+        """Notified of changes in its sequences; set by the owner."""
+        self._history: dict[SequenceKey, int] = {}
+        """The newest number that sequences had when a subscription with ``since`` began."""
         self._unplaced: dict[str, int] = {}
         self._unplaced_epoch = 0
         self.placed = False
@@ -408,6 +414,7 @@ class Subscription:
         self.dropped += 1
         meta = event.meta
         self._sequences.dropped(event.type, meta["author"], meta["epoch"], meta["seq"])
+        self.observer.on_drop((event.type, meta["author"], meta["epoch"]), self.tag)
 
     def _resume(self) -> None:
         """Half empty again: the hub goes on where it paused, or, after events were left out, from what is known
@@ -448,6 +455,10 @@ class Subscription:
             new, missed = not (answer and self.begun), self.placed and (ahead or bool(self.why))
             coming = answer and self.why != GAPS["life"]  # who has no memory of this one sends nothing by itself
             self._release(self._sequences.listed(topic, *row, now, coming=coming, new=new, missed=missed, asked=asked))
+            key = topic, row.author, row.epoch
+            if answer and not self.begun and row.first <= row.newest and len(self._history) < TRACKERS:
+                self._history[key] = row.newest
+            self.observer.on_change(key)
 
     def doubts(self, gap: str) -> None:
         """The hub answers, and does not know all that there was."""
@@ -511,6 +522,7 @@ class Subscription:
         """The newest seq that the swarm knows, or has brought."""
         if self.takes(topic):
             self._sequences.announced(topic, author, epoch, seq, now)
+            self.observer.on_change((topic, author, epoch))
         elif len(self._early) < TRACKERS or (topic, author, epoch) in self._early:
             key = topic, author, epoch
             self._early[key] = max(seq, self._early.get(key, 0))
@@ -521,6 +533,7 @@ class Subscription:
             self._removed_for = why
             self._release(self._sequences.lost(topic, author, epoch, first, last, now))
             self._mind_losses()
+            self.observer.on_change((topic, author, epoch))
 
     def resumed(self, now: float, *, anew: bool) -> None:
         """The hub is back, or (not ``anew``) is asked once more to go on from here; what it says next is about what was
@@ -552,13 +565,30 @@ class Subscription:
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
         """How far the program is: what it has taken, to be kept when it is done with that. ``since=`` goes on from
         there, in another process too; as JSON it may be stored."""
-        unread: dict[tuple[str, str, str], int] = {}
+        self._pass()
+        found = self._sequences.taken(self._first_unread(), self._passed_at)
+        return {**found, MARKS: dict(self._passed)} if self._passed else found
+
+    def _first_unread(self) -> dict[SequenceKey, int]:
+        unread: dict[SequenceKey, int] = {}
         for run in self._unread.waiting():
             if (first := run[0]).meta["author"]:
                 unread.setdefault(_sequence(first), first.meta["seq"])
-        self._pass()
-        found = self._sequences.taken(unread, self._passed_at)
-        return {**found, MARKS: dict(self._passed)} if self._passed else found
+        return unread
+
+    # For reports to the hub.
+
+    def verdict_of(self, key: SequenceKey) -> Verdict | None:
+        """Return the verdict of one sequence; None if it is not tracked or its events have no publisher."""
+        return self._sequences.verdict(*key) if key[1] else None
+
+    def droppable(self) -> dict[SequenceKey, int]:
+        """Return, by sequence, the first queued event that the policy may still discard."""
+        return self._first_unread() if self.policy == "drop_oldest" else {}
+
+    def replays(self, event: Event) -> bool:
+        """Return whether an event was published before this subscription began, and comes because of ``since``."""
+        return bool(self._history) and event.seq <= self._history.get(_sequence(event), 0)
 
     def _release(self, events: list[Event]) -> None:
         if events:

@@ -24,6 +24,7 @@ from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.sequence import REPAIRS, Repair
 from broker.protocol.wire import BEGIN, LASTING, SYNC, CloseCode
 from broker.spoke.part import Complaint, Part, Welcome
+from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.subscription import Mark, Policy, Subscription
 
 __all__ = ["Subscriptions"]
@@ -111,6 +112,7 @@ class Subscriptions(Part):
         self.frame_bytes = 1_048_576
         """What the hub takes in one message."""
         self.received = self.repairs = 0
+        self.observer = Observer()
         self.gap_patience: dict[str, float] = {}
         """By topic, of those in whose swarm this spoke is: seconds before a gap is asked for."""
 
@@ -133,7 +135,7 @@ class Subscriptions(Part):
                 self._references.remove(pattern)
             raise
         self._count += 1
-        subscription.tag = str(self._count)
+        subscription.tag, subscription.observer = str(self._count), self.observer
         self._all[subscription] = None
         for pattern in subscription.patterns:
             if pattern not in self._holders:
@@ -148,6 +150,7 @@ class Subscriptions(Part):
     def end(self, subscription: Subscription) -> None:
         if subscription not in self._all:
             return
+        self.observer.on_end((one.topic, one.author, one.epoch) for one in subscription.verdicts)
         del self._all[subscription]
         for tag in subscription.questions:
             del self._questions[tag]
@@ -266,11 +269,14 @@ class Subscriptions(Part):
             author, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
             if type(author) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
                 raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
+            size = len(frames[at])
             if at + 1 < len(frames):
                 parts = ext.run_parts(frames, at, at + RUN_EVENTS, (topic, author, epoch), seq)
                 if parts[0] > 1:
                     with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
                         events = decode_parts(parts, topic, author, epoch, seq, Event)
+                        size = sum(map(len, frames[at : at + parts[0]]))
+            self.observer.on_events((topic, author, epoch), events, size, now)
             for subscription in route:
                 subscription.receive(
                     topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
@@ -289,13 +295,26 @@ class Subscriptions(Part):
     def wants(self, topic: str) -> bool:
         return bool(self._route(topic))
 
+    def matching(self, topic: str) -> Sequence[Subscription]:
+        """Return the subscriptions that receive a topic's sequenced events."""
+        return self._route(topic)
+
     def on_gossip(
-        self, topic: str, author: str, epoch: str, seq: int, events: Sequence[Event], now: float | None = None
+        self,
+        topic: str,
+        author: str,
+        epoch: str,
+        seq: int,
+        events: Sequence[Event],
+        now: float | None = None,
+        *,
+        size: int = 0,
     ) -> None:
         """Events of the topic's swarm that follow each other in one sequence. Of one that is not placed yet they may
-        be: it knows of them then."""
+        be: it knows of them then. ``size``: their bytes as frames of a stream."""
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
+        self.observer.on_events((topic, author, epoch), events, size, now, gossip=True)
         for subscription in (route := self._route(topic)):
             if subscription.begun or subscription.takes(topic):
                 subscription.receive(

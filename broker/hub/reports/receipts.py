@@ -1,0 +1,154 @@
+"""The operation ``hub.receipts``: for a published event, which subscribers have it and which do not.
+
+Owns the subscribers' reported positions and the subscriptions that have ended. Both are in memory only.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
+
+from pydantic import Field, ValidationError
+
+from broker.clock import Clock
+from broker.errors import AccessDenied, TopicError, ValidationFailed
+from broker.hub.access.admission import Admission
+from broker.hub.calls.listings import Listings, Row, keyed
+from broker.hub.calls.operations import HubOperations
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Part
+from broker.hub.realm.realm import Realm
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.messages import Name, Seq
+from broker.protocol.reports.departures import Departures
+from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
+from broker.protocol.reports.positions import PositionTable
+from broker.protocol.topics.names import Subscriptions, check_topic
+from broker.protocol.values import adapter, misfit
+
+__all__ = ["RESTART_GRACE", "Receipts"]
+
+RESTART_GRACE: Final = 45.0
+"""Seconds after a restart in which subscribers may still be reconnecting: a spoke's longest backoff and one attempt."""
+EXPIRY_INTERVAL: Final = 60.0
+"""Seconds between sweeps for expired entries."""
+
+
+@dataclass(frozen=True)
+class _Query:
+    """The input of ``hub.receipts``, apart from the paging fields."""
+
+    topic: str
+    epoch: Name
+    seq: Seq
+    last: Seq | None = None
+    author: Name | None = None
+    max_offline: Annotated[float | None, Field(alias="maxOffline", ge=0)] = None
+    summary: bool = False
+
+
+class Receipts(Part):
+    """Must precede the topics in the router's table, to see the patterns of a connection that has ended."""
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        subscriptions: Subscriptions,
+        admission: Admission,
+        realm: Realm,
+        operations: HubOperations,
+        listings: Listings,
+        metrics: HubMetrics,
+        clock: Clock,
+        *,
+        restarted: bool,
+    ) -> None:
+        self._sessions, self._subscriptions, self._admission, self._realm = sessions, subscriptions, admission, realm
+        self._listings, self._metrics, self._clock = listings, metrics, clock
+        self._positions, self._departures = PositionTable(), Departures()
+        self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
+        self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted else 0.0)
+        operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
+
+    def record(self, session: Session, row: SequenceReport, now: float) -> None:
+        """Store a position that a subscriber of ``row.topic`` has reported."""
+        new = self._positions.get(session.node_id, row[:3]) is None
+        returning = new and self._subscribed_before(session, row.topic, now)
+        if self._positions.record(session.node_id, row, now, returning=returning):
+            self._metrics.limited("receipt_positions")
+
+    def _subscribed_before(self, session: Session, topic: str, now: float) -> bool:
+        # After a crash the previous connection lingers until it times out.
+        others = (peer for peer in self._sessions.by_node[session.node_id] if peer != session.peer)
+        lingers = any(self._subscriptions.covering(peer, topic) for peer in others)
+        return lingers or self._departures.includes(session.node_id, topic, now)
+
+    def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
+        """Remember patterns that a connection has just given up."""
+        self._count(self._departures.unsubscribed(session.node_id, session.name, patterns, self._clock.monotonic()))
+
+    def gone(self, session: Session, code: int | None, reason: str) -> None:
+        if not session.hub:
+            patterns = self._subscriptions.patterns(session.peer)
+            self._count(self._departures.disconnected(session.node_id, session.name, patterns, self._clock.monotonic()))
+
+    def _count(self, evicted: int) -> None:
+        for _ in range(evicted):
+            self._metrics.limited("offline_subscribers")
+
+    def settle(self, now: float) -> float:
+        return self._expire_at
+
+    def tick(self, now: float) -> None:
+        self._expire_at = now + EXPIRY_INTERVAL
+        self._positions.expire(now)
+        self._departures.expire(now)
+
+    def _answer(self, input: Any, caller: str) -> dict[str, Any]:
+        query, now = _parse(input), self._clock.monotonic()
+        if not self._admission.grant(caller).may("publish", query.topic):
+            raise AccessDenied(
+                f"receipts of {query.topic!r} are only for administrators and NodeIds that may publish to that topic"
+            )
+        rows = self._rows(query, query.author or caller, now)
+        partial = "cluster" if self._realm.shared else "restarted" if now < self._reconnecting_until else None
+        page = {} if query.summary else self._listings.answer(keyed(rows), input)
+        return {"counts": Counter(row["status"] for row in rows.values()), "partial": partial, **page}
+
+    def _rows(self, query: _Query, author: str, now: float) -> dict[str, Row]:
+        """Return a row for each NodeId that subscribes to the topic or is remembered as offline."""
+        rows: dict[str, Row] = {}
+        for node_id, departure in self._departures.of_topic(query.topic, now).items():
+            if query.max_offline is None or now - departure.at < query.max_offline:
+                rows[node_id] = _row(node_id, departure.name, "offline", round(now - departure.at, 3))
+        for peer in self._subscriptions.match(query.topic):
+            if (session := self._sessions.get(peer)) is not None and not session.hub:
+                status = "behind" if REPORTS in session.registration.capabilities else "unreported"
+                rows[session.node_id] = _row(session.node_id, session.name, status, None)
+        key = query.topic, author, query.epoch
+        for node_id, row in rows.items():
+            if (position := self._positions.get(node_id, key)) is not None:
+                row["status"] = position.outcome(query.seq, query.last or query.seq) or row["status"]
+        return rows
+
+
+def _row(node_id: str, name: str, status: str, offline_for: float | None) -> Row:
+    return {"node_id": node_id, "name": name, "status": status, "offline_for": offline_for}
+
+
+def _parse(input: Any) -> _Query:
+    if not isinstance(input, dict):
+        raise ValidationFailed(f"{RECEIPTS}: the input must be an object with topic, epoch and seq")
+    try:
+        query: _Query = adapter(_Query).validate_python(input)
+        check_topic(query.topic)
+    except ValidationError as error:
+        raise ValidationFailed(f"{RECEIPTS}: {misfit(error)}") from None
+    except TopicError as error:
+        raise ValidationFailed(f"{RECEIPTS}: {error}") from None
+    if query.last is not None and query.last < query.seq:
+        raise ValidationFailed(f"{RECEIPTS}: last ({query.last}) must not be below seq ({query.seq})")
+    return query

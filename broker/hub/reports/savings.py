@@ -1,0 +1,153 @@
+"""Measures what the hub sends into each topic's swarm, and warns about topics for which gossip does not pay off."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from broker.clock import Clock
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.part import Part
+from broker.hub.realm.realm import Realm
+from broker.hub.sessions import Sessions
+from broker.hub.topics.channel import Channel
+from broker.hub.topics.topics import Topics
+from broker.protocol.reports.message import REPORTS
+from broker.protocol.reports.savings import Problem, Totals, diagnose
+
+__all__ = ["LOG_INTERVAL", "WINDOW", "GossipSavings"]
+
+log = logging.getLogger("broker.hub")
+
+POLL_INTERVAL: Final = 2.0
+"""Seconds between readings of the swarms' counters. What a swarm sends after its last reading is not counted."""
+WINDOW: Final = 30.0
+"""Seconds over which a topic is judged. It takes two bad windows in a row, because reports lag behind events."""
+LOG_INTERVAL: Final = 600.0
+"""Seconds between warnings in the log."""
+MAX_LOGGED_TOPICS: Final = 5
+EXPLANATIONS: Final[dict[Problem, str]] = {
+    "serves_nobody": "no subscriber is served by gossip",
+    "saves_nothing": "the hub sends more into the swarm than gossip delivers",
+}
+
+
+@dataclass(slots=True)
+class _Meter:
+    """The state of one topic that has a swarm."""
+
+    channel: Channel
+    window_start: Totals
+    sent: int = 0
+    sent_by_handle: dict[int, int] = field(default_factory=dict)
+    suspect: bool = False
+    problem: Problem | None = None
+
+
+class GossipSavings(Part, Collector):
+    """One meter per swarm, and the per-topic gauges."""
+
+    def __init__(
+        self, sessions: Sessions, topics: Topics, swarms: Swarms, realm: Realm, metrics: HubMetrics, clock: Clock
+    ) -> None:
+        self._sessions, self._topics, self._swarms, self._realm, self._metrics = (
+            sessions,
+            topics,
+            swarms,
+            realm,
+            metrics,
+        )
+        self._meters: dict[str, _Meter] = {}
+        now = clock.monotonic()
+        self._poll_at, self._judge_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
+
+    def settle(self, now: float) -> float:
+        return self._poll_at
+
+    def tick(self, now: float) -> None:
+        self._poll_at = now + POLL_INTERVAL
+        self._poll()
+        if now >= self._judge_at:
+            self._judge_at = now + WINDOW
+            for meter in self._meters.values():
+                self._judge(meter)
+            self._warn(now)
+
+    def _poll(self) -> None:
+        known, self._meters = self._meters, {}
+        for topic, swarm in self._swarms.by_topic.items():
+            meter, channel = known.get(topic), swarm.channel
+            if meter is None or meter.channel is not channel:
+                meter = _Meter(channel, Totals(channel.published_bytes, channel.gossip_bytes, 0))
+            self._meters[topic] = meter
+            readings = {handle.id: _sent_bytes(handle.counters()) for handle in swarm.handles.values()}
+            grown = sum(sent - meter.sent_by_handle.get(handle, 0) for handle, sent in readings.items())
+            meter.sent_by_handle = readings
+            meter.sent += grown
+            self._metrics.topic_totals(topic).swarm_bytes += grown
+
+    def _judge(self, meter: _Meter) -> None:
+        channel, before = meter.channel, meter.window_start
+        after = meter.window_start = Totals(channel.published_bytes, channel.gossip_bytes, meter.sent)
+        problem = None
+        # In a cluster the swarm also carries the topic between hubs, whatever it saves.
+        if channel.intake.name == "gossip" and not self._realm.shared:
+            members = [self._sessions[peer] for peer in channel.by_gossip if peer in self._sessions]
+            unreported = sum(REPORTS not in member.registration.capabilities for member in members)
+            problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)
+        meter.problem, meter.suspect = problem if meter.suspect else None, problem is not None
+
+    def _warn(self, now: float) -> None:
+        found = [f"{topic} ({EXPLANATIONS[one.problem]})" for topic, one in self._meters.items() if one.problem]
+        if found and now >= self._log_at:
+            self._log_at = now + LOG_INTERVAL
+            log.warning(
+                "gossip does not pay off for %d of the topics that use it: %s. Check that subscribers can reach each "
+                'other over UDP, or set the topic to "stream" in topics.carriers',
+                len(found),
+                ", ".join(found[:MAX_LOGGED_TOPICS]),
+            )
+
+    def collect(self) -> Iterator[Metric]:
+        self._poll()
+        yield self._subscribers()
+        ineffective = GaugeMetricFamily(
+            "broker_gossip_ineffective",
+            "Topics with traffic for which gossip has served nobody or saved nothing for a minute.",
+            labels=("topic", "reason"),
+        )
+        counts: dict[tuple[str, Problem], int] = {}
+        for topic, meter in self._meters.items():
+            if meter.problem:
+                labels = self._metrics.topic_totals(topic).label, meter.problem
+                counts[labels] = counts.get(labels, 0) + 1
+        for labels, count in counts.items():
+            ineffective.add_metric(labels, count)
+        yield ineffective
+
+    def _subscribers(self) -> Metric:
+        """Count from the channels' own sets: matching patterns for every topic would slow a scrape down."""
+        counts: dict[str, list[int]] = {}
+        for channel in self._topics.channels.values():
+            row = counts.setdefault(channel.counters.totals.label, [0, 0])
+            lagging = len(channel.leftover.keys() - channel.by_gossip) if channel.leftover else 0
+            row[0] += len(channel.group) + lagging
+            row[1] += len(channel.by_gossip)
+        family = GaugeMetricFamily(
+            "broker_topic_subscribers", "Connected subscribers, by what serves them.", labels=("topic", "carrier")
+        )
+        for label, (by_stream, by_gossip) in counts.items():
+            family.add_metric((label, "stream"), by_stream)
+            family.add_metric((label, "gossip"), by_gossip)
+        return family
+
+
+def _sent_bytes(counters: dict[str, int]) -> int:
+    """``bytes_out`` leaves out forwarding; it stands in with an extension that does not count ``sent_bytes``."""
+    return counters.get("sent_bytes", counters.get("bytes_out", 0))

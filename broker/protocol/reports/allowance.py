@@ -1,0 +1,40 @@
+"""Limits what one subscriber's reports add to the metrics: no counter grows by more than the topic has carried."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from broker.protocol.reports.message import Counts
+
+__all__ = ["MAX_ACCOUNTS", "Allowances"]
+
+MAX_ACCOUNTS: Final = 32_768
+"""Pairs of NodeId and topic label. The least recently used one is evicted, and starts from zero if it returns."""
+
+_ZERO: Final = (0,) * len(Counts._fields)
+
+
+class Allowances:
+    """The totals that each subscriber has claimed and has been credited with."""
+
+    def __init__(self, capacity: int = MAX_ACCOUNTS) -> None:
+        self._capacity = capacity
+        self._accounts: OrderedDict[tuple[str, str], tuple[tuple[int, ...], tuple[int, ...]]] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._accounts)
+
+    def credit(self, node_id: str, label: str, counts: Counts, *, events: int, size: int) -> Counts:
+        """Return the part of ``counts`` that fits the topic's totals of ``events`` and ``size`` bytes.
+
+        The rest is carried over to the next report, because gossip can reach a subscriber before it reaches the hub.
+        """
+        claimed, before = self._accounts.pop((node_id, label), (_ZERO, _ZERO))
+        claimed = tuple(map(int.__add__, claimed, counts))
+        limits = Counts(events, size, events, size, events, events, events)
+        credited = tuple(map(max, before, map(min, claimed, limits)))
+        self._accounts[node_id, label] = claimed, credited
+        if len(self._accounts) > self._capacity:
+            self._accounts.popitem(last=False)
+        return Counts._make(map(int.__sub__, credited, before))

@@ -1,0 +1,98 @@
+"""Subscriptions that have ended, so that receipts can list subscribers that are offline."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from broker.protocol.reports.positions import MAX_AGE
+from broker.protocol.topics.index import NameIndex
+
+__all__ = ["MAX_DEPARTURES", "MAX_PATTERNS", "UNSUBSCRIBE_GRACE", "Departure", "Departures"]
+
+MAX_DEPARTURES: Final = 50_000
+"""Pairs of NodeId and pattern."""
+MAX_PATTERNS: Final = 1_000
+"""Patterns of one NodeId."""
+UNSUBSCRIBE_GRACE: Final = 10.0
+"""Seconds for which an unsubscribe is remembered. A program that shuts down unsubscribes just before it disconnects."""
+
+
+class Departure(NamedTuple):
+    name: str
+    at: float
+    expires: float
+
+
+class Departures:
+    """Former subscriptions by NodeId and pattern. An entry stays when its subscriber returns."""
+
+    def __init__(self, capacity: int = MAX_DEPARTURES) -> None:
+        self._capacity, self._size = capacity, 0
+        self._by_node: OrderedDict[str, dict[str, Departure]] = OrderedDict()
+        self._by_pattern: dict[str, set[str]] = {}
+        self._patterns = NameIndex()
+
+    def __len__(self) -> int:
+        return self._size
+
+    def unsubscribed(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+        """Record patterns that a connected spoke gave up. Returns the number of entries evicted."""
+        return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
+
+    def disconnected(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+        """Record the patterns of a closed connection, and those just given up. Returns the number evicted."""
+        known = self._by_node.get(node_id, {})
+        recent = [pattern for pattern, one in known.items() if one.at > now - UNSUBSCRIBE_GRACE]
+        return self._add(node_id, (*recent, *patterns), Departure(name, now, now + MAX_AGE))
+
+    def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
+        """Return the latest departure of each NodeId that subscribed to a topic."""
+        found: dict[str, Departure] = {}
+        for pattern in self._patterns.covering(topic):
+            for node_id in self._by_pattern[pattern]:
+                one = self._by_node[node_id][pattern]
+                if one.expires > now and one.at >= found.get(node_id, one).at:
+                    found[node_id] = one
+        return found
+
+    def includes(self, node_id: str, topic: str, now: float) -> bool:
+        """Return whether a NodeId has an ended subscription to a topic."""
+        known = self._by_node.get(node_id)
+        return known is not None and any(
+            pattern in known and known[pattern].expires > now for pattern in self._patterns.covering(topic)
+        )
+
+    def expire(self, now: float) -> None:
+        """Free the entries whose time is over."""
+        for node_id, known in list(self._by_node.items()):
+            for pattern in [pattern for pattern, one in known.items() if one.expires <= now]:
+                self._remove(node_id, pattern)
+
+    def _add(self, node_id: str, patterns: Iterable[str], departure: Departure) -> int:
+        evicted = 0
+        for pattern in patterns:
+            known = self._by_node.setdefault(node_id, {})
+            self._by_node.move_to_end(node_id)
+            self._size += known.pop(pattern, None) is None
+            known[pattern] = departure
+            if pattern not in self._by_pattern:
+                self._by_pattern[pattern] = set()
+                self._patterns.add(pattern)
+            self._by_pattern[pattern].add(node_id)
+            if len(known) > MAX_PATTERNS or self._size > self._capacity:
+                victim = node_id if len(known) > MAX_PATTERNS else next(iter(self._by_node))
+                self._remove(victim, next(iter(self._by_node[victim])))
+                evicted += 1
+        return evicted
+
+    def _remove(self, node_id: str, pattern: str) -> None:
+        self._size -= 1
+        del self._by_node[node_id][pattern]
+        if not self._by_node[node_id]:
+            del self._by_node[node_id]
+        self._by_pattern[pattern].remove(node_id)
+        if not self._by_pattern[pattern]:
+            del self._by_pattern[pattern]
+            self._patterns.remove(pattern)

@@ -1,0 +1,64 @@
+"""The ``topic.report`` message, in which a subscriber tells the hub what it has received."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Final, NamedTuple
+
+from pydantic import Field, StrictInt
+
+from broker.protocol.messages import Name, Number, Seq, Shape
+from broker.protocol.topics.names import MAX_TOPIC_BYTES
+from broker.protocol.topics.tracker import MAX_SEQ
+
+__all__ = ["MAX_LOST_RANGES", "MAX_ROWS", "MAX_SAMPLES", "RECEIPTS", "REPORTS", "Counts", "Report", "SequenceReport"]
+
+REPORTS: Final = "reports/1"
+"""The capability of a spoke that sends reports, and of a hub that accepts them and answers ``hub.receipts``."""
+RECEIPTS: Final = "hub.receipts"
+"""The hub operation that lists which subscribers have an event."""
+
+MAX_ROWS: Final = 512
+"""Sequences in one report."""
+MAX_LOST_RANGES: Final = 16
+"""Lost ranges in one row. Older ones are merged, so some received events then count as lost."""
+MAX_SAMPLES: Final = 8
+"""Latency samples in one row."""
+
+Milliseconds = Annotated[StrictInt, Field(ge=-MAX_SEQ, le=MAX_SEQ)]
+
+
+class Counts(NamedTuple):
+    """What happened since the previous report. Each event counts once, and for gossip only if no stream brought it."""
+
+    stream_events: Number = 0
+    stream_bytes: Number = 0
+    gossip_events: Number = 0
+    gossip_bytes: Number = 0
+    repaired: Number = 0
+    dropped: Number = 0
+    lost: Number = 0
+
+
+class SequenceReport(NamedTuple):
+    """One publisher's sequence on one topic. The subscriber has ``first`` to ``last``, except the ``lost`` ranges."""
+
+    topic: Annotated[str, Field(max_length=MAX_TOPIC_BYTES)]
+    author: Name
+    epoch: Name
+    first: Seq
+    last: Number
+    lost: Annotated[tuple[tuple[Seq, Seq], ...], Field(max_length=MAX_LOST_RANGES, fail_fast=True)]
+    counts: Counts
+    latency: Annotated[tuple[Milliseconds, ...], Field(max_length=MAX_SAMPLES, fail_fast=True)]
+    """Evenly spaced samples of the subscriber's clock at arrival minus the event's ``ts``."""
+
+
+@dataclass(frozen=True)
+class Report(Shape):
+    """``clock`` is the sender's Unix time in ms; ``skipped`` counts changes that its backlog had no room for."""
+
+    TYPE = "topic.report"
+    clock: Milliseconds
+    sequences: Annotated[tuple[SequenceReport, ...], Field(max_length=MAX_ROWS, fail_fast=True)] = ()
+    skipped: Number = 0

@@ -1,0 +1,110 @@
+"""The hub's record of which events each subscriber has reported as received.
+
+When a bound forces the table to forget, an event is never wrongly reported as received.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from sys import intern
+from typing import Final, Literal, NamedTuple
+
+from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
+from broker.protocol.topics.tracker import Range, add_range
+
+__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "Position", "PositionTable", "SequenceKey"]
+
+MAX_POSITIONS: Final = 100_000
+"""Pairs of subscriber and sequence; about 350 bytes each."""
+MAX_AGE: Final = 86_400.0
+"""Seconds for which the hub remembers a subscriber after its last report, and after it disconnects."""
+
+SequenceKey = tuple[str, str, str]
+"""Topic, publisher and epoch."""
+Outcome = Literal["received", "missed", "late"]
+
+
+class Position(NamedTuple):
+    """One subscriber's state in one sequence."""
+
+    subscribed_from: int
+    """Earlier events were published before the subscriber first subscribed."""
+    settled: int
+    """Events up to here that are not in ``received`` will not arrive."""
+    received: tuple[Range, ...]
+
+    def merged(self, row: SequenceReport) -> Position:
+        """Return this position with a report added. What was once received stays received."""
+        received, start = list(self.received), row.first
+        for a, b in (*sorted(row.lost), (row.last + 1, row.last + 1)):
+            if start <= (end := min(a - 1, row.last)):
+                add_range(received, start, end)
+            start = max(start, b + 1)
+        newest = tuple(received[-MAX_LOST_RANGES - 1 :])
+        return Position(min(self.subscribed_from, row.first), max(self.settled, row.last), newest)
+
+    def outcome(self, first: int, last: int) -> Outcome | None:
+        """Return what became of the events ``first`` to ``last``, or None if they may still arrive."""
+        start = max(first, self.subscribed_from)
+        lacks = next((b + 1 for a, b in self.received if a <= start <= b), start)
+        if lacks > last:
+            return "received" if start == first else "late"
+        return "missed" if lacks <= self.settled else None
+
+
+class _Subscriber:
+    __slots__ = ("positions", "reported_at")
+
+    def __init__(self) -> None:
+        self.positions: OrderedDict[SequenceKey, Position] = OrderedDict()
+        self.reported_at = 0.0
+
+
+class PositionTable:
+    """Positions by NodeId and sequence, each in the order of its last report."""
+
+    def __init__(self, capacity: int = MAX_POSITIONS) -> None:
+        self._capacity, self._size = capacity, 0
+        self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
+
+    def __len__(self) -> int:
+        return self._size
+
+    def get(self, node_id: str, key: SequenceKey) -> Position | None:
+        subscriber = self._subscribers.get(node_id)
+        return None if subscriber is None else subscriber.positions.get(key)
+
+    def record(self, node_id: str, row: SequenceReport, now: float, *, returning: bool) -> bool:
+        """Add a report's row, and return whether another position was evicted for it.
+
+        Args:
+            returning: The NodeId has subscribed to the topic before. Events before ``row.first`` may then have been
+                published while it was offline, so they count as missed.
+        """
+        if (subscriber := self._subscribers.get(node_id)) is None:
+            subscriber = self._subscribers[node_id] = _Subscriber()
+        self._subscribers.move_to_end(node_id)
+        subscriber.reported_at = now
+        key = intern(row.topic), intern(row.author), intern(row.epoch)
+        if (known := subscriber.positions.pop(key, None)) is None:
+            known = Position(1 if returning else row.first, 0, ())
+            self._size += 1
+        subscriber.positions[key] = known.merged(row)
+        if self._size <= self._capacity:
+            return False
+        # A subscriber above its fair share evicts its own positions, so it cannot push out those of others.
+        over_share = len(subscriber.positions) > max(1, self._capacity // len(self._subscribers))
+        self._evict(node_id if over_share else next(iter(self._subscribers)))
+        return True
+
+    def _evict(self, node_id: str) -> None:
+        positions = self._subscribers[node_id].positions
+        positions.popitem(last=False)
+        self._size -= 1
+        if not positions:
+            del self._subscribers[node_id]
+
+    def expire(self, now: float) -> None:
+        """Forget subscribers that have not reported for `MAX_AGE`."""
+        while self._subscribers and next(iter(self._subscribers.values())).reported_at <= now - MAX_AGE:
+            self._size -= len(self._subscribers.popitem(last=False)[1].positions)

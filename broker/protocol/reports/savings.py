@@ -1,0 +1,32 @@
+"""Decides whether gossip pays off for a topic, from two readings of its totals."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+__all__ = ["Problem", "Totals", "diagnose"]
+
+Problem = Literal["serves_nobody", "saves_nothing"]
+
+
+class Totals(NamedTuple):
+    """A topic's bytes so far."""
+
+    published: int
+    delivered: int
+    """What subscribers report that they received by gossip alone."""
+    sent: int
+    """What the hub sent into the swarm."""
+
+
+def diagnose(before: Totals, after: Totals, *, by_gossip: int, unreported: int) -> Problem | None:
+    """Return what was wrong between two readings; None if gossip saved bytes or nothing was published.
+
+    Args:
+        by_gossip: Subscribers that gossip serves now.
+        unreported: Those of them that send no reports. They are assumed to have received everything.
+    """
+    published, delivered, sent = (now - then for now, then in zip(after, before, strict=True))
+    if not published or delivered + unreported * published > sent:
+        return None
+    return "saves_nothing" if by_gossip or delivered else "serves_nobody"

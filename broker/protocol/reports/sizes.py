@@ -1,0 +1,24 @@
+"""The size that a gossip batch's events would have had on a stream: the bytes that gossip saved the hub."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from broker.protocol.codec import Parts, encode
+
+__all__ = ["stream_bytes"]
+
+_ENVELOPE: Final = len(encode("", 0, {"author": "0" * 64, "epoch": "0" * 16, "seq": 0})) - len("00{},")
+"""Bytes of a frame that a batch in parts leaves out, apart from the topic and the sequence number."""
+
+
+def stream_bytes(topic: str, first_seq: int, batch: Sequence[object] | Parts | int) -> int:
+    """Return the bytes of a batch's events as frames; 0 if only their number is known."""
+    match batch:
+        case (int(count), bytes(text)):
+            return len(text) + count * (_ENVELOPE + len(topic) + len(str(first_seq)))
+        case int():
+            return 0
+        case _:
+            return sum(len(frame) for frame in batch if isinstance(frame, bytes))

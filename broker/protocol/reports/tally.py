@@ -1,0 +1,162 @@
+"""A subscriber's bookkeeping for reports: what changed in a sequence, and when the next report is due.
+
+Positions come from the subscriptions' verdicts when a report is built, so the per-event path only adds to counters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from broker.protocol.reports.message import MAX_LOST_RANGES, MAX_SAMPLES, Counts, SequenceReport
+from broker.protocol.topics.tracker import Range
+from broker.protocol.topics.verdict import Verdict
+
+__all__ = ["BURST", "QUIET", "Arrivals", "Reading", "Schedule", "Tally"]
+
+QUIET: Final = 0.05
+"""Seconds without an event after which a report is sent."""
+BURST: Final = 4
+"""Reports that may be sent in quick succession. After that there is one per interval."""
+
+
+class Arrivals:
+    """What arrived in one sequence since the previous report, duplicates included."""
+
+    __slots__ = ("_stride", "bytes", "dropped", "events", "gossip_bytes", "gossip_events", "latency", "next_sample")
+
+    def __init__(self) -> None:
+        self.events = self.bytes = self.gossip_events = self.gossip_bytes = 0
+        self.dropped: dict[str, int] = {}
+        """Events discarded from a full queue, by subscription."""
+        self.latency: list[int] = []
+        self.next_sample = 1
+        """The value of ``events`` at which the next latency sample is due."""
+        self._stride = 1
+
+    def sample(self, latency_ms: int | None) -> None:
+        """Record the latency of the run that just arrived, or skip it (None).
+
+        When the list is full every second sample is removed and the stride doubles, so samples stay evenly spaced.
+        """
+        if latency_ms is None:
+            self.next_sample = self.events + max(self._stride, self.events // MAX_SAMPLES)
+            return
+        while self.next_sample <= self.events:
+            if len(self.latency) == MAX_SAMPLES:
+                del self.latency[1::2]
+                self._stride *= 2
+            self.latency.append(latency_ms)
+            self.next_sample += self._stride
+
+
+class Reading(NamedTuple):
+    """One subscription's view of a sequence."""
+
+    verdict: Verdict
+    droppable_from: int | None = None
+    """The first queued event that the subscription's policy may still discard. It is not claimed yet."""
+
+    @property
+    def settled(self) -> bool:
+        """Whether the position can only change through further events."""
+        return not self.verdict.missing and self.droppable_from is None
+
+    def position(self) -> tuple[int, int, tuple[Range, ...]]:
+        """Return the first and last sequence number that can be claimed, and the lost ranges between them."""
+        verdict = self.verdict
+        last = verdict.missing[0][0] - 1 if verdict.missing else verdict.known
+        if self.droppable_from is not None:
+            last = min(last, self.droppable_from - 1)
+        lost = [(a, min(b, last)) for a, b in verdict.lost if a <= last]
+        if (extra := len(lost) - MAX_LOST_RANGES) > 0:
+            lost[: extra + 1] = [(lost[0][0], lost[extra][1])]
+        return verdict.start, last, tuple(lost)
+
+
+class _Totals(NamedTuple):
+    """A verdict's counters. A dropped event has moved from ``received`` to ``lost``."""
+
+    received: int = 0
+    repaired: int = 0
+    lost: int = 0
+
+
+class Tally:
+    """What was last reported of one sequence, by subscription."""
+
+    __slots__ = ("_duplicates", "_positions", "_totals")
+
+    def __init__(self) -> None:
+        self._totals: dict[str, tuple[int | None, _Totals]] = {}
+        """With the start of the sequence, once that can no longer move."""
+        self._positions: list[tuple[int, int, tuple[Range, ...]]] = []
+        self._duplicates = 0
+        """Stream arrivals that were not new. The hub counted them as deliveries, so they are deducted from gossip."""
+
+    def resend(self) -> None:
+        """Make the next call of `rows` repeat the positions."""
+        self._positions = []
+
+    def rows(self, readings: Mapping[str, Reading], arrivals: Arrivals) -> list[SequenceReport]:
+        """Return a row for each distinct position of the subscriptions, or nothing if nothing has changed."""
+        counts = self._counts(readings, arrivals)
+        positions = list(dict.fromkeys(reading.position() for reading in readings.values()))
+        if not positions or (positions == self._positions and not any(counts)):
+            return []
+        self._positions = positions
+        verdict = next(iter(readings.values())).verdict
+        key = verdict.topic, verdict.author, verdict.epoch
+        first = SequenceReport(*key, *positions[0], counts, tuple(arrivals.latency))
+        return [first, *(SequenceReport(*key, *position, Counts(), ()) for position in positions[1:])]
+
+    def _counts(self, readings: Mapping[str, Reading], arrivals: Arrivals) -> Counts:
+        """Count for the spoke as a whole: of several subscriptions, the largest change."""
+        before, self._totals = self._totals, {}
+        new = repaired = lost = 0
+        for name, (verdict, _) in readings.items():
+            now = _Totals(verdict.received, verdict.repaired, sum(b - a + 1 for a, b in verdict.lost) - verdict.merged)
+            started = not verdict.missing or verdict.missing[0][0] > verdict.start
+            self._totals[name] = verdict.start if started else None, now
+            start, then = before.get(name, (None, _Totals()))
+            if start not in (None, verdict.start):  # the tracker was evicted and created again
+                then = _Totals()
+            dropped = arrivals.dropped.get(name, 0)
+            new = max(new, now.received - then.received + dropped)
+            repaired = max(repaired, now.repaired - then.repaired)
+            lost = max(lost, now.lost - then.lost - dropped)
+        streamed = arrivals.events - arrivals.gossip_events
+        surplus = new - streamed - self._duplicates
+        self._duplicates = max(0, -surplus)
+        by_gossip = min(max(0, surplus), arrivals.gossip_events)
+        gossip_bytes = arrivals.gossip_bytes * by_gossip // (arrivals.gossip_events or 1)
+        by_stream = new - by_gossip
+        size, events = (
+            (arrivals.bytes - arrivals.gossip_bytes, streamed) if streamed else (arrivals.bytes, arrivals.events)
+        )
+        stream_bytes = size * by_stream // (events or 1)
+        dropped = max(arrivals.dropped.values(), default=0)
+        return Counts(by_stream, stream_bytes, by_gossip, gossip_bytes, repaired, dropped, lost)
+
+
+class Schedule:
+    """Decides when to report: after a quiet moment, and on average at most once per ``interval`` seconds."""
+
+    __slots__ = ("_allowed_at", "_interval", "_waiting_since", "last_arrival")
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self.last_arrival = self._allowed_at = float("-inf")
+        self._waiting_since: float | None = None
+
+    def due(self, now: float) -> float:
+        """Return when the pending changes should be reported."""
+        if self._waiting_since is None:
+            self._waiting_since = now
+        return max(self._allowed_at, min(self.last_arrival + QUIET, self._waiting_since + self._interval))
+
+    def done(self, now: float, *, sent: bool) -> None:
+        """Record that the pending changes were examined, and whether that produced a report."""
+        self._waiting_since = None
+        if sent:
+            self._allowed_at = max(self._allowed_at, now - (BURST - 1) * self._interval) + self._interval

@@ -1,0 +1,116 @@
+"""Receipts for published events: the result types, and the polling of the hub's ``hub.receipts`` operation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from broker.errors import ExecutionFailed, HubAway, OperationNotFound
+from broker.protocol.reports.message import RECEIPTS
+from broker.spoke.calls.calls import Calls
+from broker.spoke.topics.publisher import Published
+
+__all__ = ["Receipt", "Receipts", "Status", "fetch_receipts"]
+
+FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
+"""Seconds between queries while waiting; the interval grows from the first value to the second."""
+QUERY_TIMEOUT: Final = 10.0
+"""Seconds for the hub to answer one query."""
+
+Status = Literal["received", "behind", "offline", "missed", "unreported", "late"]
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The state of one subscriber, which is one NodeId."""
+
+    node_id: str
+    name: str
+    status: Status
+    """``received``: the spoke has the event. ``behind``: connected, and has not reported it yet. ``offline``:
+    disconnected without having reported it. ``missed``: lost, dropped or skipped it. ``unreported``: a client that
+    sends no reports. ``late``: first subscribed after the event was published."""
+    offline_for: float | None
+    """Seconds since its subscription ended; None while it is subscribed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Receipts:
+    """Which subscribers have an event. The object is true if it is :attr:`complete`."""
+
+    subscribers: tuple[Receipt, ...]
+    partial: str | None = None
+    """Why the hub may not know every subscriber: ``cluster`` (there are other hubs) or ``restarted`` (just now)."""
+
+    @property
+    def received(self) -> list[Receipt]:
+        """The subscribers that have the event."""
+        return [one for one in self.subscribers if one.status == "received"]
+
+    @property
+    def missing(self) -> list[Receipt]:
+        """The subscribers that should have the event and have not confirmed it: all but ``received`` and ``late``."""
+        return [one for one in self.subscribers if one.status not in ("received", "late")]
+
+    @property
+    def complete(self) -> bool:
+        """Whether at least one subscriber has the event, none is missing, and the list is not :attr:`partial`."""
+        return bool(self.received) and not self.missing and self.partial is None
+
+    def __bool__(self) -> bool:
+        return self.complete
+
+
+async def fetch_receipts(
+    calls: Calls, topic: str, first: Published, last: Published, *, timeout: float, max_offline: float | None
+) -> Receipts:
+    """Poll the hub until waiting can change nothing or ``timeout`` seconds have passed. See `Spoke.receipts`."""
+    if not first.seq:
+        raise ValueError("a datagram has no receipts: publish with another carrier")
+    if last.epoch != first.epoch or last.seq < first.seq:
+        raise ValueError(f"last must be a later event of the same epoch: {last} does not follow {first}")
+    if not timeout >= 0:
+        raise ValueError(f"timeout must be 0 or more seconds, not {timeout!r}")
+    query = {"topic": topic, "epoch": first.epoch, "seq": first.seq, "last": last.seq, "maxOffline": max_offline}
+    now = asyncio.get_running_loop().time
+    deadline, pause = now() + timeout, FIRST_POLL
+    while True:
+        expired = now() >= deadline
+        try:
+            if expired or _is_final(await _ask(calls, {**query, "summary": True})):
+                receipts = await _all_pages(calls, query)
+                if expired or not any(one.status in ("behind", "offline") for one in receipts.subscribers):
+                    return receipts
+        except HubAway as error:
+            if expired or not error.retryable:
+                raise
+        await asyncio.sleep(min(pause, deadline - now()))
+        pause = min(pause * 1.5, SLOWEST_POLL)
+
+
+def _is_final(summary: Mapping[str, Any]) -> bool:
+    statuses = summary["counts"].keys() - {"late"}
+    return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and summary["partial"] != "restarted"
+
+
+async def _all_pages(calls: Calls, query: dict[str, Any]) -> Receipts:
+    subscribers: list[Receipt] = []
+    after, partial = "", None
+    while True:
+        page = await _ask(calls, {**query, "after": after})
+        subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
+        partial = partial or page["partial"]
+        if page["next"] is None:
+            return Receipts(tuple(subscribers), partial)
+        if page["next"] <= after:
+            raise ExecutionFailed(f"{RECEIPTS} returned the page after {after!r} twice; this is a fault of the hub")
+        after = page["next"]
+
+
+async def _ask(calls: Calls, query: dict[str, Any]) -> Any:
+    try:
+        return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)
+    except OperationNotFound:
+        raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub") from None

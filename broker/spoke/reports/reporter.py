@@ -1,0 +1,217 @@
+"""Sends ``topic.report``: collects the sequences that changed, and reports them when the schedule says so.
+
+The arithmetic and the schedule are in protocol/reports/tally.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
+from typing import Final
+
+import orjson
+
+from broker.clock import Alarm
+from broker.events import Event
+from broker.protocol.reports.message import MAX_ROWS, REPORTS, Report
+from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.reports.tally import QUIET, Arrivals, Reading, Schedule, Tally
+from broker.protocol.topics.sequence import TRACKERS
+from broker.protocol.topics.tracker import MAX_SEQ
+from broker.spoke.link.link import Link
+from broker.spoke.part import Part, Welcome
+from broker.spoke.topics.observer import Observer
+from broker.spoke.topics.subscription import Subscription
+from broker.spoke.topics.subscriptions import Subscriptions
+
+__all__ = ["MAX_PENDING", "Reporter"]
+
+INTERVAL: Final = (2.0, 3.0)
+"""Seconds between reports under load. Each spoke draws its own value, so that a fleet does not report in step."""
+RECHECK: Final = 0.25
+"""Seconds between checks of a sequence with a gap, or with events that may still be dropped."""
+CLOCK_INTERVAL: Final = 60.0
+"""Seconds between the empty reports from which the hub estimates an active publisher's clock offset."""
+MAX_PENDING: Final = TRACKERS
+"""Sequences that wait to be reported, with and without new events each."""
+MAX_FINAL_SEQUENCES: Final = 4 * MAX_ROWS
+"""Sequences reported when a subscription or the spoke closes; within the hub's rate limit."""
+MAX_REPORT_BYTES: Final = 131_072
+ENVELOPE_BYTES: Final = 256
+
+
+class Reporter(Part, Observer):
+    """Reports for all subscriptions of a spoke. ``published`` returns how many events the spoke has published."""
+
+    def __init__(self, link: Link, subscriptions: Subscriptions, published: Callable[[], int]) -> None:
+        self._link, self._subscriptions, self._published, self._clock = link, subscriptions, published, link.clock
+        self._schedule = Schedule(link.chance.uniform(*INTERVAL))
+        self._alarm, self._clock_alarm = Alarm(link.clock, self._on_due), Alarm(link.clock, self._on_clock_due)
+        self._arrivals: dict[SequenceKey, Arrivals] = {}
+        """Sequences with new events. They are reported first."""
+        self._changed: dict[SequenceKey, None] = {}
+        """Sequences whose position may have changed without an event."""
+        self._tallies: dict[SequenceKey, Tally] = {}
+        self._prune_at = MAX_PENDING
+        self._skipped = self._published_before = 0
+        self._hub_accepts = False
+
+    # Observer.
+
+    def on_events(
+        self, key: SequenceKey, events: Sequence[Event], size: int, now: float, *, gossip: bool = False
+    ) -> None:
+        if (arrivals := self._arrivals.get(key)) is None:
+            arrivals = self._open(key)
+        count = len(events)
+        arrivals.events += count
+        arrivals.bytes += size
+        if gossip:
+            arrivals.gossip_events += count
+            arrivals.gossip_bytes += size
+        self._schedule.last_arrival = now
+        if arrivals.events >= arrivals.next_sample and count:
+            arrivals.sample(self._latency(events[count // 2]))
+
+    def on_change(self, key: SequenceKey) -> None:
+        if len(self._changed) < MAX_PENDING:
+            self._changed[key] = None
+        elif key not in self._changed:
+            self._skipped += 1
+        self._alarm.set(self._clock.monotonic() + QUIET)
+
+    def on_drop(self, key: SequenceKey, tag: str) -> None:
+        dropped = (self._arrivals.get(key) or self._open(key)).dropped
+        dropped[tag] = dropped.get(tag, 0) + 1
+
+    def on_end(self, keys: Iterable[SequenceKey]) -> None:
+        ending = [key for key in keys if key in self._arrivals or key in self._changed]
+        ending.sort(key=lambda key: key not in self._arrivals)
+        self._report(ending[:MAX_FINAL_SEQUENCES])
+
+    # Part.
+
+    def hub_up(self, hub: Welcome) -> None:
+        """Repeat all positions: this may be another hub, or the last report may have been lost."""
+        self._hub_accepts = REPORTS in hub.said.capabilities
+        if self._hub_accepts:
+            self._send([])
+            self._clock_alarm.set(self._clock.monotonic() + CLOCK_INTERVAL)
+        for key, tally in self._tallies.items():
+            tally.resend()
+            self.on_change(key)
+        if self._arrivals or self._changed:
+            self._alarm.set(self._clock.monotonic() + QUIET)
+
+    def hub_down(self) -> None:
+        self._clock_alarm.cancel()
+
+    async def leave(self) -> None:
+        self._report(self._pending(MAX_FINAL_SEQUENCES))
+
+    def close(self) -> None:
+        self._hub_accepts = False
+        self._alarm.cancel()
+        self._clock_alarm.cancel()
+
+    # Internals.
+
+    def _open(self, key: SequenceKey) -> Arrivals:
+        arrivals = Arrivals()
+        if len(self._arrivals) < MAX_PENDING:
+            self._arrivals[key] = arrivals
+            self._alarm.set(self._clock.monotonic() + QUIET)
+        else:
+            self._skipped += 1
+        return arrivals
+
+    def _latency(self, event: Event) -> int | None:
+        """Return milliseconds since the event's ``ts``; None without one, and while history is replayed."""
+        sent = event.meta.get("ts")
+        if type(sent) is not int or not 0 <= sent <= MAX_SEQ:
+            return None
+        if any(one.replays(event) for one in self._subscriptions.matching(event.type)):
+            return None
+        return int(self._clock.time() * 1000) - sent
+
+    def _pending(self, limit: int) -> list[SequenceKey]:
+        others = (key for key in self._changed if key not in self._arrivals)
+        return list(islice(chain(self._arrivals, others), limit))
+
+    def _on_due(self) -> None:
+        if not self._link.up or not (self._arrivals or self._changed):
+            return
+        now = self._clock.monotonic()
+        if (due := self._schedule.due(now)) > now:
+            self._alarm.set(due)
+            return
+        self._schedule.done(now, sent=self._report(self._pending(MAX_ROWS)))
+        if self._arrivals or self._changed:
+            self._alarm.set(now + RECHECK)
+
+    def _on_clock_due(self) -> None:
+        if self._published_before != (published := self._published()):
+            self._published_before = published
+            self._send([])
+        self._clock_alarm.set(self._clock.monotonic() + CLOCK_INTERVAL)
+
+    def _report(self, keys: list[SequenceKey]) -> bool:
+        """Report what changed in these sequences, and return whether anything had."""
+        if not self._link.up:
+            return False
+        droppable: dict[Subscription, dict[SequenceKey, int]] = {}
+        rows: list[bytes] = []
+        for key in keys:
+            readings = self._readings(key, droppable)
+            arrivals = self._arrivals.pop(key, None) or Arrivals()
+            self._changed.pop(key, None)
+            if not readings:
+                self._tallies.pop(key, None)
+                continue
+            if not all(reading.settled for reading in readings.values()):
+                self._changed[key] = None
+            tally = self._tallies.get(key) or self._tallies.setdefault(key, Tally())
+            rows += (orjson.dumps(row, default=tuple) for row in tally.rows(readings, arrivals))
+        self._prune()
+        self._send_in_chunks(rows)
+        return bool(rows)
+
+    def _readings(self, key: SequenceKey, droppable: dict[Subscription, dict[SequenceKey, int]]) -> dict[str, Reading]:
+        readings: dict[str, Reading] = {}
+        for subscription in self._subscriptions.matching(key[0]):
+            if (verdict := subscription.verdict_of(key)) is not None:
+                if subscription not in droppable:
+                    droppable[subscription] = subscription.droppable()
+                readings[subscription.tag] = Reading(verdict, droppable[subscription].get(key))
+        return readings
+
+    def _prune(self) -> None:
+        """Keep no more tallies than twice the sequences that the subscriptions track."""
+        if len(self._tallies) > self._prune_at:
+            matching = self._subscriptions.matching
+            self._tallies = {
+                key: tally
+                for key, tally in self._tallies.items()
+                if any(one.verdict_of(key) for one in matching(key[0]))
+            }
+            self._prune_at = max(MAX_PENDING, 2 * len(self._tallies))
+
+    def _send_in_chunks(self, rows: list[bytes]) -> None:
+        limit = min(MAX_REPORT_BYTES, self._link.max_frame_bytes) - ENVELOPE_BYTES
+        chunk, size = list[bytes](), 0
+        for row in rows:
+            if chunk and (size + len(row) >= limit or len(chunk) == MAX_ROWS):
+                self._send(chunk)
+                chunk, size = [], 0
+            chunk.append(row)
+            size += len(row) + 1
+        if chunk:
+            self._send(chunk)
+
+    def _send(self, rows: list[bytes]) -> None:
+        if not self._hub_accepts:
+            return
+        detail = {"clock": int(self._clock.time() * 1000), "sequences": list(map(orjson.Fragment, rows))}
+        if self._skipped:
+            detail["skipped"], self._skipped = self._skipped, 0
+        self._link.in_order(orjson.dumps({"type": Report.TYPE, "detail": detail}))

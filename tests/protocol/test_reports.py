@@ -1,0 +1,140 @@
+"""The pure parts of reports and receipts."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker.protocol.reports.allowance import Allowances
+from broker.protocol.reports.clocks import ClockOffsets
+from broker.protocol.reports.departures import MAX_PATTERNS, UNSUBSCRIBE_GRACE, Departures
+from broker.protocol.reports.message import MAX_SAMPLES, Counts, SequenceReport
+from broker.protocol.reports.positions import MAX_AGE, PositionTable
+from broker.protocol.reports.savings import Totals, diagnose
+from broker.protocol.reports.tally import Arrivals, Reading, Tally
+from broker.protocol.topics.sequence import Sequences
+
+KEY = ("t", "a", "e")
+
+
+def row(first, last, epoch="e"):
+    return SequenceReport("t", "a", epoch, first, last, (), Counts(), ())
+
+
+def arrivals(stream=0, gossip=0):
+    found = Arrivals()
+    found.events, found.gossip_events = stream + gossip, gossip
+    found.bytes, found.gossip_bytes = 100 * (stream + gossip), 100 * gossip
+    return found
+
+
+@given(st.lists(st.tuples(st.sampled_from(["event", "event", "lost", "report"]), st.integers(1, 80)), max_size=200))
+def test_the_hub_lists_as_received_only_what_was_delivered(steps):
+    sequences, tally, table, delivered = Sequences("start"), Tally(), PositionTable(), set()
+    for step, seq in [*steps, ("report", 0)]:
+        if step == "event":
+            delivered.update(sequences.event(*KEY, seq, seq, 0.0))
+        elif step == "lost":
+            delivered.update(sequences.lost(*KEY, seq, seq, 0.0))
+        elif (verdict := sequences.verdict(*KEY)) is not None:
+            for one in tally.rows({"1": Reading(verdict)}, Arrivals()):
+                table.record("n", one, 0.0, returning=False)
+    position = table.get("n", KEY)
+    listed = {seq for seq in range(1, 81) if position and position.outcome(seq, seq) == "received"}
+    assert listed <= delivered
+    assert max(listed, default=0) == max(delivered, default=0)
+
+
+def test_merging_many_lost_ranges_never_claims_a_lost_event():
+    sequences, table = Sequences("start"), PositionTable()
+    for seq in range(1, 100, 2):
+        sequences.lost(*KEY, seq, seq, 0.0)
+        sequences.event(*KEY, seq + 1, None, 0.0)
+    (report,) = Tally().rows({"1": Reading(sequences.verdict(*KEY))}, Arrivals())
+    table.record("n", report, 0.0, returning=False)
+    assert {table.get("n", KEY).outcome(seq, seq) for seq in range(1, 100, 2)} == {"missed"}
+    assert table.get("n", KEY).outcome(100, 100) == "received"
+
+
+def test_an_event_that_also_came_by_stream_does_not_count_for_gossip():
+    sequences, tally, reported = Sequences("start"), Tally(), []
+    for first, new, came in [(1, 10, arrivals(4, 10)), (11, 0, arrivals(3, 0)), (11, 10, arrivals(0, 10))]:
+        sequences.run(*KEY, first, [None] * new, 0.0)
+        reported += [one.counts for one in tally.rows({"1": Reading(sequences.verdict(*KEY))}, came)]
+    assert reported == [Counts(4, 400, 6, 600), Counts(3, 300, 7, 700)]
+
+
+def test_latency_samples_are_few_and_spread_over_all_events():
+    found = Arrivals()
+    for number in range(10_000):
+        found.events += 1
+        if found.events >= found.next_sample:
+            found.sample(number)
+    assert MAX_SAMPLES // 2 <= len(found.latency) <= MAX_SAMPLES
+    assert 3_000 < sorted(found.latency)[len(found.latency) // 2] < 7_000
+
+
+def test_positions_are_bounded_and_a_flood_evicts_only_its_own():
+    table = PositionTable(capacity=10)
+    table.record("honest", row(1, 1), 0.0, returning=False)
+    evicted = sum(table.record("flood", row(1, 1, str(number)), 1.0, returning=False) for number in range(100))
+    assert (len(table), evicted) == (10, 91)
+    assert table.get("honest", KEY).outcome(1, 1) == "received"
+    table.expire(MAX_AGE)
+    assert (len(table), table.get("honest", KEY)) == (9, None)
+
+
+def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
+    departures = Departures()
+    for node_id in ("stays", "stops"):
+        departures.unsubscribed(node_id, node_id, ["a.*"], 0.0)
+    departures.disconnected("stops", "stops", [], 1.0)
+    departures.disconnected("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
+    assert set(departures.of_topic("a.b", UNSUBSCRIBE_GRACE + 2)) == {"stops"}
+    departures.expire(MAX_AGE + 1)
+    assert (len(departures), departures.of_topic("a.b", 0.0)) == (0, {})
+
+
+def test_departures_are_bounded():
+    departures = Departures(capacity=MAX_PATTERNS + 5)
+    departures.disconnected("first", "", ["a"], 0.0)
+    assert departures.disconnected("flood", "", map(str, range(MAX_PATTERNS + 7)), 0.0) == 7
+    assert set(departures.of_topic("a", 0.0)) == {"first"}
+    assert sum(departures.disconnected(str(number), "", ["a"], 0.0) for number in range(10)) == 6
+    assert len(departures) == MAX_PATTERNS + 5
+
+
+def test_counts_ahead_of_the_hub_are_credited_later_and_accounts_are_bounded():
+    allowances = Allowances(capacity=2)
+    assert allowances.credit("n", "t", Counts(gossip_events=10), events=6, size=0).gossip_events == 6
+    assert allowances.credit("n", "t", Counts(gossip_events=1), events=20, size=0).gossip_events == 5
+    for node_id in "abc":
+        allowances.credit(node_id, "t", Counts(), events=0, size=0)
+    assert len(allowances) == 2
+
+
+def test_a_clock_offset_allows_for_the_round_trip_and_ignores_a_delayed_message():
+    offsets = ClockOffsets(capacity=1)
+    offsets.observe("n", sent=105.0, arrived=100.04, round_trip=0.08)
+    offsets.observe("n", sent=106.0, arrived=103.0, round_trip=0.08)
+    assert offsets.get("n") == pytest.approx(5.0)
+    offsets.observe("n", sent=200.0, arrived=200.04, round_trip=0.08)
+    assert offsets.get("n") == pytest.approx(0.0)
+    offsets.observe("n", sent=209.0, arrived=200.0, round_trip=0.0)
+    offsets.observe("other", sent=0.0, arrived=0.0, round_trip=0.0)
+    assert offsets.get("n") == 0.0
+
+
+@pytest.mark.parametrize(
+    ("after", "by_gossip", "unreported", "problem"),
+    [
+        (Totals(0, 0, 500), 0, 0, None),
+        (Totals(100, 0, 500), 0, 0, "serves_nobody"),
+        (Totals(100, 200, 500), 2, 0, "saves_nothing"),
+        (Totals(100, 1000, 500), 10, 0, None),
+        (Totals(100, 0, 500), 10, 10, None),
+    ],
+)
+def test_whether_gossip_pays_off(after, by_gossip, unreported, problem):
+    assert diagnose(Totals(0, 0, 0), after, by_gossip=by_gossip, unreported=unreported) == problem

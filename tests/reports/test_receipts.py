@@ -1,0 +1,257 @@
+"""Receipts, with a real hub and spokes on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from dataclasses import replace
+
+import pytest
+
+from broker import Published, connect
+from broker import _gossip_ext as ext
+from broker.errors import AccessDenied, ValidationFailed
+from broker.protocol.reports.message import REPORTS
+from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, spokes, take, until
+
+TOPIC = "fleet.config"
+
+
+def statuses(receipts):
+    return {one.name: one.status for one in receipts.subscribers}
+
+
+async def subscribed(stack, spoke, pattern=TOPIC, **options):
+    events = await stack.enter_async_context(spoke.subscribe(pattern, **options))
+    await events.settle()
+    return events
+
+
+async def eventually(spoke, event, wanted, last=None):
+    async with asyncio.timeout(PATIENCE):
+        while statuses(receipts := await spoke.receipts(TOPIC, event, last)) != wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return receipts
+
+
+async def raw_subscriber(peer, pattern=TOPIC, capabilities=(REPORTS,)):
+    peer.say("hub.register", {"name": "raw", "capabilities": list(capabilities)})
+    peer.say("__subscribe", {"topics": [pattern]})
+    await barrier(peer)
+
+
+async def barrier(peer):
+    peer.say("hub.ping", {})
+    await peer.hears("hub.pong")
+
+
+def row(author, event, topic=TOPIC, counts=(0,) * 7, latency=()):
+    return [topic, author, event.epoch, 1, event.seq, [], counts, latency]
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_waiting_ends_when_all_have_the_event(carrier):
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "a", "b") as (pub, a, b), AsyncExitStack() as stack:
+        await subscribed(stack, a, carrier=carrier)
+        await subscribed(stack, b, "fleet.*")
+        event = await pub.publish(TOPIC, 1, carrier=carrier)
+        async with asyncio.timeout(PATIENCE):
+            receipts = await pub.receipts(TOPIC, event, timeout=3600)
+        assert statuses(receipts) == {"a": "received", "b": "received"}
+        assert receipts.complete
+        assert not receipts.missing
+        unpublished = await pub.receipts(TOPIC, event._replace(seq=2))
+        assert statuses(unpublished) == {"a": "behind", "b": "behind"}
+        assert not unpublished
+
+
+async def test_no_subscribers_is_not_a_success():
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
+        receipts = await pub.receipts(TOPIC, await pub.publish(TOPIC, 1), timeout=0.05)
+        assert (receipts.subscribers, receipts.complete) == ((), False)
+
+
+async def test_a_subscriber_that_left_before_the_event_is_offline_and_misses_it_if_it_skips_it():
+    key = ext.generate_secret()
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
+        async with connect(hub.ticket, name="device", secret=key) as device, device.subscribe("fleet.>") as events:
+            await events.settle()
+        await until(lambda: len(hub.router.sessions) == 1)
+        event = await pub.publish(TOPIC, 1)
+        await pub.flush()
+        receipts = await pub.receipts(TOPIC, event)
+        assert statuses(receipts) == {"device": "offline"}
+        assert receipts.missing[0].offline_for >= 0
+        assert (await pub.receipts(TOPIC, event, max_offline=0)).subscribers == ()
+        async with connect(hub.ticket, name="device", secret=key) as device:
+            async with device.subscribe(TOPIC):
+                assert not await eventually(pub, event, {"device": "missed"})
+            async with device.subscribe(TOPIC, since="last"):
+                assert await eventually(pub, event, {"device": "received"})
+
+
+async def test_a_later_subscriber_neither_has_the_event_nor_is_waited_for():
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "a", "b") as (pub, a, b), AsyncExitStack() as stack:
+        await subscribed(stack, a)
+        first = await pub.publish(TOPIC, 1)
+        await pub.flush()
+        await subscribed(stack, b)
+        assert await eventually(pub, first, {"a": "received", "b": "late"})
+        second = await pub.publish(TOPIC, 2)
+        await eventually(pub, second, {"a": "received", "b": "received"})
+        assert statuses(await pub.receipts(TOPIC, first, second)) == {"a": "received", "b": "late"}
+
+
+async def test_an_event_that_is_dropped_or_may_still_be_is_not_received():
+    options = replace(FAST, subscription_events=4)
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "slow", options=options) as (pub, slow):
+        async with slow.subscribe(TOPIC, policy="drop_oldest") as events:
+            await events.settle()
+            published = [await pub.publish(TOPIC, number) for number in range(10)]
+            await eventually(pub, published[5], {"slow": "missed"})
+            assert statuses(await pub.receipts(TOPIC, published[6])) == {"slow": "behind"}
+            await take(events, 4)
+            await eventually(pub, published[6], {"slow": "received"}, published[9])
+            assert statuses(await pub.receipts(TOPIC, published[0], published[9])) == {"slow": "missed"}
+        assert Numbers(hub)("subscriber_dropped_events_total", topic=TOPIC) == 6
+        assert Numbers(hub)("subscriber_lost_events_total") == 0
+        assert {row["name"]: row["dropped"] for row in await pub.call("hub.spokes")} == {"pub": 0, "slow": 6}
+
+
+async def test_an_event_that_has_left_the_hub_is_missed():
+    async with a_hub(topics={"ring_events": 16}) as hub, spokes(hub.ticket, "pub", "a") as (pub, a):
+        published = [await pub.publish(TOPIC, number) for number in range(22)]
+        await pub.flush()
+        async with a.subscribe(TOPIC, since="start"):
+            await eventually(pub, published[-1], {"a": "received"})
+            assert statuses(await pub.receipts(TOPIC, published[0])) == {"a": "missed"}
+            assert Numbers(hub)("subscriber_lost_events_total", topic=TOPIC) == 6
+            assert Numbers(hub)("delivery_seconds_count") == 0, "history has no latency"
+
+
+@pytest.mark.parametrize("unsubscribes", [True, False])
+async def test_a_subscriber_reports_before_it_leaves(unsubscribes):
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "a") as (pub, a):
+        events = await a.subscribe(TOPIC).__aenter__()
+        await events.settle()
+        event = await pub.publish(TOPIC, 1)
+        await take(events, 1)
+        if unsubscribes:
+            await events.__aexit__(None, None, None)
+        await a.close()
+        await until(lambda: len(hub.router.sessions) == 1)
+        assert statuses(await pub.receipts(TOPIC, event)) == {"a": "received"}
+
+
+async def test_a_subscriber_that_sends_no_reports_is_listed_and_not_waited_for():
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
+        await raw_subscriber(peer, capabilities=())
+        async with asyncio.timeout(PATIENCE):
+            receipts = await pub.receipts(TOPIC, await pub.publish(TOPIC, 1), timeout=3600)
+        assert (statuses(receipts), receipts.complete) == ({"raw": "unreported"}, False)
+
+
+async def test_a_reconnect_keeps_the_receipt_and_counts_nothing_twice():
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "a") as (pub, a), a.subscribe(TOPIC) as events:
+        await events.settle()
+        first = await pub.publish(TOPIC, 1)
+        assert await pub.receipts(TOPIC, first, timeout=PATIENCE)
+        cut(hub, "a")
+        assert await pub.receipts(TOPIC, first, await pub.publish(TOPIC, 2), timeout=PATIENCE)
+        assert Numbers(hub)("subscriber_received_events_total") == 2
+
+
+async def test_a_restarted_hub_learns_positions_again_and_says_that_its_list_is_partial(tmp_path):
+    async with AsyncExitStack() as stack:
+        async with a_hub(data=tmp_path) as hub:
+            pub, a = await stack.enter_async_context(spokes(hub.ticket, "pub", "a"))
+            await subscribed(stack, a)
+            event = await pub.publish(TOPIC, 1)
+            assert await pub.receipts(TOPIC, event, timeout=PATIENCE)
+        async with a_hub(data=tmp_path):
+            await until(lambda: pub.counts()["connects"] == 2)
+            receipts = await eventually(pub, event, {"a": "received"})
+            assert (receipts.partial, receipts.complete) == ("restarted", False)
+
+
+async def test_only_administrators_and_publishers_of_the_topic_read_receipts():
+    keys = {name: ext.generate_secret() for name in ("admin", "writer", "reader")}
+    ids = {name: ext.node_id(key) for name, key in keys.items()}
+    scopes = {"writer": {"publish": [TOPIC]}, "reader": {"call": ["hub.*"], "subscribe": [">"]}}
+    access = {"scopes": scopes, "nodes": {ids[name]: [name] for name in scopes}}
+    async with a_hub(access=access, admission={"admins": [ids["admin"]]}) as hub, AsyncExitStack() as stack:
+        admin, writer, reader = [
+            await stack.enter_async_context(connect(hub.ticket, name=name, secret=key)) for name, key in keys.items()
+        ]
+        await subscribed(stack, reader)
+        event = await writer.publish(TOPIC, 1)
+        assert await writer.receipts(TOPIC, event, timeout=PATIENCE)
+        query = {"topic": TOPIC, "author": writer.node_id, **event._asdict()}
+        assert (await admin.call("hub.receipts", query))["counts"] == {"received": 1}
+        with pytest.raises(AccessDenied, match="may publish"):
+            await reader.call("hub.receipts", query)
+        with pytest.raises(AccessDenied):
+            await writer.receipts("another.topic", event)
+
+
+async def test_receipts_come_in_pages():
+    names = [f"{number:03}" + "x" * 120 for number in range(20)]
+    async with a_hub(limits={"max_frame_bytes": 4096}) as hub, AsyncExitStack() as stack:
+        pub, *fleet = await stack.enter_async_context(spokes(hub.ticket, "pub", *names))
+        for spoke in fleet:
+            await subscribed(stack, spoke)
+        event = await pub.publish(TOPIC, 1)
+        assert statuses(await pub.receipts(TOPIC, event, timeout=PATIENCE)) == dict.fromkeys(names, "received")
+        assert (await pub.call("hub.receipts", {"topic": TOPIC, **event._asdict()}))["next"] is not None
+
+
+async def test_bad_queries_are_refused():
+    good = {"topic": TOPIC, "epoch": "0" * 16, "seq": 2}
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
+        for bad in (None, {}, good | {"topic": "a.*"}, good | {"last": 1}, good | {"seq": "2"}, good | {"limit": 0}):
+            with pytest.raises(ValidationFailed):
+                await pub.call("hub.receipts", bad)
+        with pytest.raises(ValueError, match="datagram"):
+            await pub.receipts(TOPIC, await pub.publish(TOPIC, 1, carrier="datagram"))
+        with pytest.raises(ValueError, match="same epoch"):
+            await pub.receipts(TOPIC, Published("a" * 16, 1), Published("b" * 16, 2))
+
+
+async def test_a_report_counts_only_for_topics_that_its_sender_subscribes_to():
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
+        event = await pub.publish(TOPIC, 1)
+        await pub.flush()
+        await raw_subscriber(peer, "another.topic")
+        peer.say("topic.report", {"clock": 0, "sequences": [row(pub.node_id, event, counts=(1,) * 7)]})
+        await raw_subscriber(peer)
+        assert statuses(await pub.receipts(TOPIC, event)) == {"raw": "behind"}
+        assert Numbers(hub)("subscriber_received_events_total") == 0
+
+
+async def test_a_false_report_changes_its_own_receipt_and_no_more_than_the_topic_has_carried():
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "a") as (pub, a), a_peer(hub.ticket) as peer:
+        await raw_subscriber(peer, ">")
+        event = (await pub.publish(TOPIC, 1))._replace(seq=5)
+        await pub.flush()
+        async with a.subscribe(TOPIC) as events:
+            await events.settle()
+            huge = {"counts": (10**12,) * 7, "latency": (10**12,)}
+            rows = [row(pub.node_id, event, **huge), row(pub.node_id, event, "made.up", **huge)]
+            for _ in range(3):
+                peer.say("topic.report", {"clock": 0, "sequences": rows})
+            await barrier(peer)
+            assert statuses(await pub.receipts(TOPIC, event)) == {"raw": "received", "a": "behind"}
+        numbers = Numbers(hub)
+        assert numbers("events_delivered_total", carrier="gossip") == numbers("subscriber_lost_events_total") == 1
+        assert numbers("subscriber_received_bytes_total", carrier="gossip") == numbers("topic_published_bytes_total")
+        assert numbers("delivery_seconds_sum") <= 120
+
+
+async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection():
+    async with a_hub() as hub, a_peer(hub.ticket) as peer, a_peer(hub.ticket) as other:
+        for _ in range(30):
+            peer.say("topic.report", {"clock": 0, "sequences": [row("a", Published("e", 1))] * 512})
+        await barrier(peer)
+        assert Numbers(hub)("limited_total", limit="reports") > 0
+        other.say("topic.report", {"clock": 0, "sequences": [["t"]]})
+        assert (await other.end())[0] == 24
