@@ -1,7 +1,8 @@
 """``broker demo``: a hub and a few spokes on this machine's own live data, and somebody who looks at them.
 
 Hub, spokes and viewer are one process but talk over the network as anybody would: each has an endpoint and an identity
-of its own. Not here: what is measured (lab/host.py), nor anything that the demo alone can do.
+of its own. Not here: what is measured (lab/host.py), the broadcast to a fleet (demo_broadcast.py),
+nor anything that the demo alone can do.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from broker.cli.demo_broadcast import broadcast
 from broker.cli.demo_view import View, make_view
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, start_logging
@@ -58,7 +60,8 @@ def demo(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a hub with spokes that tell this machine's load, memory, disks and processes, and shows what goes on."""
+    """Runs a hub with spokes that report this machine's load, memory, disks and processes, broadcasts to a fleet by
+    gossip, and shows what happens."""
     start_logging(log_level or "warning", log_format or "text")
     return run(_demo(spokes, seconds, http, json))
 
@@ -76,9 +79,10 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
         for number in range(1, count + 1):
             await stack.enter_async_context(_host(f"host-{number}", hub.ticket))
         viewer = await stack.enter_async_context(connect(hub.ticket, name="viewer"))
-        looking = asyncio.create_task(_look(viewer, view))
+        looking = asyncio.create_task(_look(hub, viewer, view))
         stack.push_async_callback(_ended, looking)
         stopped = await wait_for_either(looking, stop, seconds)
+        await _ended(looking)  # nothing is shown after the summary
         await view.end()
     return INTERRUPTED if stopped is signal.SIGINT else 0
 
@@ -129,10 +133,11 @@ def _measured(operation: str) -> Any:
     return handler
 
 
-async def _look(viewer: Spoke, view: View) -> None:
-    """Reads every event, and calls an operation after the other."""
+async def _look(hub: Hub, viewer: Spoke, view: View) -> None:
+    """Read every event, call the operations in turn, and run the broadcast."""
     async with viewer.subscribe("host.>", since="start") as events, asyncio.TaskGroup() as group:
         group.create_task(_call_in_turn(viewer, view))
+        group.create_task(broadcast(hub, view.broadcast))
         async for event in events:
             await view.event(event, events.verdicts)
 

@@ -13,6 +13,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from broker.cli.demo_broadcast import Broadcast
 from broker.cli.output import LineWriter, dumps
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class View:
         self._latest: dict[str, Any] = {}
         self._operations: dict[str, _Operation] = {}
         self._verdicts: Sequence[Verdict] = ()
+        self._broadcast: Broadcast | None = None
 
     async def begin(self) -> None:
         """The hub is there."""
@@ -60,6 +62,10 @@ class View:
         row.seconds = [*row.seconds[-KEPT_LATENCIES:], seconds]
         row.last = str(output) if isinstance(output, Exception) else dumps(output)[:-1].decode()
 
+    async def broadcast(self, result: Broadcast) -> None:
+        """Record the result of a broadcast."""
+        self._broadcast = result
+
     async def end(self) -> None:
         """The last word: a summary."""
         await self._writer.write(self._summary_line().encode() + b"\n")
@@ -74,6 +80,7 @@ class View:
             "failed_calls": sum(row.failed for row in self._operations.values()),
             "call_p50_ms": round(statistics.median(seconds) * 1000, 3) if seconds else None,
             "verdicts": sorted({verdict.word for verdict in self._verdicts}),
+            "broadcast": self._broadcast and _broadcast_row(self._broadcast),
         }
 
     def _summary_line(self) -> str:
@@ -107,6 +114,10 @@ class JsonView(View):
         row |= {"error": str(output)} if isinstance(output, Exception) else {"output": output}
         await self._writer.json(row)
 
+    async def broadcast(self, result: Broadcast) -> None:
+        await super().broadcast(result)
+        await self._writer.json({"event": "broadcast", **_broadcast_row(result)})
+
     async def end(self) -> None:
         await self._writer.json(self.summary())
 
@@ -126,6 +137,10 @@ class LineView(View):
         shown = self._operations[operation].last
         await self._writer.write(f"call   {operation:<24} {seconds * 1000:5.2f} ms {shown:.200}\n".encode())
 
+    async def broadcast(self, result: Broadcast) -> None:
+        await super().broadcast(result)
+        await self._writer.write(f"gossip {result}\n".encode())
+
 
 class LiveView(View):
     """Tables that are drawn again as things change."""
@@ -143,7 +158,8 @@ class LiveView(View):
         hint = Text(
             "broker ls TICKET, broker sub TICKET 'host.>', broker call TICKET host.memory; Ctrl-C ends", style="dim"
         )
-        return Group(self._topics(), self._calls(), hint)
+        broadcast = Text.assemble(("Broadcast by gossip\n", "italic"), str(self._broadcast or "the swarm is forming"))
+        return Group(self._topics(), self._calls(), broadcast, hint)
 
     def _topics(self) -> Table:
         words = {verdict.topic: verdict.word for verdict in self._verdicts}
@@ -162,6 +178,10 @@ class LiveView(View):
             p50 = f"{statistics.median(row.seconds) * 1000:.2f}"
             table.add_row(name, str(row.calls), str(row.failed), p50, Text(row.last[:SHOWN_OUTPUT]))
         return table
+
+
+def _broadcast_row(result: Broadcast) -> dict[str, Any]:
+    return {**result._asdict(), "saved_bytes": result.saved_bytes}
 
 
 @contextmanager

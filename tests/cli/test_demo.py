@@ -35,6 +35,19 @@ def test_a_demo_shows_calls_and_events() -> None:
     assert (summary["events"], summary["failed_calls"], summary["verdicts"]) == (len(events), 0, ["complete"])
 
 
+def test_a_demo_broadcasts_by_gossip_and_says_what_the_hub_saved(start: Start) -> None:
+    demo = start("demo", "--spokes", 1, "--json", *FREE)
+    # Forming the swarm can cost more than the first broadcasts save.
+    while (row := demo.row()).get("event") != "broadcast" or (row["saved_bytes"] <= 0 and row["version"] < 5):
+        pass
+    assert row["received"] == row["subscribers"] == 20
+    assert row["hub_bytes"] > 0
+    assert row["saved_bytes"] == row["gossip_bytes"] - row["hub_bytes"] > 0
+    demo.process.send_signal(signal.SIGINT)
+    assert demo.rest()[-1]["broadcast"]["received"] == 20
+    assert (demo.end(), demo.errors) == (130, "")
+
+
 def test_a_demo_in_a_pipe_is_plain() -> None:
     done = broker("demo", "--spokes", 1, "--seconds", 1.5, *FREE)
     assert (done.returncode, done.stderr) == (0, "")
