@@ -20,6 +20,7 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
@@ -56,12 +57,20 @@ def invite(
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
     """Prints a ticket that admits one NodeId, once: the first that connects with it."""
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
@@ -100,11 +109,19 @@ def _change_of(verb: str, text: str) -> Callable[..., int]:
         connect_timeout: ConnectTimeout = 10.0,
         relay: RelaysOption = None,
         relay_ca: RelayCaOption = None,
+        no_gossip: NoGossip = False,
         log_level: LogLevelOption = None,
         log_format: LogFormatOption = None,
     ) -> int:
         common = Common.start(
-            json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+            json,
+            log_level,
+            log_format,
+            key=key,
+            connect_timeout=connect_timeout,
+            relay=relay,
+            relay_ca=relay_ca,
+            no_gossip=no_gossip,
         )
         return run(_change(common, ticket, verb, _checked(node_id)))
 

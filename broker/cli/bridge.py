@@ -16,6 +16,7 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
@@ -62,6 +63,7 @@ def bridge(
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     drain_timeout: DrainTimeout = 10.0,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
@@ -76,7 +78,14 @@ def bridge(
         check_pattern(pattern)
     server = Server(url)
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
 
     async def main() -> int:

@@ -16,6 +16,7 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
@@ -48,6 +49,7 @@ def name(
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
@@ -56,7 +58,14 @@ def name(
         raise UsageError("give one of --rewind WHEN, --forget and --retry-dead; `broker ls TICKET names` only looks")
     what, how = ("forget" if forget else "retryDead", True) if rewind is None else ("rewind", _when(rewind))
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
     return run(_change(common, ticket, which, what, how))
 

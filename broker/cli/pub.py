@@ -20,12 +20,15 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
+    check_gossip,
     read_json,
 )
 from broker.cli.output import LineWriter
+from broker.cli.pub_receipts import ReceiptWait, print_receipts
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
 from broker.protocol.topics.keeping import event_options
@@ -65,11 +68,25 @@ def pub(
     timeout: Annotated[
         float, typer.Option("--timeout", metavar="S", min=0.001, help="Seconds to wait for the hub's acknowledgement.")
     ] = 60.0,
+    receipts: Annotated[
+        float | None,
+        typer.Option(
+            metavar="S",
+            min=0.0,
+            help="Wait up to S seconds until every subscriber has the events, and print who is missing. "
+            "Status 1 if any is missing or there is no subscriber.",
+        ),
+    ] = None,
+    max_offline: Annotated[
+        float | None,
+        typer.Option(metavar="S", min=0.0, help="With --receipts: ignore subscribers offline for S seconds or longer."),
+    ] = None,
     json: Json = False,
     key: KeyFile = None,
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     drain_timeout: DrainTimeout = 10.0,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
@@ -78,12 +95,24 @@ def pub(
     --carrier datagram each is sent once, and nobody acknowledges it."""
     if data is not None and file is not None:
         raise UsageError("give the event as DATA or a --file of them, not both")
+    if receipts is not None and carrier == "datagram":
+        raise UsageError("--receipts does not work with --carrier datagram: datagrams are not reported")
+    if receipts is None and max_offline is not None:
+        raise UsageError("--max-offline needs --receipts")
+    check_gossip(carrier, no_gossip)
     try:
         options = event_options(event_key, ttl, carrier)
     except ValueError as error:
         raise UsageError(str(error)) from None
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
     if data is None and file is None and is_fed():
         file = "-"
@@ -92,7 +121,8 @@ def pub(
     else:
         events = _one(read_json(data, "DATA"))
     publishing = _Publishing(topic, carrier, rate, timeout, options)
-    return run(_pub(common, ticket, events, publishing, drain_timeout))
+    wait = None if receipts is None else ReceiptWait(topic, receipts, max_offline)
+    return run(_pub(common, ticket, events, publishing, drain_timeout, wait))
 
 
 async def _one(value: Any) -> Lines:
@@ -160,16 +190,33 @@ class _Publishing:
         }
 
 
-async def _pub(common: Common, ticket: str, events: Lines, publishing: _Publishing, drain_timeout: float) -> int:
+async def _pub(
+    common: Common, ticket: str, events: Lines, publishing: _Publishing, drain_timeout: float, wait: ReceiptWait | None
+) -> int:
     async with common.connect(ticket, "broker pub") as spoke:
+        if wait is not None:
+            await wait.check(spoke)
         try:
-            return await _publish(common, spoke, events, publishing, drain_timeout)
+            status = await _publish(common, spoke, events, publishing, drain_timeout)
         except (CallTimeout, asyncio.CancelledError) as error:
             trouble = spoke.trouble()
             await spoke.close(0)  # the hub has had its time, or nobody wants to wait for it
             if isinstance(error, CallTimeout):
                 raise publishing.unfinished(error, trouble) from None
             raise
+        return status if status or wait is None else await _confirm(common, spoke, publishing, wait)
+
+
+async def _confirm(common: Common, spoke: Spoke, publishing: _Publishing, wait: ReceiptWait) -> int:
+    """Wait for the receipts of all published events, print them, and return the exit status."""
+    from broker import Published
+
+    if not publishing.count:
+        raise UsageError("--receipts: the input had no events")
+    first, last = Published(publishing.epoch, publishing.first), Published(publishing.epoch, publishing.last)
+    receipts, writer = await wait.wait(spoke, first, last), LineWriter()
+    await print_receipts(writer, receipts, plain=common.plain(writer))
+    return 0 if receipts.complete else 1
 
 
 async def _publish(common: Common, spoke: Spoke, events: Lines, publishing: _Publishing, drain_timeout: float) -> int:

@@ -23,6 +23,7 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     SpokeName,
@@ -83,6 +84,7 @@ def serve(
     ] = None,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     lookup: Annotated[
         str | None,
         typer.Option(
@@ -131,7 +133,7 @@ def serve(
     secret = keys.load(key) if key is not None else None
     spoke = _spoke(module)
     given: dict[str, Any] = {"bind": bind, "relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
-    given |= {"accept": listen, "address_book": address_book, "direct": direct}
+    given |= {"accept": listen, "address_book": address_book, "direct": direct, "gossip": False if no_gossip else None}
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)
     offer_commands(spoke, execs or [], exec_streams or [])

@@ -23,9 +23,11 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    NoGossip,
     RelayCaOption,
     RelaysOption,
     TicketArgument,
+    check_gossip,
 )
 from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal
@@ -109,6 +111,7 @@ def sub(
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
+    no_gossip: NoGossip = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
@@ -118,6 +121,7 @@ def sub(
         raise UsageError(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
+    check_gossip(carrier, no_gossip)
     start = _since(since)
     if name is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec are for a subscription with a --name")
@@ -127,7 +131,14 @@ def sub(
         raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
     command = None if exec is None else Command.of(str(name), exec, "--exec")
     common = Common.start(
-        json, log_level, log_format, key=key, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca
+        json,
+        log_level,
+        log_format,
+        key=key,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        no_gossip=no_gossip,
     )
 
     async def main() -> int:

@@ -119,6 +119,11 @@ def test_roll_call(example: Example) -> None:
     assert sorted(answers) == ["berlin: 41%", "lima: 93%", "osaka: no answer"]
 
 
+@pytest.mark.usefixtures("hub")
+def test_fleet_config(example: Example) -> None:
+    assert printed(example("11_fleet_config")) == ["2 of 3 have it", "osaka: offline", "3 of 3 have it"]
+
+
 def test_web_back_end(example: Example, tmp_path: Path) -> None:
     web = example("07_web_back_end", 0)
     url = line(web).split()[-2]

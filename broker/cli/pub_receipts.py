@@ -1,0 +1,63 @@
+"""The receipts of ``broker pub --receipts``: waiting for them, and printing who is missing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Final
+
+from broker.cli.output import LineWriter, table
+from broker.protocol.topics.names import check_topic
+
+if TYPE_CHECKING:
+    from broker import Published, Spoke
+    from broker.spoke import Receipts
+
+__all__ = ["ReceiptWait", "print_receipts"]
+
+PARTIAL: Final = {
+    "cluster": "this hub is part of a cluster and lists only its own subscribers",
+    "restarted": "the hub has just restarted, so subscribers may still be reconnecting",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiptWait:
+    """The options ``--receipts`` and ``--max-offline``."""
+
+    topic: str
+    timeout: float
+    max_offline: float | None
+
+    async def check(self, spoke: Spoke) -> None:
+        """Raise before anything is published if the hub is too old for receipts or denies them."""
+        from broker import Published
+
+        check_topic(self.topic)
+        await spoke.receipts(self.topic, Published("0" * 16, 1), max_offline=0)
+
+    async def wait(self, spoke: Spoke, first: Published, last: Published) -> Receipts:
+        return await spoke.receipts(self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline)
+
+
+async def print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool) -> None:
+    """Print the counts and the missing subscribers: as one JSON line if ``plain``, else as text and a table."""
+    missing = [asdict(one) for one in receipts.missing]
+    if plain:
+        counts = Counter(one.status for one in receipts.subscribers)
+        summary = {"complete": receipts.complete, "partial": receipts.partial, "counts": counts, "missing": missing}
+        await writer.json({"event": "receipts", **summary})
+        return
+    expected = len(receipts.received) + len(missing)
+    line = f"received by {len(receipts.received):,} of {expected:,} subscribers" if expected else "no subscribers"
+    if receipts.partial is not None:
+        line += f"; the list may be incomplete: {PARTIAL.get(receipts.partial, receipts.partial)}"
+    await writer.text(line)
+    if missing:
+        columns = {
+            "name": lambda row: row["name"],
+            "NodeId": lambda row: f"{row['node_id'][:10]}…",
+            "status": lambda row: row["status"],
+            "offline s": lambda row: None if row["offline_for"] is None else round(row["offline_for"]),
+        }
+        await writer.text(table("Missing", columns, missing))
