@@ -45,6 +45,7 @@ async def test_topics_by_pages_and_what_comes_and_goes_between_them() -> None:
             (
                 ("topic", "x"),
                 ("subscribers", 1),
+                ("by_gossip", 0),
                 ("carrier", "stream"),
                 ("authors", 0),
                 ("events", 0),

@@ -31,7 +31,7 @@ class ScriptedHub:
 
     def _bind(self, _secret, _options, _ticket, handler, _swarms):
         self.handler = handler
-        return Bound(self.endpoint, lambda: None, self.endpoint.close, self.endpoint)
+        return Bound(self.endpoint, lambda: None, self.endpoint.close)
 
     def send(self, *frames):
         self.handler.frames(1, list(frames))

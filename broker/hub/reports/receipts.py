@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from sys import intern
 from typing import Annotated, Any, Final
 
 from pydantic import Field, ValidationError
@@ -75,8 +76,11 @@ class Receipts(Part):
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
         """Store a position that a subscriber of ``row.topic`` has reported."""
-        new = self._positions.get(session.node_id, row[:3]) is None
-        returning = new and self._subscribed_before(session, row.topic, now)
+        returning = False
+        if self._positions.get(session.node_id, row[:3]) is None:
+            returning = self._subscribed_before(session, row.topic, now)
+            # All subscribers of a sequence share one copy of its key.
+            row = row._replace(topic=intern(row.topic), author=intern(row.author), epoch=intern(row.epoch))
         if self._positions.record(session.node_id, row, now, returning=returning):
             self._metrics.limited("receipt_positions")
 

@@ -86,7 +86,7 @@ class GossipSavings(Part, Collector):
             if meter is None or meter.channel is not channel:
                 meter = _Meter(channel, Totals(channel.published_bytes, channel.gossip_bytes, 0))
             self._meters[topic] = meter
-            readings = {handle.id: _sent_bytes(handle.counters()) for handle in swarm.handles.values()}
+            readings = {handle.id: handle.counters().get("sent_bytes", 0) for handle in swarm.handles.values()}
             grown = sum(sent - meter.sent_by_handle.get(handle, 0) for handle, sent in readings.items())
             meter.sent_by_handle = readings
             meter.sent += grown
@@ -146,8 +146,3 @@ class GossipSavings(Part, Collector):
             family.add_metric((label, "stream"), by_stream)
             family.add_metric((label, "gossip"), by_gossip)
         return family
-
-
-def _sent_bytes(counters: dict[str, int]) -> int:
-    """``bytes_out`` leaves out forwarding; it stands in with an extension that does not count ``sent_bytes``."""
-    return counters.get("sent_bytes", counters.get("bytes_out", 0))

@@ -6,7 +6,6 @@ When a bound forces the table to forget, an event is never wrongly reported as r
 from __future__ import annotations
 
 from collections import OrderedDict
-from sys import intern
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
@@ -15,7 +14,7 @@ from broker.protocol.topics.tracker import Range, add_range
 __all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "Position", "PositionTable", "SequenceKey"]
 
 MAX_POSITIONS: Final = 100_000
-"""Pairs of subscriber and sequence; about 350 bytes each."""
+"""Pairs of subscriber and sequence."""
 MAX_AGE: Final = 86_400.0
 """Seconds for which the hub remembers a subscriber after its last report, and after it disconnects."""
 
@@ -85,11 +84,12 @@ class PositionTable:
             subscriber = self._subscribers[node_id] = _Subscriber()
         self._subscribers.move_to_end(node_id)
         subscriber.reported_at = now
-        key = intern(row.topic), intern(row.author), intern(row.epoch)
-        if (known := subscriber.positions.pop(key, None)) is None:
+        key = row[:3]
+        if (known := subscriber.positions.get(key)) is None:
             known = Position(1 if returning else row.first, 0, ())
             self._size += 1
         subscriber.positions[key] = known.merged(row)
+        subscriber.positions.move_to_end(key)
         if self._size <= self._capacity:
             return False
         # A subscriber above its fair share evicts its own positions, so it cannot push out those of others.

@@ -45,7 +45,8 @@ class Reporter(Part, Observer):
 
     def __init__(self, link: Link, subscriptions: Subscriptions, published: Callable[[], int]) -> None:
         self._link, self._subscriptions, self._published, self._clock = link, subscriptions, published, link.clock
-        self._schedule = Schedule(link.chance.uniform(*INTERVAL))
+        shortest, longest = INTERVAL
+        self._schedule = Schedule(shortest + (longest - shortest) * link.chance.random())
         self._alarm, self._clock_alarm = Alarm(link.clock, self._on_due), Alarm(link.clock, self._on_clock_due)
         self._arrivals: dict[SequenceKey, Arrivals] = {}
         """Sequences with new events. They are reported first."""
