@@ -88,14 +88,15 @@ class Life:
         self.repairs = Repairs(link, self.swarms, self.publisher)
         self.members: Members = Members(link, self.swarms, self.repairs)
         self.names = Memberships(link)
-        self.subscriptions.observer = reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
+        self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
+        self.subscriptions.observer = self.reporter
         self.parts: tuple[Part, ...] = (
             StallWatch(link, self.calls),
             self.names,
             listeners,
             Attendance(link, self.calls, presence),
             self.subscriptions,
-            reporter,  # after the subscriptions: the hub ignores reports on topics that are not subscribed to
+            self.reporter,  # after the subscriptions: the hub ignores reports on other topics
             self.calls,
             self.answers,
             self.publisher,

@@ -355,7 +355,9 @@ class Spoke(Offering):
             ValueError: The event is a datagram, or ``last`` does not follow it.
         """
         self._alive()
-        return await fetch_receipts(self._calls, topic, event, last or event, timeout=timeout, max_offline=max_offline)
+        return await fetch_receipts(
+            self._calls, self._life.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
+        )
 
     @overload
     def subscribe(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -55,6 +57,14 @@ def test_merging_many_lost_ranges_never_claims_a_lost_event():
     table.record("n", report, 0.0, returning=False)
     assert {table.get("n", KEY).outcome(seq, seq) for seq in range(1, 100, 2)} == {"missed"}
     assert table.get("n", KEY).outcome(100, 100) == "received"
+
+
+def test_events_before_an_uncertain_start_are_missed_and_not_late():
+    sequences, table = Sequences(), PositionTable()
+    sequences.event(*KEY, 5, None, 0.0)
+    (report,) = Tally().rows({"1": Reading(replace(sequences.verdict(*KEY), unsure=True))}, Arrivals())
+    table.record("n", report, 0.0, returning=False)
+    assert [table.get("n", KEY).outcome(seq, seq) for seq in (4, 5)] == ["missed", "received"]
 
 
 def test_an_event_that_also_came_by_stream_does_not_count_for_gossip():

@@ -118,14 +118,15 @@ async def test_an_event_that_is_dropped_or_may_still_be_is_not_received():
         assert {row["name"]: row["dropped"] for row in await pub.call("hub.spokes")} == {"pub": 0, "slow": 6}
 
 
-async def test_an_event_that_has_left_the_hub_is_missed():
+@pytest.mark.parametrize(("since", "lost"), [(1, 6), ("start", 0)])
+async def test_an_event_that_has_left_the_hub_is_missed(since, lost):
     async with a_hub(topics={"ring_events": 16}) as hub, spokes(hub.ticket, "pub", "a") as (pub, a):
         published = [await pub.publish(TOPIC, number) for number in range(22)]
         await pub.flush()
-        async with a.subscribe(TOPIC, since="start"):
+        async with a.subscribe(TOPIC, since=since):
             await eventually(pub, published[-1], {"a": "received"})
             assert statuses(await pub.receipts(TOPIC, published[0])) == {"a": "missed"}
-            assert Numbers(hub)("subscriber_lost_events_total", topic=TOPIC) == 6
+            assert Numbers(hub)("subscriber_lost_events_total", topic=TOPIC) == lost
             assert Numbers(hub)("delivery_seconds_count") == 0, "history has no latency"
 
 

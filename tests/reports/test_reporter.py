@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import asynccontextmanager
 
 import orjson
@@ -124,10 +123,6 @@ async def test_an_old_hub_gets_no_reports_and_receipts_give_a_clear_error():
     async with a_subscriber(capabilities=(BEGIN,)) as hub:
         hub.events(1)
         hub.run(1)
-        asking = asyncio.create_task(hub.spoke.receipts("t", Published(EPOCH, 1)))
-        await until(lambda: hub.heard("call.requested"))
-        request_id = hub.heard("call.requested")[-1]["requestId"]
-        hub.send(encode("call.error", {"requestId": request_id, "code": "OPERATION_NOT_FOUND", "message": "no"}))
         with pytest.raises(OperationNotFound, match="upgrade the hub"):
-            await asking
+            await hub.spoke.receipts("t", Published(EPOCH, 1))
     assert hub.heard("topic.report") == []

@@ -56,6 +56,14 @@ class Reading(NamedTuple):
     verdict: Verdict
     droppable_from: int | None = None
     """The first queued event that the subscription's policy may still discard. It is not claimed yet."""
+    optional_to: int = 0
+    """The end of history that was requested only as far as the hub has it. Its absence is not counted as loss."""
+
+    @property
+    def lost(self) -> int:
+        """The number of events lost or dropped."""
+        ranges = (b - max(a - 1, self.optional_to) for a, b in self.verdict.lost if b > self.optional_to)
+        return sum(ranges) - self.verdict.merged
 
     @property
     def settled(self) -> bool:
@@ -69,9 +77,12 @@ class Reading(NamedTuple):
         if self.droppable_from is not None:
             last = min(last, self.droppable_from - 1)
         lost = [(a, min(b, last)) for a, b in verdict.lost if a <= last]
+        first = verdict.start
+        if verdict.unsure and first > 1:  # earlier events may have been published after it subscribed
+            first, lost = 1, [(1, first - 1), *lost]
         if (extra := len(lost) - MAX_LOST_RANGES) > 0:
             lost[: extra + 1] = [(lost[0][0], lost[extra][1])]
-        return verdict.start, last, tuple(lost)
+        return first, last, tuple(lost)
 
 
 class _Totals(NamedTuple):
@@ -114,8 +125,9 @@ class Tally:
         """Count for the spoke as a whole: of several subscriptions, the largest change."""
         before, self._totals = self._totals, {}
         new = repaired = lost = 0
-        for name, (verdict, _) in readings.items():
-            now = _Totals(verdict.received, verdict.repaired, sum(b - a + 1 for a, b in verdict.lost) - verdict.merged)
+        for name, reading in readings.items():
+            verdict = reading.verdict
+            now = _Totals(verdict.received, verdict.repaired, reading.lost)
             started = not verdict.missing or verdict.missing[0][0] > verdict.start
             self._totals[name] = verdict.start if started else None, now
             start, then = before.get(name, (None, _Totals()))

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 from broker.errors import ExecutionFailed, HubAway, OperationNotFound
 from broker.protocol.reports.message import RECEIPTS
 from broker.spoke.calls.calls import Calls
+from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.publisher import Published
 
 __all__ = ["Receipt", "Receipts", "Status", "fetch_receipts"]
@@ -64,7 +65,14 @@ class Receipts:
 
 
 async def fetch_receipts(
-    calls: Calls, topic: str, first: Published, last: Published, *, timeout: float, max_offline: float | None
+    calls: Calls,
+    reporter: Reporter,
+    topic: str,
+    first: Published,
+    last: Published,
+    *,
+    timeout: float,
+    max_offline: float | None,
 ) -> Receipts:
     """Poll the hub until waiting can change nothing or ``timeout`` seconds have passed. See `Spoke.receipts`."""
     if not first.seq:
@@ -77,6 +85,8 @@ async def fetch_receipts(
     now = asyncio.get_running_loop().time
     deadline, pause = now() + timeout, FIRST_POLL
     while True:
+        if reporter.hub_is_too_old():
+            raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
         expired = now() >= deadline
         try:
             if expired or _is_final(await _ask(calls, {**query, "summary": True})):
@@ -110,7 +120,4 @@ async def _all_pages(calls: Calls, query: dict[str, Any]) -> Receipts:
 
 
 async def _ask(calls: Calls, query: dict[str, Any]) -> Any:
-    try:
-        return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)
-    except OperationNotFound:
-        raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub") from None
+    return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)

@@ -57,6 +57,10 @@ class Reporter(Part, Observer):
         self._skipped = self._published_before = 0
         self._hub_accepts = False
 
+    def hub_is_too_old(self) -> bool:
+        """Return whether the connected hub lacks reports and receipts."""
+        return self._link.up and not self._hub_accepts
+
     # Observer.
 
     def on_events(
@@ -183,7 +187,8 @@ class Reporter(Part, Observer):
             if (verdict := subscription.verdict_of(key)) is not None:
                 if subscription not in droppable:
                     droppable[subscription] = subscription.droppable()
-                readings[subscription.tag] = Reading(verdict, droppable[subscription].get(key))
+                first_droppable = droppable[subscription].get(key)
+                readings[subscription.tag] = Reading(verdict, first_droppable, subscription.optional_to(key))
         return readings
 
     def _prune(self) -> None:

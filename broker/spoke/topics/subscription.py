@@ -586,6 +586,10 @@ class Subscription:
         """Return, by sequence, the first queued event that the policy may still discard."""
         return self._first_unread() if self.policy == "drop_oldest" else {}
 
+    def optional_to(self, key: SequenceKey) -> int:
+        """Return the last sequence number that ``since="start"`` asked for only if the hub still had it."""
+        return self._history.get(key, 0) if self.since == "start" else 0
+
     def replays(self, event: Event) -> bool:
         """Return whether an event was published before this subscription began, and comes because of ``since``."""
         return bool(self._history) and event.seq <= self._history.get(_sequence(event), 0)
