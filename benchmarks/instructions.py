@@ -12,6 +12,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -19,6 +20,7 @@ from typing import Any, Final
 
 import broker
 from benchmarks.load import call_value, event_value
+from broker.clock import SystemClock, Timer
 from broker.config import HubConfig, LimitsConfig, TopicsConfig
 from broker.spoke import SpokeOptions
 
@@ -30,6 +32,16 @@ IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20
 TIMES: Final = {"call": TURNS * IN_FLIGHT, "delivery": TURNS * IN_FLIGHT * SUBSCRIBERS}
 PATIENCE: Final = 300.0
 """Seconds: everything takes fifty times as long here."""
+
+
+class _SlowClock(SystemClock):
+    """Stretches a subscriber's time as callgrind stretches its work. Otherwise its periodic reports would count fifty
+    times too often."""
+
+    monotonic = staticmethod(lambda: time.monotonic() / 50)
+
+    def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
+        return super().call_later(delay * 50, action, *args)
 
 
 def count_instructions(directory: Path) -> Iterator[dict[str, Any]]:
@@ -96,7 +108,10 @@ async def _main() -> None:
         await _counted(calls)
         subscriptions = []
         for _ in range(SUBSCRIBERS):
-            spoke = await connect()
+            spoke = broker.Spoke(options=options, clock=_SlowClock())
+            spoke.start(hub.ticket)
+            stack.push_async_callback(spoke.close)
+            await spoke.wait_connected(PATIENCE)
             subscriptions.append(await stack.enter_async_context(spoke.subscribe("news")))
             await spoke.call("hub.topics")
         await _counted(deliveries)

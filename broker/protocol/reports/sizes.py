@@ -1,4 +1,4 @@
-"""The size that a gossip batch's events would have had on a stream: the bytes that gossip saved the hub."""
+"""The size of a run of events as frames of a stream, computed without a step per event."""
 
 from __future__ import annotations
 
@@ -7,17 +7,23 @@ from typing import Final
 
 from broker.protocol.codec import Parts, encode
 
-__all__ = ["stream_bytes"]
+__all__ = ["parts_bytes", "stream_bytes"]
 
 _ENVELOPE: Final = len(encode("", 0, {"author": "0" * 64, "epoch": "0" * 16, "seq": 0})) - len("00{},")
 """Bytes of a frame that a batch in parts leaves out, apart from the topic and the sequence number."""
+
+
+def parts_bytes(topic: str, first_seq: int, parts: Parts) -> int:
+    """Return the bytes of events that came in parts. Each sequence number is taken to be as long as the first."""
+    count, text = parts
+    return len(text) - 1 + count * (_ENVELOPE + len(topic) + len(str(first_seq)))
 
 
 def stream_bytes(topic: str, first_seq: int, batch: Sequence[object] | Parts | int) -> int:
     """Return the bytes of a batch's events as frames; 0 if only their number is known."""
     match batch:
         case (int(count), bytes(text)):
-            return len(text) + count * (_ENVELOPE + len(topic) + len(str(first_seq)))
+            return parts_bytes(topic, first_seq, (count, text))
         case int():
             return 0
         case _:

@@ -18,6 +18,7 @@ from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
 from broker.protocol.messages import Begin, Head, Lost, Sync
+from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
@@ -275,7 +276,7 @@ class Subscriptions(Part):
                 if parts[0] > 1:
                     with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
                         events = decode_parts(parts, topic, author, epoch, seq, Event)
-                        size = sum(map(len, frames[at : at + parts[0]]))
+                        size = parts_bytes(topic, seq, parts)
             self.observer.on_events((topic, author, epoch), events, size, now)
             for subscription in route:
                 subscription.receive(
