@@ -33,7 +33,10 @@ log = logging.getLogger("broker.targets")
 OPEN_TIMEOUT = 10.0
 """A peer that takes the connection brings, or lets us open, the stream within this time."""
 FRAME_TIMEOUT = 30.0
-"""A frame once begun is whole within this time; on an accepted connection the first one from the start."""
+"""Seconds of silence allowed inside a frame. On an accepted connection the first frame begins with the stream."""
+MIN_FRAME_RATE = 1_000
+"""Bytes a second at which a frame must arrive on average, after a start of one frame timeout. It bounds how long a peer
+that trickles holds a buffer (the same rule as in gossip_ext/src/net/stream.rs)."""
 WRITE_TIMEOUT = 30.0
 """A piece of the stream is taken within this time; a peer that reads nothing for so long is gone."""
 CLOSE_TIMEOUT = 1.0
@@ -97,6 +100,8 @@ class StreamCarrier:
         self._frame_timeout, self._write_timeout, self._queue_bytes = frame_timeout, write_timeout, queue_bytes
         self._node_id = _node_id(connection)
         self._out = bytearray()
+        self._unread = 0
+        """Bytes that are still to come of the current frame, where the library has only ``read_exact``."""
         self._writing = 0
         self._refused = False
         self._ending: Close | None = None
@@ -176,8 +181,11 @@ class StreamCarrier:
         await self._listens.wait()
         loop = asyncio.get_running_loop()
         reader, inside = FrameReader(self.max_frame_bytes), 0
-        deadline = loop.time() + self._frame_timeout if self._accepted else None
+        began = loop.time() if self._accepted else None
         while True:
+            deadline = None
+            if began is not None:
+                deadline = min(began + inside / MIN_FRAME_RATE, loop.time()) + self._frame_timeout
             data = await self._take(deadline)
             if not data:
                 await self._stream_ended(reader)
@@ -187,34 +195,33 @@ class StreamCarrier:
                 self._receiver.received(frames)
             if reader.fault is not None:
                 self._over(reader.fault)
-            if frames or deadline is None:
-                deadline = loop.time() + self._frame_timeout if inside else None
+            if frames or began is None:
+                began = loop.time() if inside else None
 
     async def _take(self, deadline: float | None) -> bytes:
-        """What has come, or with a plain ``read_exact`` the next header and its frame."""
+        """What has come, or with a plain ``read_exact`` the next header or piece of a frame."""
         try:
             async with asyncio.timeout_at(deadline):
                 if hasattr(self._recv, "read"):
                     return bytes(await self._recv.read(READ_BYTES))
                 return await self._take_exactly()
         except TimeoutError:
-            self._over(
-                FrameError(
-                    f"a frame was not whole within {self._frame_timeout:g} s", close_code=CloseCode.FRAME_TOO_SLOW
-                )
-            )
+            what = f"a frame was silent for {self._frame_timeout:g} s, or slower than {MIN_FRAME_RATE} bytes a second"
+            self._over(FrameError(what, close_code=CloseCode.FRAME_TOO_SLOW))
         except _Over:
             raise
         except Exception as error:
             raise _Over(_how_it_ended(self._connection, error)) from error
 
     async def _take_exactly(self) -> bytes:
-        header = bytes(await self._recv.read_exact(4))
-        size = int.from_bytes(header, "big")
-        if not 0 < size <= self.max_frame_bytes:
-            return header  # the reader refuses it by the header alone
-        async with asyncio.timeout(self._frame_timeout):
-            return header + bytes(await self._recv.read_exact(size))
+        if not self._unread:
+            header = bytes(await self._recv.read_exact(4))
+            self._unread = int.from_bytes(header, "big")  # the reader refuses a bad size before more is read
+            return header
+        # Progress shows only between reads, so a piece is what the slowest peer allowed sends in half the timeout.
+        size = int(min(self._unread, max(MIN_FRAME_RATE, MIN_FRAME_RATE * self._frame_timeout / 2)))
+        self._unread -= size
+        return bytes(await self._recv.read_exact(size))
 
     async def _stream_ended(self, reader: FrameReader) -> NoReturn:
         """The peer's side of the stream is over. Its close code, if any, is on the way."""

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from broker.errors import Closed, ConnectionLost, EventTooLarge, FrameError
+from broker.protocol.codec import frame
 from broker.targets import (
     CLOSE,
     DRAIN,
@@ -47,6 +48,13 @@ class Pipe:
 
     def end(self) -> None:
         self._reader.feed_eof()
+
+
+class EagerPipe(Pipe):
+    """A pipe that can also read what is there, as PyPI's iroh can."""
+
+    async def read(self, size: int) -> bytes:
+        return await self._reader.read(size)
 
 
 class Connection:
@@ -138,6 +146,45 @@ async def test_a_frame_that_does_not_finish_and_a_peer_that_never_begins() -> No
     await spoke_end.into.write_all(b"\x00\x00\x00\x10{")
     [unfinished] = await at_spoke.hears()
     assert unfinished.detail.code == 39
+
+
+async def trickled(pipe: Pipe, data: bytes, step: int, frame_timeout: float) -> Event:
+    """Sends a spoke ``step`` bytes every 50 ms. Returns the event or the close that comes of it."""
+    spoke_end, _ = connections()
+    spoke_end.into = pipe
+    async with await create_spoke_iroh_event_target(spoke_end, frame_timeout=frame_timeout) as spoke:
+        ears = Ear(spoke, "t"), Ear(spoke, CLOSE)
+        heard = [asyncio.create_task(ear.hears()) for ear in ears]
+        for start in range(0, len(data), step):
+            await pipe.write_all(data[start : start + step])
+            if (await asyncio.wait(heard, timeout=0.05, return_when="FIRST_COMPLETED"))[0]:
+                break
+        done, _ = await asyncio.wait(heard, return_when="FIRST_COMPLETED")
+        for task in heard:
+            task.cancel()
+        return done.pop().result()[0]
+
+
+def framed(size: int) -> bytes:
+    return frame(b'{"type":"t","detail":"%s"}' % (b"x" * size))
+
+
+@pytest.mark.parametrize("pipe", [Pipe, EagerPipe])
+async def test_a_frame_that_arrives_steadily_outlives_the_timeout(pipe: type[Pipe]) -> None:
+    event = await trickled(pipe(), framed(20_000), 500, frame_timeout=1.0)
+    assert (event.type, event.detail) == ("t", "x" * 20_000)
+
+
+@pytest.mark.parametrize("pipe", [Pipe, EagerPipe])
+async def test_a_frame_below_the_minimum_rate_ends_the_connection(pipe: type[Pipe]) -> None:
+    event = await trickled(pipe(), framed(500), 5, frame_timeout=0.3)
+    assert (event.type, event.detail.code) == (CLOSE, 39)
+
+
+@pytest.mark.parametrize("pipe", [Pipe, EagerPipe])
+async def test_a_fast_start_earns_a_frame_no_silence(pipe: type[Pipe]) -> None:
+    event = await trickled(pipe(), framed(900_000)[:-1], 1_000_000, frame_timeout=0.3)
+    assert (event.type, event.detail.code) == (CLOSE, 39)
 
 
 async def test_a_peer_that_brings_no_stream() -> None:

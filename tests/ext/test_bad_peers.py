@@ -106,12 +106,35 @@ async def test_a_byte_at_a_time_is_too_slow() -> None:
             send = (await connection.open_bi()).send()
             await send.write_all(frame(b"x" * 1000)[:4])
             closed = asyncio.ensure_future(raw.closed(connection))
-            # A drop at a time keeps the connection busy; the frame as a whole is what has a deadline.
+            # A drop at a time keeps the connection busy; it is the minimum rate that ends it.
             while not (await asyncio.wait({closed}, timeout=0.05))[0]:
                 await asyncio.wait({closed, asyncio.ensure_future(send.write_all(b"x"))}, return_when="FIRST_COMPLETED")
-            assert "a frame was not whole within 0.5 s" in closed.result()
+            assert "a frame stalled for 0.5 s, or arrived too slowly" in closed.result()
         conn = h.wait(ext.OPENED)[1]
         assert h.wait(ext.CLOSED, conn=conn)[2] == 39
+        assert h.endpoint.counters()["frame_timeouts"] == 1
+
+
+async def test_a_frame_that_arrives_steadily_outlives_the_timeout() -> None:
+    payload = b"x" * 20_000
+    with hub(frame_timeout=1.0) as h:
+        async with raw.peer() as peer:
+            connection = await raw.connect(peer, h)
+            send = (await connection.open_bi()).send()
+            closed = asyncio.ensure_future(raw.closed(connection))
+            for start in range(0, len(frame(payload)), 500):  # 10 kB/s, for twice the timeout
+                await send.write_all(frame(payload)[start : start + 500])
+                assert not (await asyncio.wait({closed}, timeout=0.05))[0], closed.result()
+            assert h.frames(h.wait(ext.OPENED)[1], 1) == [payload]
+            assert h.endpoint.counters()["frame_timeouts"] == 0
+            await send.finish()
+            await closed
+
+
+async def test_a_fast_start_earns_a_frame_no_silence() -> None:
+    with hub(frame_timeout=0.5) as h:
+        code, _, frames = await closes(h, frame(b"x" * 200_000)[:-1])
+        assert (code, frames) == (39, [])
         assert h.endpoint.counters()["frame_timeouts"] == 1
 
 
