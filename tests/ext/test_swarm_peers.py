@@ -191,6 +191,29 @@ def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> 
         assert at_a.neighbours() == [b.node_id]
 
 
+def test_two_of_the_candidates_become_neighbours() -> None:
+    with peers(6) as (newcomer, *others):
+        swarms = {one.node_id: one.endpoint.join(TOPIC, ID, []) for one in others}
+        at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=list(swarms))
+        wait_until(lambda: len(at_newcomer.neighbours()) >= 2)
+        chosen = [one for one in others if one.node_id in at_newcomer.neighbours()]
+        assert at_newcomer.publish(EPOCH, 1, [event(newcomer.node_id, 1)])
+        for one in chosen:
+            assert hear(one, swarms[one.node_id], 1) == {1: event(newcomer.node_id, 1)}
+        assert len(chosen) == newcomer.endpoint.counters()["gossip_connections"] == 2
+
+
+def test_candidates_that_refuse_are_replaced_by_the_others() -> None:
+    with peers(6) as (newcomer, willing, *refusing):
+        for one in refusing:
+            one.endpoint.admit_peers([], [newcomer.node_id])
+        at_willing = willing.endpoint.join(TOPIC, ID, [])
+        at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=[one.node_id for one in (*refusing, willing)])
+        neighbour(newcomer, at_newcomer, willing.node_id, up=True)
+        assert at_willing.publish(EPOCH, 1, [event(willing.node_id, 1)])
+        assert hear(newcomer, at_newcomer, 1) == {1: event(willing.node_id, 1)}
+
+
 def test_halves_that_lost_their_middle_find_each_other_again() -> None:
     with peers(3) as (middle, a, b):
         a.endpoint.admit_peers([], [b.node_id])  # so that they are neighbours of the middle alone

@@ -187,6 +187,16 @@ impl Node<'_> {
         }
     }
 
+    /// Handles the end of the last connection to a peer, or a dial that failed. HyParView replaces a neighbour and a peer
+    /// that does not answer in time, but not one that refuses at once. An empty list makes it ask the next peer it knows.
+    pub fn disconnected(&mut self, peer: PublicKey) {
+        let alone = self.protocol.neighbours.is_empty();
+        self.handle(InEvent::PeerDisconnected(peer));
+        if alone && let Some(list) = message::peer_list(&[]) {
+            self.handle(InEvent::RecvMessage(self.gossip.secret.public(), list));
+        }
+    }
+
     /// Sends a batch or a head to the whole swarm.
     pub fn broadcast(&mut self, content: Bytes) {
         self.handle(InEvent::Command(Command::Broadcast(content, Scope::Swarm)));

@@ -262,7 +262,9 @@ impl Gossip {
     /// Forgets a link that has no connection any more, and tells the swarms.
     pub fn disconnected(self: &Arc<Self>, peer: &PublicKey) {
         lock(&self.links).remove(peer);
-        self.tell_swarms(&InEvent::PeerDisconnected(*peer));
+        for swarm in self.swarms() {
+            swarm.node(self).disconnected(*peer);
+        }
     }
 
     // Messages.
