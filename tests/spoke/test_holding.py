@@ -41,6 +41,10 @@ class Swarm:
     def message_bytes(self, topic: str) -> int:
         return MESSAGE_BYTES
 
+    def max_event_bytes(self, topic: str) -> int:
+        """As in the swarm of a released hub, which carries no chunks."""
+        return MESSAGE_BYTES
+
 
 class Author:
     """A publisher that is connected and in a swarm, on a clock that the test moves."""

@@ -120,13 +120,12 @@ async def test_who_counts_is_told_the_places_of_events_and_knows_of_holes() -> N
         assert all(said in (None, number) for number, said in enumerate(rb.got))
         (verdict,) = rb.events.verdicts
         assert (verdict.known, verdict.received, verdict.missing, verdict.lost) == (500, 500, (), ())
-        counted = rb.got.count(None)
         large = ["x" * 40_000, "end"]
         await publish(a, large)
-        await until(lambda: len(rb.got) == 502)
-        assert rb.got[500] == large[0], "it is only named, and comes by stream"
-        assert rb.got.count(None) >= counted
-        assert rb.events.verdicts[0].known == 502
+        await until(lambda: len(rb.got) == 502 and b.gossip_counts()["chunks_in"] == 2)
+        assert rb.got[500] in (None, large[0]), "it comes in chunks, and a new member gets it by stream too"
+        (verdict,) = rb.events.verdicts
+        assert (verdict.known, verdict.received, verdict.missing, verdict.lost) == (502, 502, (), ())
 
 
 @pytest.mark.parametrize("counts", [False, True])
