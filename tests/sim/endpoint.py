@@ -27,13 +27,16 @@ class Stats:
     path, remote_addr = "none", ""
 
     def __init__(self, pipe: Pipe) -> None:
+        self.rtt = 2 * pipe.wire.weather.latency
         self.bytes_sent, self.lost_packets = pipe.sent, pipe.lost
         self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
 
 
 class SimEndpoint:
-    def __init__(self, process: Process, node_id: str, gossip: Gossip) -> None:
+    def __init__(self, process: Process, node_id: str, gossip: Gossip, *, released: bool = False) -> None:
         self.process, self.node_id, self.gossip = process, node_id, gossip
+        self.released = released
+        """Whether it is of a released version, which knows no chunks."""
         self.wires: dict[int, Wire] = {}
         self.peers: dict[str, None] = {}
         """Who may gossip with us."""
@@ -113,6 +116,9 @@ class SimEndpoint:
     def learn(self, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ()) -> None:
         """It is known anyway, as in `dial`."""
 
+    def gossip_direct_only(self, direct_only: bool) -> None:
+        """Every path is direct here."""
+
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = (), *, full: bool = False, framed: bool = False
     ) -> None:
@@ -135,9 +141,12 @@ class SimEndpoint:
         inbox_bytes: int = 0,
         keep_bytes: int = 0,
         events: str = "frames",
+        chunks: bool = False,
+        hub_fed: bool = False,
+        candidates: Sequence[str] = (),
     ) -> SimSwarm:
         self.swarms = [swarm for swarm in self.swarms if not swarm.over]
-        swarm = SimSwarm(self.gossip, self, topic, id, peers, hubs, authors, events)
+        swarm = SimSwarm(self.gossip, self, topic, id, peers, hubs, authors, events, chunks=chunks, candidates=candidates)
         self.swarms.append(swarm)
         return swarm
 

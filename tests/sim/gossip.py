@@ -4,15 +4,18 @@ What it has of the real one (measured, or read in its source): equal content wit
 does not read loses what is beyond 256 messages and is told only that it lagged; an active view of five neighbours; a
 joiner whose bootstrap is gone hears nothing; what was split stays split until somebody joins across; messages overtake
 each other, and arrive by more than one way. A batch is signed by naming its signer: who may sign is checked here, as
-the extension does; forged and replayed bytes are the extension's own tests. Not here: connections (network.py).
+the extension does; forged and replayed bytes are the extension's own tests. A hub has three neighbours. An event in
+chunks arrives whole, or as its size and hash if a chunk is lost or the spoke is of a released version. Not here:
+connections (network.py), relays, and the shape of the broadcast tree.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard
 
 import orjson
 
@@ -28,6 +31,10 @@ if TYPE_CHECKING:
 __all__ = ["Gossip", "SimSwarm", "SwarmHandler", "open_batch"]
 
 ACTIVE = 5
+HUB_ACTIVE = 3
+FIRST_NEIGHBOURS = 2
+"""Candidates that a newcomer asks."""
+MAX_EVENT_BYTES = 8 * 1024 * 1024
 PASSIVE = 30
 SAME_CONTENT = 90.0
 INBOX = 256
@@ -119,7 +126,7 @@ class Gossip:
         admitted = node_id in one.endpoint.peers and one.endpoint.node_id in other.endpoint.peers
         if not admitted or not self.reach(one.process, other.process):
             return False
-        if not urgent and len(other.active) >= ACTIVE:
+        if not urgent and other.full:
             return False
         if other not in one.active:
             for a, b in ((one, other), (other, one)):
@@ -152,6 +159,10 @@ class Gossip:
         self.world.after(SWEEP, self._sweep)
 
 
+def reference(frame: bytes) -> Frame:
+    return len(frame), real.event_hash(frame)
+
+
 def in_parts(frames: Sequence[Frame]) -> Parts | list[Frame]:
     """As the extension tells it, if it can: without what the batch says of each."""
     values: list[Any] = []
@@ -177,8 +188,14 @@ class SimSwarm:
         hubs: Sequence[str],
         authors: Sequence[str] | None,
         events: str,
+        *,
+        chunks: bool,
+        candidates: Sequence[str],
     ) -> None:
-        self._parts = events == "parts"
+        self._parts, self._chunks = events == "parts", chunks
+        self._most_active = HUB_ACTIVE if endpoint.node_id in hubs else ACTIVE
+        self._unfinished: dict[tuple[str, str, int], float] = {}
+        """Events of which a chunk is missing, and when the others came."""
         self.gossip, self.endpoint, self.process = gossip, endpoint, endpoint.process
         self.topic, self.swarm_id, self.id = topic, swarm_id, next(gossip.ids)
         self.active: dict[SimSwarm, int] = {}
@@ -195,8 +212,15 @@ class SimSwarm:
         self._chance = gossip.world.chance("swarm", endpoint.process.name, topic)
         gossip.enter(self)
         self.join_peers(peers)
+        self.passive.update(dict.fromkeys(candidates))
+        for node_id in self._chance.sample(list(candidates), min(len(candidates), FIRST_NEIGHBOURS)):
+            gossip.world.after(self._delay() * 3, partial(self._replace, node_id))
 
     # -- neighbours
+
+    @property
+    def full(self) -> bool:
+        return len(self.active) >= self._most_active
 
     def join_peers(self, peers: Sequence[str]) -> None:
         for node_id in peers:
@@ -213,7 +237,7 @@ class SimSwarm:
             self.gossip.connect(self, other.endpoint.node_id, urgent=False)
 
     def makes_room(self) -> None:
-        if len(self.active) >= ACTIVE:
+        if self.full:
             victim = self._chance.choice(list(self.active))
             self.gossip.part(self, victim)
 
@@ -231,7 +255,7 @@ class SimSwarm:
             self.gossip.world.after(self._delay() * 3, lambda: self._replace(node_id))
 
     def _replace(self, node_id: str) -> None:
-        if self.over or not self.process.alive or len(self.active) >= ACTIVE:
+        if self.over or not self.process.alive or self.full:
             return
         if not self.gossip.connect(self, node_id, urgent=not self.active):
             self.passive.pop(node_id, None)
@@ -275,8 +299,7 @@ class SimSwarm:
         if rest:
             self._open.appendleft((author, epoch, first + len(batch), rest))
         self._waiting -= len(batch)
-        most = self.message_bytes()
-        named = tuple(one if len(one) <= most else (len(one), real.event_hash(one)) for one in batch)
+        named = tuple(one if len(one) <= self.max_event_bytes() else reference(one) for one in batch)
         self._say(Message(False, self.endpoint.node_id, author, epoch, first, named))
         if self._refused and self._waiting * 2 <= ROOM:
             self._refused = False
@@ -296,9 +319,17 @@ class SimSwarm:
             return
         self._seen[message] = now
         if not message.head:
-            self._kept.append(message)
+            self._keep(message)
         self.gossip.count("heads" if message.head else "batches")
         self._forward(message, None)
+
+    def _is_chunked(self, frame: Frame) -> TypeGuard[bytes]:
+        return isinstance(frame, bytes) and len(frame) > self.message_bytes()
+
+    def _keep(self, message: Message) -> None:
+        """Keeps a batch for repairs, without its chunks."""
+        frames = tuple(reference(one) if self._is_chunked(one) else one for one in message.frames)
+        self._kept.append(message._replace(frames=frames))
 
     def _forward(self, message: Message, but: SimSwarm | None) -> None:
         for other in self.active:
@@ -331,7 +362,7 @@ class SimSwarm:
         else:
             self._inbox = 0
         if not message.head:
-            self._kept.append(message)
+            self._keep(message)
         self._forward(message, by)
         if weather.gossip_loss and self._chance.random() < weather.gossip_loss / 2:
             self.gossip.count("lagged")
@@ -355,8 +386,23 @@ class SimSwarm:
             self.endpoint.trace(
                 f"{self.topic}: batch {first}..{first + len(frames) - 1} of {author[-4:]} by {signer[-4:]}"
             )
-            events = in_parts(frames) if self._parts else list(frames)
+            whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]
+            events = in_parts(whole) if self._parts else whole
             self._tell(lambda to: to.gossiped(self.id, author, epoch, first, events))
+
+    def _assemble(self, origin: tuple[str, str, int], frame: Frame) -> Frame:
+        """Returns what the program gets of an event."""
+        if not self._is_chunked(frame):
+            return frame
+        if self.endpoint.released:
+            return reference(frame)
+        if self._chance.random() < self.gossip.weather.gossip_loss:
+            self.gossip.count("chunks lost")
+            self._unfinished[origin] = self.gossip.world.now
+            return reference(frame)
+        self.gossip.count("events in chunks")
+        self._unfinished.pop(origin, None)
+        return frame
 
     # -- the rest of ext.Swarm
 
@@ -376,6 +422,12 @@ class SimSwarm:
 
     def message_bytes(self) -> int:
         return self.gossip.weather.message_bytes
+
+    def max_event_bytes(self) -> int:
+        return MAX_EVENT_BYTES if self._chunks else self.message_bytes()
+
+    def arriving(self, within: float) -> list[tuple[str, str, int]]:
+        return [origin for origin, at in self._unfinished.items() if self.gossip.world.now - at < within]
 
     def counters(self) -> dict[str, int]:
         return {"neighbours": len(self.active)}

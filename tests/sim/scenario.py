@@ -28,6 +28,8 @@ WITH_DISKS = 1_000_000
 """From this seed on hubs keep their topics."""
 WITH_NAMES = 2_000_000
 """From this one on there is one such hub, and spokes are members of names."""
+RELEASED = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
+"""The part of a run's spokes that is of a released version."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -56,6 +58,8 @@ class SpokeSpec:
     pause: float = 0.01
     scopes: tuple[str, ...] = ()
     gossips: bool = False
+    released: bool = False
+    """Whether it is of a released version, without ``gossip/2`` and ``topic.sync``."""
     ticket: tuple[str, ...] = ("h1",)
     """The hubs that it names."""
 
@@ -144,7 +148,14 @@ def draw(seed: int) -> Scenario:
     rng = random.Random(f"realm/{seed}")
     several = one.rings.gossips and len(one.spokes) < 100 and rng.random() < REALM and seed < WITH_NAMES
     one = _of_two_hubs(rng, one) if several else one
+    one = _with_released(random.Random(f"released/{seed}"), one)
     return _with_disks(random.Random(f"disks/{seed}"), one) if seed >= WITH_DISKS else one
+
+
+def _with_released(rng: random.Random, one: Scenario) -> Scenario:
+    """The same with no, some or only spokes of a released version."""
+    part = rng.choice(RELEASED)
+    return replace(one, spokes=tuple(replace(it, released=rng.random() < part) for it in one.spokes))
 
 
 def _with_disks(rng: random.Random, one: Scenario) -> Scenario:

@@ -3,6 +3,7 @@
 What is mirrored, since the shell of it needs tasks: of `SimLink`, `send`, `control`, `send_topics` and `up` are those
 of spoke/link/link.py; of `SimSpoke`, `opened`, `arrived`, `ended` and `keep` with `not_reached` are opened, frames,
 closed and _keep there; `_registered`, `_down` and `_complaint` tell the parts as spoke/life.py does.
+A released spoke is the present code without the capabilities that came later, in its own registration and the hub's.
 Calls are in calling.py. Left out: being dialled, invites, a backlog of 8 MiB.
 """
 
@@ -23,7 +24,7 @@ from broker.protocol.registration import GossipPlace, Operation, Registration, p
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN, GOSSIP, RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, RESERVED_PREFIXES, SYNC, CloseCode
 from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.hubs import KnownHubs
@@ -35,7 +36,7 @@ from broker.spoke.topics.subscriptions import Subscriptions
 from tests.sim.asks import Asks
 from tests.sim.calling import OPERATIONS, Answers, Calls
 from tests.sim.checker import Checker, Event, Key, Reading
-from tests.sim.endpoint import SimEndpoint
+from tests.sim.endpoint import SimEndpoint, Stats
 from tests.sim.gossip import Gossip, open_batch
 from tests.sim.network import CALLS, TOPICS, Wire
 from tests.sim.recorders import RecordedPublication, RecordedSequences, recorders
@@ -48,6 +49,8 @@ BACKOFF_FIRST, BACKOFF_MOST = 0.1, 5.0
 REFUSED = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 ANSWERS = ("call.responded", "call.completed", "call.error")
 QUESTIONS = ("call.requested", "call.aborted", "call.credit")
+UNRELEASED = (MANAGED_GOSSIP, SYNC)
+"""Capabilities that released spokes do not know."""
 RETRY = 0.02
 """Seconds until a program that found no room tries again."""
 
@@ -71,6 +74,9 @@ class SimLink:
         """A call that is asked before the hub has registered would not be told that the connection ended."""
         frame = encode(type, detail)
         return self.up and self.wire is not None and self.wire.out(cast(Any, self._process)).send([frame], CALLS)
+
+    def stats(self) -> Stats | None:
+        return None if self.wire is None else self.endpoint.stats(self.wire.id)
 
     def send_topics(self, frames: list[bytes]) -> bool:
         return self.wire is not None and self.wire.out(cast(Any, self._process)).send(frames, TOPICS)
@@ -98,7 +104,7 @@ class SimSpoke(Process):
         super().__init__(gossip.world, name, offset=spec.offset + 10.0 * life, rate=spec.rate)
         self.node_id, self.spec, self.checker = node_id, spec, checker
         self._dial, self._answerable, self._under_way = dial, answerable, under_way
-        self.endpoint = SimEndpoint(self, node_id, gossip)
+        self.endpoint = SimEndpoint(self, node_id, gossip, released=spec.released)
         self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
         self.banned = False
         self.breaks = 0
@@ -118,7 +124,7 @@ class SimSpoke(Process):
     def _begin(self, asks: Asks) -> None:
         link, control = cast(Any, self.link), self.link.control
         self._recorders = recorders(self.world, self.checker)
-        self.subscriptions = Subscriptions(control, link.clock)
+        self.subscriptions = Subscriptions(control, link.clock, arriving=lambda: self.swarms.arriving())
         self.swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
 
         def publication(topic: str, author: str, epoch: str, given: PublicationLimits) -> Any:
@@ -269,10 +275,13 @@ class SimSpoke(Process):
         registration = Registration(
             operations=operations,
             name=self.name,
-            capabilities=(BEGIN, GOSSIP) if gossips else (BEGIN,),
+            capabilities=self._known((BEGIN, GOSSIP, MANAGED_GOSSIP) if gossips else (BEGIN,)),
             gossip=GossipPlace(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))
+
+    def _known(self, capabilities: Iterable[str]) -> tuple[str, ...]:
+        return tuple(one for one in capabilities if not (self.spec.released and one in UNRELEASED))
 
     def arrived(self, wire: Wire, frames: list[bytes]) -> None:
         if wire is self.link.wire:
@@ -320,7 +329,9 @@ class SimSpoke(Process):
     def _registered(self, detail: Any) -> None:
         if not self.link.up:
             self.link.up = True
-            hub = Welcome(self._hub_id(), parse(detail, from_hub=True), self.link.max_frame_bytes)
+            said = parse(detail, from_hub=True)
+            said = replace(said, capabilities=self._known(said.capabilities))
+            hub = Welcome(self._hub_id(), said, self.link.max_frame_bytes)
             for part in self._parts:
                 part.hub_up(hub)
 
