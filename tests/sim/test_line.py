@@ -9,8 +9,9 @@ from dataclasses import replace
 import pytest
 
 from broker.hub.gossip import valve
+from broker.hub.gossip.swarm import QUEUED
 from broker.protocol.gossip.line import PROOF
-from broker.protocol.gossip.pacing import GROWTH, LEAST_AHEAD
+from broker.protocol.gossip.progress import MAX_LAG, WINDOW
 from tests.sim.network import Weather
 from tests.sim.runner import Run
 from tests.sim.scenario import Action, Rings, Scenario, SpokeSpec, SubSpec
@@ -57,20 +58,27 @@ def test_each_flood_on_a_narrow_line_goes_by_gossip_and_the_topic_comes_back():
     assert hub.endpoint.handed < 2 * BY_STREAM / 4
 
 
-def test_a_flood_while_the_swarm_ends_gets_another():
+def test_a_second_flood_takes_the_swarm_that_stands_by():
     hub = played(made(FLOOD, replace(FLOOD, at=16.0)))
-    assert hub.router.swarms.totals.joins["hub"] == 2
+    assert hub.router.swarms.totals.switches["gossip"] == 2
+    assert hub.router.swarms.totals.joins["hub"] == 1
     assert hub.endpoint.handed < 2 * BY_STREAM / 4
 
 
-def test_an_author_in_the_swarm_puts_the_backlog_there_itself():
-    assert in_the_ring_at(made(FLOOD), 4.0) == [EVENTS]
+def test_a_flood_while_the_swarm_ends_gets_another():
+    """The standby swarm ends at 15 s, since too few subscribe for a moment."""
+    leave = [Action(14.5, "leave", who, (0,)) for who in ("s1", "s2")]
+    back = [Action(15.5, "subscribe", who, READERS[0].subs) for who in ("s1", "s2")]
+    hub = played(made(FLOOD, *leave, *back, replace(FLOOD, at=16.0)))
+    assert hub.router.swarms.totals.joins["hub"] == 2
+    assert hub.endpoint.handed < 2 * BY_STREAM / 3
 
 
-def test_for_another_the_hub_does_at_the_pace_of_its_line():
-    run = made(FLOOD, authors=(replace(AUTHOR, gossips=False),))
-    waiting, between, later = in_the_ring_at(run, 2.5, 4.5, 7.0)
-    assert waiting < between < later == EVENTS
+@pytest.mark.parametrize("how", [{}, {"gossips": False}, {"released": True}], ids=["new", "no gossip", "released"])
+def test_the_hub_feeds_the_backlog_to_the_swarm_whoever_published_it(how):
+    run = made(FLOOD, authors=(replace(AUTHOR, **how),))
+    waiting, later = in_the_ring_at(run, 2.5, 4.0)
+    assert waiting < later == EVENTS
     assert run.hubs["h1"].endpoint.handed < BY_STREAM / 4
 
 
@@ -98,13 +106,16 @@ def test_who_does_not_come_to_hear_the_swarm_is_not_waited_for_long():
     assert in_the_ring_at(made(Action(1.0, "deaf", "s1", (30.0,)), FLOOD), 4.0 + valve.JOIN) == [EVENTS]
 
 
-@pytest.mark.parametrize(("gossips", "at"), [(True, 4.9), (False, 5.6)])
-def test_a_backlog_waits_for_a_member_that_has_not_said_a_word_yet(gossips, at):
-    """Neither its author nor the hub runs ahead: what members then ask for would fill the line."""
-    flood, hangs = replace(FLOOD, args=("t", 1_600, 20)), Action(2.9, "freeze", "s1", (4.0,))
-    run = made(flood, hangs, authors=(replace(AUTHOR, gossips=gossips),))
-    before, held = in_the_ring_at(run, 2.9, at)
-    assert LEAST_AHEAD <= held - before < LEAST_AHEAD * GROWTH + 50
+@pytest.mark.parametrize("gossips", [True, False])
+def test_a_backlog_waits_for_a_member_that_has_not_said_a_word_yet(gossips):
+    """The hub runs no further ahead than a member can queue, until it serves that member by stream."""
+    size, events = 20_000, 200
+    flood, hangs = replace(FLOOD, at=4.0, args=("t", events, size)), Action(3.9, "freeze", "s1", (6.0,))
+    run = made(FLOOD, hangs, flood, authors=(replace(AUTHOR, gossips=gossips),))
+    held, after = in_the_ring_at(run, 3.5 + MAX_LAG, 5.5 + MAX_LAG)
+    assert WINDOW <= (held - EVENTS) * size < WINDOW + QUEUED + 4 * size
+    assert after == EVENTS + events
+    assert run.hubs["h1"].router.swarms.totals.demoted == 1
 
 
 def test_what_an_author_sent_is_taken_when_it_goes():

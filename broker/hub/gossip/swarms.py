@@ -333,6 +333,8 @@ class Swarms(Part):
             if (swarm := self.by_topic.get(topic)) is not None:
                 if swarm.busy or (swarm.overlay.ending and not self.may_move(channel, now)):
                     continue  # its publishers are quiet because they wait, or it has failed
+                if swarm.overlay.ending and swarm.carrier.narrowed:
+                    continue  # the ingress throttle moves it again, once a new swarm has members
                 carrier = swarm.carrier
             elif enough and self.choice(topic) == "auto" and self.may_move(channel, now):
                 carrier = Carrier("auto", self._budget)

@@ -149,14 +149,17 @@ class Valve(Part, Intake):
             return swarm.room if swarm.overlay.mode == "hub" else UNWATCHED
         if backlog.gathering_since is not None and swarm is not None:
             return self._gather(backlog, swarm, backlog.gathering_since, now)
-        if not backlog.probes or now >= backlog.until or (swarm and not swarm.may_help(now)):
+        ending = swarm is not None and swarm.overlay.ending and swarms.may_move(channel, now)
+        if ending:  # another swarm can be formed when this one is over
+            backlog.until = now + PROOF
+        if not backlog.probes or now >= backlog.until or (swarm and not ending and not swarm.may_help(now)):
             channel.line = None
             return UNWATCHED
         line, full = self._look(backlog, now)
         if full:
             swarms.measured(max(line.rate * len(channel.group), LEAST_WIDTH), now)
         predictable = backlog.distant or swarms.is_measured(now)  # on a local network it is cheap to try the streams
-        if not predictable or not swarms.may_move(channel, now, measured=full):
+        if ending or not predictable or not swarms.may_move(channel, now, measured=full):
             return line.room if line.rate < QUICK else UNWATCHED
         ready = swarm is not None and not swarm.overlay.forming(now)
         rate = swarms.uplink(now) / max(len(channel.group), 1)
