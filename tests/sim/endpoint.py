@@ -146,7 +146,9 @@ class SimEndpoint:
         candidates: Sequence[str] = (),
     ) -> SimSwarm:
         self.swarms = [swarm for swarm in self.swarms if not swarm.over]
-        swarm = SimSwarm(self.gossip, self, topic, id, peers, hubs, authors, events, chunks=chunks, candidates=candidates)
+        swarm = SimSwarm(
+            self.gossip, self, topic, id, peers, hubs, authors, events, chunks=chunks, candidates=candidates
+        )
         self.swarms.append(swarm)
         return swarm
 

@@ -185,7 +185,7 @@ def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
 def nobody_tells_the_end_of_a_sequence(patch: pytest.MonkeyPatch) -> None:
     """A last event that gossip lost is seen by nothing else."""
     patch.setattr(HeadSchedule, "published", lambda self, now: None)
-    patch.setattr(Heads, "moved", lambda self, key, seq, now, *, gossips: None)
+    patch.setattr(Heads, "moved", lambda self, key, seq, now, *, gossips: [])
 
 
 def what_the_swarm_announces_is_not_heard(patch: pytest.MonkeyPatch) -> None:

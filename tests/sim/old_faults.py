@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from broker.hub.gossip.forwards import Heads
+from broker.hub.gossip.forwards import Heads, Key
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.marks import Marks
 from broker.protocol.topics.authors import Authors
@@ -134,10 +134,11 @@ def a_subscription_that_has_ended_goes_on_after_its_pause(patch: pytest.MonkeyPa
 def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> None:
     moved = Heads.moved
 
-    def few(self: Heads, key: Any, seq: int, now: float, *, gossips: bool) -> None:
+    def few(self: Heads, key: Key, seq: int, now: float, *, gossips: bool) -> list[tuple[Key, int]]:
         moved(self, key, seq, now, gossips=gossips)
         while len(self._known) > 1:
             del self._known[next(iter(self._known))]
+        return []
 
     patch.setattr(Heads, "moved", few)
     patch.setattr(Marks, "tell", lambda self, *, swarms: (self.life, self.now()))

@@ -28,8 +28,12 @@ WITH_DISKS = 1_000_000
 """From this seed on hubs keep their topics."""
 WITH_NAMES = 2_000_000
 """From this one on there is one such hub, and spokes are members of names."""
+BURSTS = ((60, 2_000), (100, 2_000), (20, 10_000))
+"""Events, and the bytes of each."""
 RELEASED = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
 """The part of a run's spokes that is of a released version."""
+WITH_BURSTS = 500_000
+"""From this one up to `WITH_DISKS` bursts to many subscribers make ``auto`` move a topic to gossip and back."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -144,6 +148,8 @@ class Scenario:
 
 def draw(seed: int) -> Scenario:
     """The scenario of a seed."""
+    if WITH_BURSTS <= seed < WITH_DISKS:
+        return _of_bursts(seed)
     one = _with_more(random.Random(f"more/{seed}"), _of_one_hub(seed))
     rng = random.Random(f"realm/{seed}")
     several = one.rings.gossips and len(one.spokes) < 100 and rng.random() < REALM and seed < WITH_NAMES
@@ -266,6 +272,65 @@ def _of_one_hub(seed: int) -> Scenario:
         length=length,
         scoped=scoped,
         under_way=rng.choice((2, 50, 65_536)),
+    )
+
+
+def _of_bursts(seed: int) -> Scenario:
+    """One ``auto`` topic with enough subscribers for a swarm or a standby swarm, and faults around its bursts."""
+    rng = random.Random(f"bursts/{seed}")
+    gentle, length = rng.random() < 0.5, rng.choice((6.0, 20.0, 40.0))
+    readers = [
+        SpokeSpec(
+            name=f"s{n}",
+            subs=(SubSpec(patterns=("t",), since=rng.choice(SINCE), bound=rng.choice((10, 1_000, 1_000))),),
+            gossips=rng.random() < 0.95,
+            released=rng.random() < 0.05,
+        )
+        for n in range(1, rng.choice((11, 11, 18)))
+    ]
+    others = [
+        SpokeSpec(
+            name=f"s{n}",
+            gossips=rng.random() < 0.8,
+            released=rng.random() < 0.2,
+            unacked=rng.choice((10, 4_096, 4_096)),
+            retained=10_000 if gentle else rng.choice((0, 5, 10_000)),
+        )
+        for n in (21, 22)
+    ]
+    names, authors = [one.name for one in (*readers, *others)], [one.name for one in (readers[0], *others)]
+    bursts = [rng.uniform(0.5, length) for _ in range(rng.randint(1, 3))]
+    actions = [Action(at, "publish", rng.choice(authors), ("t", *rng.choice(BURSTS))) for at in bursts]
+    actions += [Action(rng.uniform(0.0, length), "publish", rng.choice(authors), ("t", 3, 0)) for _ in range(4)]
+    faults = _faults(rng, names, length, gentle=gentle, many=False)
+    faults.append(Action(0.0, "subscribe", rng.choice(names), (_sub(rng, gentle=gentle, many=True),)))
+    if rng.random() < 0.4:
+        down = rng.choice((0.1, 2.0, 12.0))
+        away = [
+            Action(0.0, "crash", "h1", (down, rng.choice((0.0, 4.0)), False)),
+            Action(0.0, "restart", "h1", (down,)),
+        ]
+        faults.append(Action(0.0, "cut", rng.choice(authors), (0.0, 4.0)) if gentle else rng.choice(away))
+    for fault in faults:
+        at = rng.choice(bursts) + rng.uniform(-0.3, rng.choice((1.0, 4.0, 16.0)))
+        actions.append(replace(fault, at=at))
+        if rng.random() < 0.5:
+            actions.append(Action(at + rng.uniform(0.0, 1.0), "publish", rng.choice(authors), ("t", 3, 0)))
+    line = rng.choice((0.0, 500_000.0, 500_000.0))
+    return Scenario(
+        seed=seed,
+        gentle=gentle,
+        weather=replace(_weather(rng), line=line, burst=2, room=rng.choice((50, 1_000)), loss=rng.choice((0.0, 0.02))),
+        rings=Rings(
+            carrier="auto",
+            uplink=rng.choice((1e9, 200_000.0)) if line else 50_000.0,
+            gossips=True,
+            events=10_000 if gentle else rng.choice((40, 10_000)),
+            bytes=10_000_000,
+        ),
+        spokes=(*readers, *others),
+        actions=tuple(sorted(actions, key=lambda one: one.at)),
+        length=max(one.at for one in actions) + 1.0,
     )
 
 

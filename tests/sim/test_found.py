@@ -3,6 +3,8 @@ something else as soon as scenarios are drawn in another way."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from broker.protocol.topics.sequence import SequenceLimits, Sequences
 from tests.sim.network import Weather
 from tests.sim.runner import Run
@@ -20,6 +22,7 @@ def play(
     length: float = 6.0,
     under_way: int = 65_536,
 ) -> Run:
+    """Plays a scenario with spokes of a released version and then with present ones. Returns the second run."""
     scenario = Scenario(
         seed=seed,
         gentle=gentle,
@@ -30,6 +33,7 @@ def play(
         length=length,
         under_way=under_way,
     )
+    Run(replace(scenario, spokes=tuple(replace(one, released=True) for one in spokes))).run()
     made = Run(scenario)
     made.run()
     return made

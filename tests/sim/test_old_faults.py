@@ -14,8 +14,9 @@ SEEDS = range(300)
 
 
 def five_authors_speak_once(seed: int, weather: Weather, rings: Rings, *faults: Action) -> Scenario:
+    """The reader is of a released version: one that reports its progress is served by stream when it falls behind."""
     authors = [SpokeSpec(name=f"s{number}") for number in range(2, 7)]
-    reader = SpokeSpec(name="s1", subs=(SubSpec(patterns=("t",), patience=0.0),), gossips=rings.gossips)
+    reader = SpokeSpec(name="s1", subs=(SubSpec(patterns=("t",), patience=0.0),), gossips=rings.gossips, released=True)
     actions = (
         Action(0.5, "publish", "s2", ("t", 1, 0)),
         *faults,
