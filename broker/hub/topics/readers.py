@@ -105,7 +105,8 @@ class Readers:
     def let_go(self, channel: Channel) -> None:
         """Ends `hold_back`: the streams are served, and then the repairs."""
         channel.swarm_first = False
-        self.feed_all(channel)
+        for peer in list(channel.leftover):  # also those whose queue was full: it may have drained meanwhile
+            self.feed(channel, peer)
         for peer in list(self._repairs):
             self.drained(peer)
 
@@ -135,7 +136,7 @@ class Readers:
                 self._hungry[peer].discard(topic)
             elif peer in channel.paused:
                 self._hungry[peer].discard(topic)  # fed when it goes on; the other topics are not to wait for that
-            elif channel.leftover.get(peer):
+            elif channel.leftover.get(peer) and not channel.swarm_first:
                 return  # its queue is full again
 
     def feed_all(self, channel: Channel) -> None:
