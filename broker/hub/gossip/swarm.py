@@ -94,6 +94,8 @@ class TopicSwarm(Intake):
         """When the topic last had an event, within a second."""
         self._swarm_first_until: float | None = None
         """Set from the beginning of a burst until the hub has sent it into the swarm."""
+        self._held_back_from = 0
+        """The ring's index of the first event that the streams wait for."""
         self.authors = authors
         """Who may publish; None: every member."""
         self._heard: dict[Key, int] = {}
@@ -519,7 +521,10 @@ class TopicSwarm(Intake):
         is_burst = self._forwards.size + self.progress.unsent > BURST
         if self._swarm_first_until is None and self.overlay.mode == "hub" and self.carrier.narrowed and is_burst:
             self._swarm_first_until = now + MAX_SWARM_FIRST
+            self._held_back_from = self.channel.ring.next_index
             self._swarms.topics.readers.hold_back(self.channel)
+        elif self.channel.swarm_first and self.channel.ring.is_half_full_from(self._held_back_from):
+            self._serve_streams()  # before the ring overwrites what they wait for
 
     def _serve_streams(self) -> None:
         if self.channel.swarm_first:

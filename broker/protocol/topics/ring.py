@@ -229,6 +229,11 @@ class Ring:
         """Of the entries from a place on."""
         return self._entries.bytes(max(index, self.first_index), self.next_index)
 
+    def is_half_full_from(self, index: int) -> bool:
+        """Whether the entries from an index on take half of the capacity or more."""
+        events = self.next_index - index
+        return 2 * events >= self._capacity_events or 2 * self.bytes_from(index) >= self._capacity_bytes
+
     def written(self, index: int) -> None:
         """The store has all before a place."""
         for _, source, first, frames in self._entries.runs(self.stored, index, _NEVER, _NEVER):
