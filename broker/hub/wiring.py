@@ -132,8 +132,8 @@ class HubRouter(Router):
         topics = self.topics = Topics(
             config, transport, sessions, subscriptions, realm, metrics, agenda, clock, chance,
             store=store, send=limits.send,
-            on_open=lambda channel: swarms.topic_opened(channel), make_ring=machines.ring,
-            make_marks=machines.marks,
+            on_open=lambda channel: swarms.topic_opened(channel), on_close=lambda channel: swarms.topic_closed(channel),
+            make_ring=machines.ring, make_marks=machines.marks,
         )  # fmt: skip
         swarms: Swarms = Swarms(
             config, transport, endpoint, sessions, topics, realm, admission, limits, metrics, agenda, clock, chance,

@@ -155,12 +155,14 @@ class Swarms(Part):
         return self._config.carriers[max(found, key=len)] if found else self._config.carrier
 
     def topic_opened(self, channel: Channel) -> None:
-        if (stale := self.by_topic.get(channel.topic)) is not None:
-            stale.close()  # on standby for a channel that was evicted
         if self.realm.shared:
             self.open(channel, shared=True)
         elif self.choice(channel.topic) == "gossip":
             self.open(channel)
+
+    def topic_closed(self, channel: Channel) -> None:
+        if (swarm := self.by_topic.get(channel.topic)) is not None:
+            swarm.close()
 
     def open(self, channel: Channel, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
         """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
@@ -478,14 +480,14 @@ class Swarms(Part):
             self._look(now)
         for swarm in list(self.by_topic.values()):
             swarm.tick(now)
-            if swarm.over or self.topics.channels.get(swarm.topic) is not swarm.channel:
+            if swarm.over:
                 self._over(swarm, now)
             else:
                 self.touched(swarm)
 
     def _over(self, swarm: TopicSwarm, now: float) -> None:
         """Everybody has left. It may be wanted again by now."""
-        if swarm.carrier.gossip and swarm.over:
+        if swarm.carrier.gossip:
             swarm.begin(now)
             self.touched(swarm)
             self._invite_hubs(swarm)

@@ -70,9 +70,6 @@ class Intake:
     def merged(self) -> None:
         """The answer was there, since somebody had asked for the same."""
 
-    def close(self) -> None:
-        """The topic ends."""
-
 
 class Channel:
     """One concrete topic."""

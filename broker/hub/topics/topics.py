@@ -64,7 +64,8 @@ ANY = SubscribeOptions()
 class Topics(Part, Listener):
     """All topics of a hub. Whoever uses it from outside calls :meth:`touch` too.
 
-    ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun."""
+    ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun, ``on_close`` of each
+    that is about to end."""
 
     def __init__(
         self,
@@ -81,12 +82,13 @@ class Topics(Part, Listener):
         store: Opened,
         send: Callable[[int, str, Any], None],
         on_open: Callable[[Channel], None],
+        on_close: Callable[[Channel], None],
         make_ring: Callable[..., Ring],
         make_marks: Callable[..., Marks],
     ) -> None:
         self._transport, self.subscriptions, self._realm, self._metrics = transport, subscriptions, realm, metrics
         self._agenda, self._clock = agenda, clock
-        self._send, self._on_open, self._make_ring = send, on_open, make_ring
+        self._send, self._on_open, self._on_close, self._make_ring = send, on_open, on_close, make_ring
         self._config = topics = config.topics
         self._pauses = Subscriptions()
         """Patterns that peers have paused, of those that they subscribe to."""
@@ -314,7 +316,7 @@ class Topics(Part, Listener):
     def _close(self, victim: Channel) -> None:
         """Its readers are told how far it had come, so that what they did not get is a hole and not the end."""
         members = set(victim.by_gossip)
-        victim.intake.close()
+        self._on_close(victim)
         self._fan_out.flush(victim)
         self._fan_out.ack_due.pop(victim.topic, None)
         if victim.kept:
