@@ -320,12 +320,14 @@ class TopicSwarm(Intake):
         """An event that came over its author's connection."""
         now, key = self._clock.monotonic(), (author, epoch)
         check_seq(seq, 1)
-        if self.channel.authors.get(key) != peer:
-            if not EPOCH.fullmatch(epoch):
-                if self.overlay.mode == "gossip":
-                    why = f"epoch {epoch!r}: this topic travels by gossip, and needs hex"
-                    raise TopicError(why, code="VALIDATION_ERROR")
+        is_new = self.channel.authors.get(key) != peer
+        if not EPOCH.fullmatch(epoch):
+            if self.overlay.mode == "gossip" and is_new:
+                why = f"epoch {epoch!r}: this topic travels by gossip, and needs hex"
+                raise TopicError(why, code="VALIDATION_ERROR")
+            if self.active and not self.shared:
                 self._swarms.give_up(self, f"the epoch {epoch!r} of a publisher is not hexadecimal", now)
+        if is_new or (self.authors is not None and author not in self.authors and self.active):
             self.channel.remember_author(key, peer)
             self._swarms.members.publishes(self, peer, author, now)
         newest = self.channel.ring.newest(author, epoch)
