@@ -288,7 +288,11 @@ class TopicSwarm(Intake):
         self.authors = self._swarms.members.authors_of(self.channel)
         if self.authors is not None and before is not None:
             self.authors |= {one: None for one in before if self._swarms.members.may_publish(one, self.topic)}
-        if self.authors != before:
+        if self.authors is not None and len(self.authors) > (most := self._swarms.members.most_authors):
+            self.authors = before
+            if not self.overlay.ending:
+                self._swarms.give_up(self, f"more than {most} authors publish to it", now)
+        elif self.authors != before:
             self.lists_changed(now)
 
     def lists_changed(self, now: float) -> None:
