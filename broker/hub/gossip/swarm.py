@@ -108,6 +108,8 @@ class TopicSwarm(Intake):
         self._most_authors = channel.ring.authors.limits.current
         self._forwards, self._heads = Forwards(), Heads(self._most_authors)
         self.repairs = Repairs(self.topic, swarms.ask, self._most_authors)
+        self._left_out_told = 0
+        """`left_out` when the last head had been announced."""
         self._heartbeat = Heartbeat()
         self._join_at = 0.0
         self._hold_until = 0.0
@@ -622,6 +624,8 @@ class TopicSwarm(Intake):
             return
         if not self._forwards:  # a head must not overtake its events
             self._tell_heads(self._heads.due(now))
+            if self._heads.next_due() is None:
+                self._left_out_told = self.left_out
         if (due := self._heartbeat.due) is not None and due <= now:
             self._beat(handle, now)
 
@@ -645,10 +649,11 @@ class TopicSwarm(Intake):
                 self._swarm_first_until = None
 
     def _tell_heads(self, heads: list[tuple[Key, int]]) -> None:
-        """Announces where sequences end, unless every member is known to have all."""
+        """Announces where sequences end, unless every member is known to have all. Members do not confirm events
+        that were left out of the swarm, so only a head shows those."""
         if (handle := self.handle) is None or not heads:
             return
-        unconfirmed = not self.progress.idle or self.overlay.has_released
+        unconfirmed = not self.progress.idle or self.left_out > self._left_out_told or self.overlay.has_released
         for (author, epoch), seq in heads:
             if unconfirmed:
                 handle.head(epoch, seq, author=author)
