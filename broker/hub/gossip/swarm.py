@@ -491,7 +491,8 @@ class TopicSwarm(Intake):
 
     def reported(self, peer: int, key: Key, seq: int) -> None:
         """Records how far the swarm has brought a member a sequence."""
-        self.progress.reported(peer, key, seq, self._clock.monotonic())
+        if self.overlay.kind(peer) == "spoke":
+            self.progress.reported(peer, key, seq, self._clock.monotonic())
         if self._forwards and self.progress.room > 0:
             self._swarms.touched(self)
 

@@ -108,6 +108,8 @@ class Progress:
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
         self._members: dict[int, _Member] = {}
+        self._early: dict[int, dict[Key, int]] = {}
+        """Positions reported by members that are not followed yet. They do not report the same number again."""
         self._closed: deque[_Checkpoint] = deque()
         self._first = 0
         """The number of the first of ``_closed``."""
@@ -150,10 +152,11 @@ class Progress:
         """Expects a member to receive everything that enters the swarm from now on."""
         if peer not in self._members:
             self._close()
-            self._members[peer] = _Member(node_id, self._first + len(self._closed), now)
+            self._members[peer] = _Member(node_id, self._first + len(self._closed), now, self._early.pop(peer, {}))
 
     def unfollow(self, peer: int, now: float) -> None:
         """Expects nothing more of a member."""
+        self._early.pop(peer, None)
         if (member := self._members.pop(peer, None)) is None:
             return
         for index in range(member.next - self._first, len(self._closed)):
@@ -164,15 +167,16 @@ class Progress:
         self._forget_confirmed()
 
     def reported(self, peer: int, key: Key, seq: int, now: float) -> None:
-        """Records the newest number of a sequence that the swarm has brought a member."""
-        if (member := self._members.get(peer)) is None:
-            return
-        member.positions.pop(key, None)
-        if len(member.positions) >= MAX_SEQUENCES:
-            del member.positions[next(iter(member.positions))]
-        member.positions[key] = seq
-        self._advance(member, now)
-        self._forget_confirmed()
+        """Records the newest number of a sequence that the swarm has brought a member. It is kept until `unfollow`."""
+        member = self._members.get(peer)
+        positions = self._early.setdefault(peer, {}) if member is None else member.positions
+        positions.pop(key, None)
+        if len(positions) >= MAX_SEQUENCES:
+            del positions[next(iter(positions))]
+        positions[key] = seq
+        if member is not None:
+            self._advance(member, now)
+            self._forget_confirmed()
 
     def repaired(self, peer: int, size: int) -> None:
         """Records that the hub has sent a member so many bytes as a repair."""
