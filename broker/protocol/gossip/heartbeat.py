@@ -35,7 +35,7 @@ class Heartbeat:
     __slots__ = ("_next", "_until")
 
     def __init__(self) -> None:
-        self._next = self._until = 0.0
+        self._next, self._until = 0.0, -math.inf
 
     @property
     def due(self) -> float | None:
