@@ -30,6 +30,7 @@ class FakeEndpoint:
         self.groups: list[FakeGroup] = []
         self.swarms: dict[int, FakeSwarm] = {}
         self.joined = 0
+        self.remote_addr, self.rtt = "127.0.0.1:1", 0.001
 
     def opened(self, conn: int, node_id: str) -> None:
         self.live[conn] = node_id
@@ -87,7 +88,8 @@ class FakeEndpoint:
     def stats(self, conn: int) -> Any:
         if conn not in self.live:
             return None
-        return SimpleNamespace(path="direct", remote_addr="127.0.0.1:1", rtt=0.001, queued_frames=0, queued_bytes=0)
+        counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
+        return SimpleNamespace(path="direct", remote_addr=self.remote_addr, rtt=self.rtt, **counts)
 
     def queued(self) -> list[tuple[int, int]]:
         return []
@@ -122,6 +124,9 @@ class FakeGroup:
     def members(self) -> list[int]:
         return list(self.conns)
 
+    def __contains__(self, conn: int) -> bool:
+        return conn in self.conns
+
     def __len__(self) -> int:
         return len(self.conns)
 
@@ -141,18 +146,29 @@ class FakeSwarm:
     def __init__(self, endpoint: FakeEndpoint, id: int, topic: str) -> None:
         self.endpoint, self.id, self.topic = endpoint, id, topic
         self.full = False
+        self.peers: list[str] = []
+        self.published: list[bytes] = []
+        self.heads: list[tuple[str | None, str, int]] = []
 
     def publish(self, epoch: str, first_seq: int, frames: Sequence[bytes], *, author: str | None = None) -> bool:
         assert self.id in self.endpoint.swarms
         assert frames
         assert first_seq >= 1
+        assert len(bytes.fromhex(epoch)) == 8
+        if not self.full:
+            self.published += frames
         return not self.full
 
     def head(self, epoch: str, seq: int, *, author: str | None = None) -> None:
         assert self.id in self.endpoint.swarms
+        self.heads.append((author, epoch, seq))
+
+    def arriving(self, within: float) -> list[tuple[str, str, int]]:
+        return []
 
     def join_peers(self, peers: Sequence[str]) -> None:
         assert self.id in self.endpoint.swarms
+        self.peers = list(peers)
 
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         assert self.id in self.endpoint.swarms
@@ -161,7 +177,7 @@ class FakeSwarm:
         return []
 
     def neighbours(self) -> list[str]:
-        return []
+        return self.peers
 
     def message_bytes(self) -> int:
         return 3_800

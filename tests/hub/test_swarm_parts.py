@@ -104,6 +104,13 @@ def test_an_end_is_told_at_growing_intervals_and_then_no_more() -> None:
     assert one.due(101.0) == [(KEY, 8)]
 
 
+def test_the_head_of_each_of_1500_publishers_is_told_though_fewer_are_remembered() -> None:
+    one, keys = Heads(1_000), [(f"author {number}", EPOCH) for number in range(1_500)]
+    evicted = [head for seq, key in enumerate(keys, 1) for head in one.moved(key, seq, 0.0, gossips=False)]
+    assert len(evicted) == 500
+    assert evicted + one.due(STREAM_HEADS[0]) == [(key, seq) for seq, key in enumerate(keys, 1)]
+
+
 def asked() -> tuple[Repairs, list[tuple[int, int, int]]]:
     questions: list[tuple[int, int, int]] = []
 

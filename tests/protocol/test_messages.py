@@ -25,8 +25,10 @@ RIGHT = {
     m.Question: RANGE,
     m.Lost: RANGE,
     m.PeerList: {"add": [NODE], "remove": [], "full": True},
-    m.Invitation: {"topic": "t", "generation": 1, "id": NODE, "bootstrap": [], "hubs": [NODE], "authors": []},
-    m.SwarmState: {"topic": "t", "generation": 0, "joined": False, "neighbours": 0, "want": True, "lagged": False},
+    m.Invitation: {"topic": "t", "generation": 1, "id": NODE, "bootstrap": [], "hubs": [NODE], "authors": []}
+    | {"mode": "hub", "reserve": True},
+    m.SwarmState: {"topic": "t", "generation": 0, "joined": False, "neighbours": 0, "want": True, "lagged": False}
+    | {"linked": True, "pin": False},
     m.SignedBatch: {"topic": "t", "data": "AA==", "more": False},
 }
 WRONG = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 import pytest
 from hypothesis import settings
@@ -11,9 +12,13 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.overlay import (
+    ATTEMPTS,
+    BACKOFF,
+    CANDIDATES,
     MOVE,
     OVERLAP,
     SETTLES,
+    SMALL,
     WANT_INTERVAL,
     Admit,
     Banned,
@@ -25,7 +30,10 @@ from broker.protocol.gossip.overlay import (
     Finished,
     Gone,
     Joined,
+    Lagged,
     Leave,
+    Linked,
+    ModeChanged,
     NotJoined,
     Overlay,
     PutBack,
@@ -35,6 +43,7 @@ from broker.protocol.gossip.overlay import (
     Tick,
     Wanted,
 )
+from broker.protocol.messages import Mode
 
 HUB = "hub"
 
@@ -196,6 +205,97 @@ def test_new_lists_are_told_to_everybody() -> None:
     assert one.handle(Changed(), 1.0) == [Tell(1, (HUB, "n2")), Tell(2, (HUB, "n1"))]
 
 
+def managed(members: int, mode: Mode = "hub") -> Overlay:
+    """Spokes 1 to ``members`` with ``gossip/2``, which have found each other and have joined `OVERLAP` ago."""
+    one = Overlay(HUB, 1, first, mode=mode)
+    one.begin()
+    one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(1, members + 1)], 0.0)
+    for peer in one.members():
+        one.handle(Linked(peer), 0.0)
+        one.handle(Joined(peer, 1), 0.0)
+    one.handle(Tick(), OVERLAP)
+    return one
+
+
+def tells(effects: list[Effect]) -> dict[int, Tell]:
+    return {effect.peer: effect for effect in effects if isinstance(effect, Tell)}
+
+
+def test_only_released_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
+    one = managed(SMALL - 1)
+    assert tells(one.handle(Admit(3, "n3", True, "spoke"), 1.0))[3].bootstrap[0] == HUB
+    told = tells(one.handle(Admit(4, "n4", True, "spoke"), 1.0))
+    assert sorted(told) == [1, 2, 3, 4], "the first ones give up their place beside the hub"
+    assert not any(HUB in tell.bootstrap for tell in told.values())
+    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [Tell(5, (HUB, "n1", "n2"))]
+
+
+def test_spokes_that_are_invited_together_are_each_others_bootstrap() -> None:
+    one = Overlay(HUB, 1, first, mode="standby")
+    told = tells(one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(20)], 0.0))
+    assert len(told) == 20
+    for peer, tell in told.items():
+        assert len(set(tell.bootstrap) - {HUB, f"n{peer}"}) == CANDIDATES
+    assert one.forming(0.0)
+    assert not one.forming(SETTLES)
+
+
+def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time() -> None:
+    one, now = managed(5), 0.0
+    one.handle(Admit(9, "n9", True, "spoke"), now)
+    for _ in range(ATTEMPTS - 1):
+        now += 2.0
+        assert not tells(one.handle(Wanted(9), now))[9].reserve
+    for backoff in (*BACKOFF, BACKOFF[-1]):
+        now += 2.0
+        assert tells(one.handle(Wanted(9), now))[9].reserve
+        now += backoff
+        assert one.next_due() == now
+        assert not tells(one.handle(Tick(), now))[9].reserve
+
+
+@pytest.mark.parametrize(("slow", "backoff"), [(False, BACKOFF[0]), (True, BACKOFF[1])])
+def test_a_member_that_lags_is_put_back_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
+    one = managed(5)
+    effects = one.handle(Lagged(1, slow), 1.0)
+    assert effects[0] == PutBack(1)
+    assert tells(effects)[1].reserve
+    one.handle(Linked(1), 1.0)
+    one.handle(Joined(1, 1), 1.0)
+    assert one.handle(Tick(), 1.0 + OVERLAP) == []
+    assert "n1" not in tells(one.handle(Admit(9, "n9", True, "spoke"), 2.0))[9].bootstrap
+    assert one.next_due() == 1.0 + backoff
+
+
+def test_a_released_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
+    one = swarm(1, joined=False)
+    answers = [bool(one.handle(Wanted(1), 1.0 + attempt)) for attempt in range(ATTEMPTS + 1)]
+    assert answers == [True] * (ATTEMPTS - 1) + [False, False]
+    assert one.handle(Tick(), ATTEMPTS + BACKOFF[0]) == [Tell(1, (HUB,))]
+
+
+def test_members_leave_the_stream_only_while_the_swarm_is_not_on_standby() -> None:
+    one, peers = managed(5, "standby"), range(1, 6)
+    assert not any(map(one.is_out, peers))
+    effects = one.handle(ModeChanged("hub"), 1.0)
+    assert effects[:5] == [TakeOut(peer) for peer in peers]
+    assert list(tells(effects)) == list(peers)
+    assert one.handle(ModeChanged("standby"), 2.0)[:5] == [PutBack(peer) for peer in peers]
+
+
+def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -> None:
+    one = managed(5)
+    assert tells(one.handle(Admit(9, "n9", False, "spoke"), 1.0))[9].reserve
+    assert not tells(one.handle(ModeChanged("gossip"), 2.0))[9].reserve
+
+
+def test_a_new_generation_does_not_wait_for_spokes_in_reserve() -> None:
+    one = managed(3)
+    one.handle(Lagged(1, True), 1.0)
+    assert tells(one.handle(Banned(frozenset({"n3"}), 2), 2.0))[1].reserve, "it needs the new id if the hub goes"
+    assert one.handle(Joined(2, 2), 2.1) == [Leave(1)]
+
+
 class Swarms(RuleBasedStateMachine):
     """Whatever happens, in any order: what the effects add up to is what the rules promise."""
 
@@ -224,12 +324,14 @@ class Swarms(RuleBasedStateMachine):
                 case Leave(generation):
                     self.entered.remove(generation)
                 case Tell(peer, bootstrap):
-                    assert bootstrap[0] == HUB
+                    by_hub = self.one.kind(peer) != "spoke" or (len(self.one) <= SMALL and not effect.reserve)
+                    assert (HUB in bootstrap) == by_hub
+                    assert not (effect.reserve and peer in self.out), "the stream feeds a spoke in reserve"
                     assert len(set(bootstrap)) == len(bootstrap) <= 5
                     assert self.nodes[peer] not in bootstrap
                     assert not self.banned & {*bootstrap, self.nodes[peer]}
                     joined = {self.nodes[one] for one in self.one.joined()}
-                    assert set(bootstrap[1:]) <= joined
+                    assert not by_hub or (bootstrap[0] == HUB and set(bootstrap[1:]) <= joined)
                     self.told.setdefault(self.one.generation, set()).add(peer)
                 case TakeOut(peer):
                     assert self.said.get(peer) == self.one.generation, "it said that it hears it"
@@ -249,12 +351,25 @@ class Swarms(RuleBasedStateMachine):
     def step(self, event: overlay.Event) -> None:
         self.do(self.one.handle(event, self.now))
 
-    @rule(peer=peers, reads=st.booleans(), node=st.integers(1, 5))
-    def admit(self, peer: int, reads: bool, node: int) -> None:
+    @rule(peer=peers, reads=st.booleans(), node=st.integers(1, 5), kind=st.sampled_from(["released", "spoke"]))
+    def admit(self, peer: int, reads: bool, node: int, kind: Literal["released", "spoke"]) -> None:
         name = self.nodes.get(peer, f"n{node}") if peer in self.one else f"n{node}"
         if name not in self.banned and not self.finished:
             self.nodes[peer] = name
-            self.step(Admit(peer, name, reads))
+            self.step(Admit(peer, name, reads, kind))
+
+    @rule(peer=peers)
+    def linked(self, peer: int) -> None:
+        self.step(Linked(peer))
+
+    @rule(peer=peers, slow=st.booleans())
+    def lagged(self, peer: int, slow: bool) -> None:
+        self.step(Lagged(peer, slow))
+        assert self.one.ending or peer not in self.out
+
+    @rule(mode=st.sampled_from(["gossip", "hub", "standby"]))
+    def change_mode(self, mode: Mode) -> None:
+        self.step(ModeChanged(mode))
 
     @rule(peer=peers, behind=st.integers(0, 2))
     def joined(self, peer: int, behind: int) -> None:
@@ -319,6 +434,7 @@ class Swarms(RuleBasedStateMachine):
             return
         assert self.out == {peer for peer in range(1, 7) if self.one.is_out(peer)}
         assert len(self.entered) <= 2
+        assert self.one.ending or self.one.mode != "standby" or not self.out
         if not self.one.ending:
             assert self.one.generation in self.entered
         if self.one.ending and self.one.next_due() is None:

@@ -335,3 +335,13 @@ async def test_what_waits_for_another_hub_is_acknowledged_once_it_would_outlive_
             sequence = {"topic": "t", "author": key[0], "epoch": EPOCH}
             assert await repair(hub, sequence, 1, 4) == [1, 2 if filled else (2, 2, None), 3, 4]
             assert hub.router.topics.kept.topics["t"].stored == 3 + filled
+
+
+async def test_sync_is_answered_behind_a_repair_that_the_store_serves(tmp_path):
+    async with a_hub(data=tmp_path, topics=SMALL) as hub:
+        sequence = await say(hub, "t", range(3_000))
+        async with a_peer(hub.ticket) as peer:
+            peer.raw(encode("topic.repair", {**sequence, "from": 1, "to": 3_000}), encode("topic.sync", {}))
+            await until(lambda: any(one["type"] == "topic.sync" for one in peer.received))
+            came = [one["detail"] for one in peer.received if one["type"] in ("t", "topic.sync")]
+            assert came == [*range(3_000), {}]
