@@ -93,6 +93,12 @@ pub fn from_origin(content: &Bytes) -> Option<Message> {
     decode(&postcard::to_allocvec(&fields).ok()?)
 }
 
+/// A request for the payloads that follow, and for none in particular.
+pub fn graft() -> Option<Message> {
+    let (kind, id, hops) = (2, 0, 0);
+    decode(&[BROADCAST, kind, id, hops])
+}
+
 /// A list of peers as a member sends it. Whoever is handed this remembers them, and asks one to be its neighbour.
 pub fn peer_list(peers: &[PublicKey]) -> Option<Message> {
     let kind = 3u8;

@@ -45,8 +45,9 @@ const SHUFFLE: Duration = Duration::from_secs(60);
 /// A peer that does not answer within 500 ms (the default) is taken for dead; a first dial needs longer.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Neighbours that a newcomer asks for. It gets as many again from later newcomers, and has room for five.
+/// Neighbours that a newcomer asks for. They make room for it. Further ones, up to the second number, do not.
 const FIRST_NEIGHBOURS: usize = 2;
+const ENOUGH_NEIGHBOURS: usize = 4;
 
 /// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
 const PEER_BYTES: usize = 480;
@@ -102,6 +103,13 @@ pub struct Payload {
     pub origin: Option<PublicKey>,
 }
 
+/// Which changes of the tree the state machine has asked for in one step.
+#[derive(Debug, Default)]
+pub struct Asked {
+    graft: bool,
+    prune: bool,
+}
+
 /// The protocol state of one swarm.
 #[derive(Debug)]
 pub struct Protocol {
@@ -115,6 +123,8 @@ pub struct Protocol {
     shuffle: Option<Timer<PublicKey>>,
     /// Whether a payload has passed since the last shuffle.
     busy: bool,
+    /// The most neighbours that there have been.
+    most_neighbours: usize,
     /// The neighbours.
     pub neighbours: BTreeSet<PublicKey>,
     /// Payloads that receive.rs has not taken yet.
@@ -138,6 +148,7 @@ impl Protocol {
             alarm: None,
             shuffle: None,
             busy: false,
+            most_neighbours: 0,
             neighbours: BTreeSet::new(),
             received: VecDeque::new(),
             overrun: false,
@@ -163,10 +174,40 @@ impl Node<'_> {
         if stranger && kind.is_broadcast() && kind != Kind::Payload {
             return;
         }
-        if kind == Kind::Graft {
-            self.protocol.tree.unprune(&peer);
+        match kind {
+            Kind::Graft => self.protocol.tree.unprune(&peer),
+            Kind::Prune => self.protocol.tree.pruned_by(peer),
+            _ => {}
         }
-        self.handle(InEvent::RecvMessage(peer, message));
+        let asked = self.handle(InEvent::RecvMessage(peer, message));
+        if stranger {
+            self.add_neighbour();
+        } else if asked.prune
+            && self.protocol.tree.wants_messages(&peer)
+            && let Some(graft) = message::graft()
+        {
+            // Plumtree has stopped sending to the peer as well. This undoes that.
+            self.handle(InEvent::RecvMessage(peer, graft));
+        }
+    }
+
+    /// Asks one more known peer to be a neighbour if there are few, and if it has room. A member with two neighbours is
+    /// too often cut off by slow ones.
+    fn add_neighbour(&mut self) {
+        let count = self.protocol.neighbours.len();
+        if count > self.protocol.most_neighbours {
+            self.protocol.most_neighbours = count;
+            if (FIRST_NEIGHBOURS..ENOUGH_NEIGHBOURS).contains(&count) {
+                self.ask_one_of(&[]);
+            }
+        }
+    }
+
+    /// Remembers some peers, and asks one of all that are known to be a neighbour.
+    fn ask_one_of(&mut self, peers: &[PublicKey]) {
+        if let Some(list) = message::peer_list(peers) {
+            self.handle(InEvent::RecvMessage(self.gossip.secret.public(), list));
+        }
     }
 
     /// Asks a peer to let this node into the swarm.
@@ -177,23 +218,8 @@ impl Node<'_> {
     /// Enters the swarm by asking some of these peers to be neighbours; the others replace those that fail. A join would
     /// bring five neighbours, each of which drops another: when 100 spokes joined at once, each made ten connections.
     pub fn approach(&mut self, candidates: &[PublicKey]) {
-        if let Some(list) = message::peer_list(candidates) {
-            for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
-                self.handle(InEvent::RecvMessage(
-                    self.gossip.secret.public(),
-                    list.clone(),
-                ));
-            }
-        }
-    }
-
-    /// Handles the end of the last connection to a peer, or a dial that failed. HyParView replaces a neighbour and a peer
-    /// that does not answer in time, but not one that refuses at once. An empty list makes it ask the next peer it knows.
-    pub fn disconnected(&mut self, peer: PublicKey) {
-        let alone = self.protocol.neighbours.is_empty();
-        self.handle(InEvent::PeerDisconnected(peer));
-        if alone && let Some(list) = message::peer_list(&[]) {
-            self.handle(InEvent::RecvMessage(self.gossip.secret.public(), list));
+        for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
+            self.ask_one_of(candidates);
         }
     }
 
@@ -217,14 +243,14 @@ impl Node<'_> {
         self.protocol.neighbours.clear();
     }
 
-    /// Feeds the state machine, and carries out what it asks for. True if it sent a graft.
-    pub fn handle(&mut self, event: InEvent<PublicKey>) -> bool {
+    /// Feeds the state machine, and carries out what it asks for.
+    pub fn handle(&mut self, event: InEvent<PublicKey>) -> Asked {
         let now = Instant::now();
         let Some(state) = &mut self.protocol.state else {
-            return false;
+            return Asked::default();
         };
         let effects: Vec<_> = state.handle(event, now).collect();
-        let mut grafted = false;
+        let mut asked = Asked::default();
         // A payload goes to several neighbours, which share one buffer.
         let mut last: Option<(Message, Option<Framed>)> = None;
         for effect in effects {
@@ -235,7 +261,8 @@ impl Node<'_> {
                         _ => message::encode(&message, self.gossip.message_bytes),
                     };
                     if let Some(framed) = &framed {
-                        grafted |= framed.kind == Kind::Graft;
+                        asked.graft |= framed.kind == Kind::Graft;
+                        asked.prune |= framed.kind == Kind::Prune;
                         self.send(peer, framed.clone());
                     }
                     last = Some((message, framed));
@@ -253,7 +280,7 @@ impl Node<'_> {
             self.protocol.alarm = Some(due);
             self.swarm.timers_changed.notify_one();
         }
-        grafted
+        asked
     }
 
     fn send(&mut self, peer: PublicKey, message: Framed) {
@@ -338,7 +365,7 @@ impl Node<'_> {
         }
         let (round_trip, elapsed) = (self.gossip.round_trip(), now - self.swarm.began);
         while let Some(timer) = self.protocol.tree.take_due(round_trip, elapsed) {
-            if self.handle(InEvent::TimerExpired(timer)) {
+            if self.handle(InEvent::TimerExpired(timer)).graft {
                 for timer in self.protocol.tree.take_unasked() {
                     self.handle(InEvent::TimerExpired(timer));
                 }

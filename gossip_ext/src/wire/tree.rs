@@ -2,11 +2,13 @@
 //!
 //! Plumtree asks a neighbour for a message a fixed time after that neighbour announced it (a graft), and tells whoever
 //! sends a message a second time to stop (a prune). On a real network a burst waits in queues for longer than any fixed
-//! time. Every graft then brings duplicates, and crossing prunes cut the member off. Hence two rules:
+//! time. Every graft then brings duplicates, and crossing prunes cut the member off. Hence three rules:
 //!
 //! 1. A graft waits until nothing new has arrived for some round trips. While messages arrive it waits longer, up to a
 //!    limit, so that a member still leaves a parent that is too slow.
-//! 2. A neighbour is not pruned while the newest message came from one that has been pruned already.
+//! 2. A neighbour is pruned only if the newest message came from another one, which has not been pruned.
+//! 3. A prune stops one direction. The sender of a duplicate may have no other source than this member, so it goes on
+//!    getting messages until it prunes this member in turn.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,7 +42,9 @@ pub struct Tree<P, T> {
     pending: VecDeque<Pending<T>>,
     /// Who sent the newest message, and when.
     parent: Option<(P, Duration)>,
+    /// Neighbours that this member has pruned, and those that have pruned it.
     pruned: Vec<P>,
+    pruned_by: Vec<P>,
 }
 
 impl<P, T> Default for Tree<P, T> {
@@ -49,6 +53,7 @@ impl<P, T> Default for Tree<P, T> {
             pending: VecDeque::new(),
             parent: None,
             pruned: Vec::new(),
+            pruned_by: Vec::new(),
         }
     }
 }
@@ -101,16 +106,29 @@ impl<P: PartialEq, T> Tree<P, T> {
             return true;
         }
         let parent = self.parent.as_ref().map(|(parent, _)| parent);
-        if parent.is_some_and(|parent| self.pruned.contains(parent)) {
+        if parent.is_some_and(|parent| *parent == peer || self.pruned.contains(parent)) {
             return false;
         }
         self.pruned.push(peer);
         true
     }
 
-    /// Records that a peer is not pruned any more: it was grafted, or it is no neighbour.
+    /// Records that a neighbour wants announcements only.
+    pub fn pruned_by(&mut self, peer: P) {
+        if self.wants_messages(&peer) {
+            self.pruned_by.push(peer);
+        }
+    }
+
+    /// Whether a neighbour is to get whole messages.
+    pub fn wants_messages(&self, peer: &P) -> bool {
+        !self.pruned_by.contains(peer)
+    }
+
+    /// Records that an edge is pruned in neither direction: one end has grafted, or the peer is no neighbour.
     pub fn unprune(&mut self, peer: &P) {
         self.pruned.retain(|pruned| pruned != peer);
+        self.pruned_by.retain(|pruned| pruned != peer);
     }
 }
 
@@ -163,5 +181,22 @@ mod tests {
         assert!(!tree.prune('a'));
         tree.unprune(&'b');
         assert!(tree.prune('a'));
+    }
+
+    #[test]
+    fn the_parent_is_not_pruned_for_a_duplicate() {
+        let mut tree = Tree::<_, ()>::default();
+        tree.received('a', ms(0));
+        assert!(!tree.prune('a'));
+    }
+
+    #[test]
+    fn a_pruned_neighbour_gets_messages_until_it_prunes_too() {
+        let mut tree = Tree::<_, ()>::default();
+        assert!(tree.prune('a') && tree.wants_messages(&'a'));
+        tree.pruned_by('a');
+        assert!(!tree.wants_messages(&'a'));
+        tree.unprune(&'a');
+        assert!(tree.wants_messages(&'a'));
     }
 }

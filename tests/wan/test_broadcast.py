@@ -1,0 +1,171 @@
+"""Broadcast to a fleet over the emulated wide-area network."""
+
+import asyncio
+import os
+
+import pytest
+
+from broker.lab.deployment import Deployment
+from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
+from tests import releases
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
+
+TOPIC = "fleet.news"
+GOSSIP = '[topics]\ncarrier = "gossip"\n'
+
+
+@pytest.fixture
+async def lab(tmp_path):
+    async with Deployment(tmp_path) as lab:
+        yield lab
+
+
+async def until(condition, timeout=40):
+    """Polls an async condition."""
+    async with asyncio.timeout(timeout):
+        while not await condition():  # noqa: ASYNC110 - the state is in other processes
+            await asyncio.sleep(0.2)
+
+
+async def until_carrier(fleet, hosts, carrier):
+    async def reached():
+        carriers = await fleet.carriers(TOPIC)
+        return all(carriers[host] == carrier for host in hosts)
+
+    await until(reached)
+
+
+async def until_metric(lab, name, least=1):
+    async def reached():
+        return sum((await lab.metrics(name)).values()) >= least
+
+    await until(reached)
+
+
+async def start(lab, hosts, config=""):
+    """A hub, a publisher and subscribers that have had one small event."""
+    await lab.start_hub("--data", "data", config=config)
+    publisher, fleet = await lab.start_fleet(), await lab.start_fleet()
+    await asyncio.gather(publisher.connect([PUBLISHER]), fleet.connect(hosts, TOPIC))
+    await publisher.publish(TOPIC)
+    assert await fleet.wait(1)
+    await fleet.report()
+    return publisher, fleet
+
+
+async def assert_all_have(fleet, numbers, timeout=90):
+    await fleet.wait(len(numbers), timeout=timeout)
+    reports = await fleet.report()
+    for host, report in reports.items():
+        assert (report.numbers, report.duplicates, report.out_of_order) == (numbers, 0, 0), host
+        assert not report.verdict.startswith("lost"), host
+    return reports
+
+
+async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
+    hosts = spoke_hosts(30)
+    slow, unreachable, restarting, healthy = hosts[:3], hosts[3:7], hosts[7:11], hosts[11:]
+    lab.wan.configure(HUB, up_mbit=10)
+    lab.wan.configure(slow, down_mbit=0.5)
+    lab.wan.configure(unreachable, firewall=Firewall.SERVERS_ONLY)
+    publisher, fleet = await start(lab, hosts)
+
+    first = await publisher.publish(TOPIC, size=300_000)
+    await until_carrier(fleet, healthy, "gossip")
+    meter = lab.wan.meter()
+    steady = asyncio.create_task(publisher.publish(TOPIC, count=250, size=4000, rate=30))
+    assert await fleet.wait(50, hosts=restarting)
+    await fleet.close(restarting)
+    assert await fleet.wait(120, hosts=healthy)
+    positions = await fleet.positions()
+    await fleet.connect(restarting, TOPIC, positions={host: positions[host] for host in restarting})
+
+    await assert_all_have(fleet, first.numbers + (await steady).numbers)
+    metrics = await lab.metrics("broker_")
+    assert metrics["broker_swarm_demotions_total"] >= 1
+    assert metrics["broker_carrier_failed_moves_total"] == 0
+    assert meter(HUB).sent_bytes < 0.8 * len(hosts) * 1_000_000
+    assert meter(PUBLISHER).sent_bytes < 1.3 * 1_000_000
+
+
+async def test_a_large_event_travels_in_chunks(lab):
+    hosts = spoke_hosts(20)
+    lab.wan.configure(HUB, up_mbit=10)
+    publisher, fleet = await start(lab, hosts, GOSSIP)
+    await until_carrier(fleet, hosts, "gossip")
+    await until_metric(lab, 'broker_swarm_joins_total{by="member"}', len(hosts))
+    meter = lab.wan.meter()
+    burst = await publisher.publish(TOPIC, size=500_000, carrier="stream")
+    reports = await assert_all_have(fleet, burst.numbers)
+    assert sum(report.gossip_counts["chunks_in"] >= 15 for report in reports.values()) > len(hosts) / 2
+    assert meter(HUB).sent_bytes < len(hosts) / 2 * 500_000
+
+
+async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fast_enough(lab):
+    hosts = spoke_hosts(16)
+    lab.wan.configure(hosts, down_mbit=8, up_mbit=0.5)
+    publisher, fleet = await start(lab, hosts)
+    await until_metric(lab, "broker_swarm_neighbours")
+    burst = await publisher.publish(TOPIC, count=4, size=900_000)
+    await assert_all_have(fleet, burst.numbers)
+    assert (await lab.metrics("broker_carrier_failed"))["broker_carrier_failed_moves_total"] == 1
+    assert set((await fleet.carriers(TOPIC)).values()) == {"stream"}
+
+
+async def test_spokes_do_not_forward_through_a_relay(lab):
+    hosts = spoke_hosts(6)
+    lab.wan.configure([PUBLISHER, *hosts], firewall=Firewall.SERVERS_ONLY)
+    await lab.start_relay()
+    await lab.start_hub()
+    publisher, fleet = await lab.start_fleet(), await lab.start_fleet()
+    await asyncio.gather(publisher.connect([PUBLISHER]), fleet.connect(hosts, TOPIC, carrier="gossip"))
+    await until_carrier(fleet, hosts, "stream")
+    meter = lab.wan.meter()
+    burst = await publisher.publish(TOPIC, count=100, size=10_000, carrier="stream")
+    await assert_all_have(fleet, burst.numbers)
+    assert meter(HUB).sent_bytes + meter(RELAY).sent_bytes < 1.5 * len(hosts) * 1_000_000
+
+
+async def test_a_swarm_that_auto_chose_goes_on_while_the_hub_is_away(lab):
+    hosts = spoke_hosts(16)
+    lab.wan.configure(HUB, up_mbit=10)
+    publisher, fleet = await start(lab, hosts)
+    burst = await publisher.publish(TOPIC, size=900_000)
+    await assert_all_have(fleet, burst.numbers)
+    await until_carrier(fleet, hosts, "gossip")
+    lab.kill_hub()
+    burst = await publisher.publish(TOPIC, count=20, flush=False)
+    await assert_all_have(fleet, burst.numbers, timeout=40)
+
+
+@pytest.fixture(scope="module", params=["c1526ad", "b985b8f"])
+def release(request):
+    return os.environ | releases.environment(request.param)
+
+
+@pytest.mark.timeout(1200)  # the first run on a machine builds the release
+async def test_released_spokes_work_in_a_swarm_with_new_ones(lab, release):
+    hosts = spoke_hosts(12)
+    old_hosts, new_hosts, old_publisher_host = hosts[:5], hosts[5:11], hosts[11]
+    await lab.start_hub(config=GOSSIP)
+    publisher, new = await lab.start_fleet(), await lab.start_fleet()
+    old_publisher, old = await lab.start_fleet(env=release), await lab.start_fleet(env=release)
+    assert await old.package() != await new.package()
+    await asyncio.gather(old.connect(old_hosts, TOPIC), new.connect(new_hosts, TOPIC))
+    await asyncio.gather(publisher.connect([PUBLISHER]), old_publisher.connect([old_publisher_host]))
+    await asyncio.gather(publisher.publish(TOPIC), old_publisher.publish(TOPIC))
+    assert all(await asyncio.gather(old.wait(2), new.wait(2)))
+    await asyncio.gather(until_carrier(old, old_hosts, "gossip"), until_carrier(new, new_hosts, "gossip"))
+    await asyncio.gather(old.report(), new.report())
+
+    for sender in (publisher, old_publisher):
+        bursts = [
+            await sender.publish(TOPIC, count=40, size=2000, rate=40),
+            await sender.publish(TOPIC, size=500_000),
+            await sender.publish(TOPIC, count=40, size=2000, rate=40),
+        ]
+        numbers = [number for burst in bursts for number in burst.numbers]
+        for fleet in (old, new):
+            reports = await assert_all_have(fleet, numbers)
+            assert all(report.gossip_counts["events_in"] >= 40 for report in reports.values())
