@@ -363,6 +363,7 @@ class Swarms(Part):
             inbox_bytes=INBOX_BYTES,
             keep_bytes=KEEP_BYTES,
             chunks=True,
+            hub_fed=swarm.overlay.mode != "gossip",
         )
         self._by_id[handle.id] = swarm
         self.totals.joins["hub"] += 1

@@ -52,7 +52,7 @@ const ENOUGH_NEIGHBOURS: usize = 4;
 /// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
 const PEER_BYTES: usize = 480;
 
-/// Neighbours of a hub; a spoke has five. Each costs the hub's uplink a copy of everything it feeds the swarm.
+/// Neighbours of a hub that feeds a swarm; any other member has five. Each costs the hub's uplink a copy of everything.
 const HUB_NEIGHBOURS: usize = 3;
 
 /// Hops that another parent must save for a member to change to it, where all messages start at the hub. With the default
@@ -67,7 +67,7 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
     let active = defaults.shuffle_active_view_count.min(listed);
     Config {
         membership: HyparviewConfig {
-            active_view_capacity: match is_hub {
+            active_view_capacity: match is_hub && hub_fed {
                 true => HUB_NEIGHBOURS,
                 false => defaults.active_view_capacity,
             },
@@ -220,6 +220,16 @@ impl Node<'_> {
     pub fn approach(&mut self, candidates: &[PublicKey]) {
         for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
             self.ask_one_of(candidates);
+        }
+    }
+
+    /// Handles the end of the last connection to a peer, or a dial that failed. HyParView replaces a neighbour and a peer
+    /// that does not answer in time, but not one that refuses at once.
+    pub fn disconnected(&mut self, peer: PublicKey) {
+        let alone = self.protocol.neighbours.is_empty();
+        self.handle(InEvent::PeerDisconnected(peer));
+        if alone {
+            self.ask_one_of(&[]);
         }
     }
 
