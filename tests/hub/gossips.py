@@ -36,9 +36,10 @@ def heard(peer: Peer, topic: str = "a") -> list[Any]:
 
 
 class GossipPeer(Peer):
-    """See the module. With ``follows`` it joins what it is told of, and says so (``says``) when it hears it."""
+    """See the module. With ``follows`` it joins what it is told of, and says so (``says``) when it hears it.
+    A ``managed`` one has ``gossip/2`` and reports what it receives; any other is like a released spoke."""
 
-    def __init__(self, *, follows: bool = True, says: bool = True, **options: Any) -> None:
+    def __init__(self, *, follows: bool = True, says: bool = True, managed: bool = False, **options: Any) -> None:
         self.swarms: dict[str, ext.Swarm] = {}
         self.told: dict[str, dict[str, Any]] = {}
         """The last ``topic.swarm`` of each topic."""
@@ -47,7 +48,7 @@ class GossipPeer(Peer):
         self.heads: list[Place] = []
         self.peers: set[str] = set()
         """Whom the hub lets gossip."""
-        self._follows, self._says = follows, says
+        self._follows, self._says, self._managed = follows, says, managed
         self._old: list[ext.Swarm] = []
         super().__init__(accept=True, gossip_message_bytes=MESSAGE_BYTES, **options)
         self._detach()
@@ -62,7 +63,8 @@ class GossipPeer(Peer):
     ) -> None:
         await self.dial(ticket)
         place = {"addrs": self.endpoint.addrs(), "relays": [], "max": MESSAGE_BYTES}
-        detail = {"name": name, "operations": [], "protocol": 1, "capabilities": ["gossip/1"], "gossip": place}
+        capabilities = ["gossip/1", "gossip/2"] if self._managed else ["gossip/1"]
+        detail = {"name": name, "operations": [], "protocol": 1, "capabilities": capabilities, "gossip": place}
         self.say("hub.register", detail)
         await self.hears("hub.register")
 
@@ -126,7 +128,8 @@ class GossipPeer(Peer):
     def _said(self, topic: str, *, joined: bool) -> dict[str, Any]:
         neighbours = len(self.swarms[topic].neighbours()) if topic in self.swarms else 0
         generation = self.told[topic]["generation"]
-        return {"topic": topic, "generation": generation, "joined": joined, "neighbours": neighbours}
+        said = {"topic": topic, "generation": generation, "joined": joined, "neighbours": neighbours}
+        return said | {"linked": True} if self._managed and joined else said
 
     def say_joined(self, topic: str) -> None:
         self.say("topic.swarm", self._said(topic, joined=True))
@@ -165,6 +168,9 @@ class GossipPeer(Peer):
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
         self.events += [(author, epoch, seq) for seq in range(first_seq, first_seq + len(frames))]
+        for topic, one in self.swarms.items():
+            if self._managed and one.id == swarm:
+                self.say("topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": self.events[-1][2]})
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         self.heads.append((author, epoch, seq))

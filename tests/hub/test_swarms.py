@@ -222,7 +222,7 @@ async def test_auto_moves_a_dear_topic_to_gossip_and_back(monkeypatch: pytest.Mo
     names = [f"s{number}" for number in range(8)]
     async with a_hub(topics={"cpu_deliveries": 400.0}) as hub, a_peer(hub.ticket, name="old") as old:
         await begin(old)
-        async with gossipers(hub, *names, waits=False) as members:
+        async with gossipers(hub, *names, waits=False, managed=True) as members:
             sent = 0
 
             def some() -> bool:

@@ -126,7 +126,8 @@ async def test_a_topic_with_too_many_publishers_to_list_stays_on_streams() -> No
         fleet.connect(conn)
         fleet.publish(conn=conn)
     fleet.publish(200, 3_000)
-    fleet.run_until(lambda: fleet.invitation()["id"] is None)
+    fleet.run_until(lambda: fleet.invitation()["id"] is None, 1.0)
+    assert not fleet.swarm.published
     fleet.leave()
     fleet.run(1.0)
     assert max(len(sent.frame) for sent in fleet.endpoint.sent) <= 4_096

@@ -46,7 +46,7 @@ __all__ = ["Swarms"]
 log = logging.getLogger("broker.hub")
 
 MAX_SWARMS: Final = 1_000
-"""Topics over gossip at a time. Each is some tasks in the extension and a heartbeat of 200 B every two seconds."""
+"""Topics over gossip at a time. Each is some tasks in the extension, and heartbeats while its members change."""
 MAX_GIVEN_UP: Final = 10_000
 """Topics remembered as not to be carried by a swarm."""
 STANDBY_SUBSCRIBERS: Final = 16
