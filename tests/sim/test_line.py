@@ -152,3 +152,13 @@ def test_whatever_breaks_during_the_change(seed):
         who = rng.choice(("s1", "s20", "s21"))
         actions.append(Action(rng.uniform(2, 4.5), kind, who, faults[kind]))
     played(made(*actions, authors=(AUTHOR, other), seed=seed))
+
+
+def test_a_stream_that_drains_while_the_swarm_goes_first_is_served_afterwards():
+    """The hub waited for ever to be told again that the connection has room."""
+    by_stream = SpokeSpec(name="s10", subs=READERS[0].subs)
+    bursts = [replace(FLOOD, at=at) for at in (2.0, 4.0, 4.4, 4.8)]
+    scenario = made(*bursts, authors=(AUTHOR, by_stream)).scenario
+    run = Run(replace(scenario, weather=replace(scenario.weather, room=50)))
+    played(run)
+    assert run.counts()["delivered"] == len(bursts) * EVENTS * (len(READERS) + 1)
