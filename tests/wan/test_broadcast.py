@@ -45,7 +45,7 @@ async def until_metric(lab, name, least=1):
 
 async def start(lab, hosts, config=""):
     """A hub, a publisher and subscribers that have had one small event."""
-    await lab.start_hub("--data", "data", config=config)
+    await lab.start_hub("--data", "data", "--log-level", "info", config=config)
     publisher, fleet = await lab.start_fleet(), await lab.start_fleet()
     await asyncio.gather(publisher.connect([PUBLISHER]), fleet.connect(hosts, TOPIC))
     await publisher.publish(TOPIC)
@@ -72,7 +72,7 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     publisher, fleet = await start(lab, hosts)
 
     first = await publisher.publish(TOPIC, size=300_000)
-    await until_carrier(fleet, healthy, "gossip")
+    await until_metric(lab, 'broker_swarm_joins_total{by="member"}', len(healthy) // 2)
     meter = lab.wan.meter()
     steady = asyncio.create_task(publisher.publish(TOPIC, count=250, size=4000, rate=30))
     assert await fleet.wait(50, hosts=restarting)

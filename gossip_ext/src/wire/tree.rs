@@ -19,11 +19,10 @@ pub const MIN_WAIT: Duration = Duration::from_millis(150);
 /// Round trips without a new message before a graft: QUIC needs two or three to replace a lost packet, and a
 /// parent that is some hops further from the origin as many again to begin a burst.
 const SILENT_ROUND_TRIPS: u32 = 6;
-const MAX_SILENCE: Duration = Duration::from_millis(800);
 
-/// Round trips that a graft waits while other messages arrive.
+/// Round trips that a graft waits while other messages arrive, and the longest wait in any case.
 const BUSY_ROUND_TRIPS: u32 = 10;
-const MAX_WAIT: Duration = Duration::from_secs(1);
+const MAX_WAIT: Duration = Duration::from_millis(800);
 
 /// Announced messages that are waited for. Beyond it the oldest is due at once.
 const MAX_PENDING: usize = 16_384;
@@ -79,7 +78,7 @@ impl<P: PartialEq, T> Tree<P, T> {
         if self.pending.len() > MAX_PENDING {
             return Some(since);
         }
-        let silence = (round_trip * SILENT_ROUND_TRIPS).clamp(MIN_WAIT, MAX_SILENCE);
+        let silence = (round_trip * SILENT_ROUND_TRIPS).max(MIN_WAIT);
         let limit = (round_trip * BUSY_ROUND_TRIPS).clamp(MIN_WAIT, MAX_WAIT);
         let last = self.parent.as_ref().map_or(since, |(_, at)| *at);
         Some((since.max(last) + silence).min(since + limit))
@@ -156,9 +155,9 @@ mod tests {
     fn arriving_messages_postpone_a_graft_up_to_a_limit() {
         let mut tree = Tree::default();
         tree.hold("graft", false, ms(0));
-        tree.received(1, ms(300));
-        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(900)));
-        tree.received(1, ms(900));
+        tree.received(1, ms(100));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(700)));
+        tree.received(1, ms(600));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(MAX_WAIT));
     }
 
