@@ -71,7 +71,7 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     lab.wan.configure(unreachable, firewall=Firewall.SERVERS_ONLY)
     publisher, fleet = await start(lab, hosts)
 
-    first = await publisher.publish(TOPIC, size=300_000)
+    first = await publisher.publish(TOPIC, size=600_000)
     await until_metric(lab, 'broker_swarm_joins_total{by="member"}', len(healthy) // 2)
     meter = lab.wan.meter()
     steady = asyncio.create_task(publisher.publish(TOPIC, count=250, size=4000, rate=30))

@@ -20,7 +20,7 @@ LEAST: Final = 0.05
 SETTLING: Final = 0.25
 FEW: Final = 0.01
 """Seconds while many settle, and what each member adds until then: a heartbeat is everywhere before the next, also
-where it had to be asked for (overlay.rs). A handful of members are each other's neighbours, and ask for nothing."""
+where it had to be asked for (wire/tree.rs). A handful of members are each other's neighbours, and ask for nothing."""
 MEMBER: Final = 0.002
 """Seconds more for each member: on one machine with all of them the first takes that long."""
 

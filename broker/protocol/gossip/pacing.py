@@ -44,7 +44,7 @@ GROWTH: Final = 1.12
 REPORT: Final = 512
 """Events between two words of a member: some 0.1 us of the hub's an event and member, where a stream costs it 1."""
 QUEUE: Final = 0.1
-"""Seconds: less than iroh-gossip waits before it asks for a message (gossip/overlay.rs), or it would ask for
+"""Seconds: less than iroh-gossip waits before it asks for a message (wire/tree.rs), or it would ask for
 what is in a queue."""
 FEW: Final = 4
 """With one in two, members heard a quarter of the messages twice in some floods: they asked for what was in queues."""

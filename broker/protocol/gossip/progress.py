@@ -9,7 +9,7 @@ brought it of each publisher. From that follow:
    `MAX_SILENCE`, plus the time that the checkpoint's bytes take at `MIN_RATE`.
 3. Whether gossip helps. It does not when half of the members are later than streams would be, unless the hub's own
    neighbours are late too, which shows that the hub's uplink is the limit. Nor does it when half of the members fetch
-   most bytes from the hub as repairs. A single member cannot decide either.
+   most bytes from the hub as repairs. One member among several cannot decide either.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ pub enum Outgoing {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Outgoing>,
-    /// Events that were queued and not yet taken by iroh-gossip, and their bytes.
+    /// Events that were queued and not yet broadcast, and their bytes.
     events: usize,
     bytes: usize,
     /// A publish was refused.
@@ -299,7 +299,7 @@ impl Shared {
         self.queued.notified().await;
     }
 
-    /// iroh-gossip has taken that much. True when a publish that was refused may try again.
+    /// That much was broadcast. True when a publish that was refused may try again.
     pub fn taken(&self, events: usize, bytes: usize) -> bool {
         let mut queue = lock(&self.queue);
         queue.events -= events;
