@@ -329,7 +329,7 @@ class Endpoint:
         ``inbox_bytes`` bounds what was received and not drained: beyond it gossip overruns us and LAGGED says so.
         ``keep_bytes`` of the newest signed batches are kept for :meth:`Swarm.batches`. Joining a second id of a topic
         beside the first is allowed (a new generation). ``chunks``: events that fit no batch are sent in chunks; they
-        are always received. ``candidates``: peers of which two are asked to be neighbours, which costs the swarm far
+        are always received. ``candidates``: peers of which up to four become neighbours, which costs the swarm far
         fewer new connections than ``peers`` do. ``hub_fed``: all messages are expected to start at the hub, so the tree
         is kept shallow towards it. RuntimeError without gossip_message_bytes."""
 

@@ -191,16 +191,16 @@ def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> 
         assert at_a.neighbours() == [b.node_id]
 
 
-def test_two_of_the_candidates_become_neighbours() -> None:
-    with peers(6) as (newcomer, *others):
+def test_four_of_the_candidates_become_neighbours() -> None:
+    with peers(7) as (newcomer, *others):
         swarms = {one.node_id: one.endpoint.join(TOPIC, ID, []) for one in others}
         at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=list(swarms))
-        wait_until(lambda: len(at_newcomer.neighbours()) >= 2)
+        wait_until(lambda: len(at_newcomer.neighbours()) >= 4)
         chosen = [one for one in others if one.node_id in at_newcomer.neighbours()]
         assert at_newcomer.publish(EPOCH, 1, [event(newcomer.node_id, 1)])
         for one in chosen:
             assert hear(one, swarms[one.node_id], 1) == {1: event(newcomer.node_id, 1)}
-        assert len(chosen) == newcomer.endpoint.counters()["gossip_connections"] == 2
+        assert len(chosen) == newcomer.endpoint.counters()["gossip_connections"] == 4
 
 
 def test_candidates_that_refuse_are_replaced_by_the_others() -> None:

@@ -36,6 +36,8 @@ class FakeEndpoint:
 
     relay_urls = addrs
 
+    def gossip_direct_only(self, direct_only: bool) -> None: ...
+
     def renew_relays(self) -> None:
         self.renewed += 1
 
