@@ -69,7 +69,7 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     lab.wan.configure(HUB, up_mbit=10)
     lab.wan.configure(slow, down_mbit=0.5)
     lab.wan.configure(unreachable, firewall=Firewall.SERVERS_ONLY)
-    publisher, fleet = await start(lab, hosts)
+    publisher, fleet = await start(lab, hosts, "[topics]\nuplink_bytes = 1250000\n")
 
     first = await publisher.publish(TOPIC, size=600_000)
     await until_metric(lab, 'broker_swarm_joins_total{by="member"}', len(healthy) // 2)

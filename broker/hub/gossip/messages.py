@@ -83,12 +83,16 @@ class SwarmMessages(Part):
                 swarm.step(overlay.NotJoined(session.peer), now)
                 swarms.touched(swarm)
             return
+        asks = said.pin or (want and not generation)
+        if swarm is None and not asks and swarms.has_failed(topic, now):
+            self._dismiss(session, topic)  # the first dismissal is still on its way
+            return
         if swarm is None and (swarm := self._open(session, topic)) is None:
             return
         if not swarms.members.may_join(session.peer, topic):
             self._refuse(session, topic)
             return
-        if (said.pin or (want and not generation)) and not swarm.carrier.pin(session.peer):
+        if asks and not swarm.carrier.pin(session.peer):
             self._no_swarm(session, topic)
             return
         swarm.follow_carrier(now)
@@ -132,6 +136,9 @@ class SwarmMessages(Part):
         """It leaves, if it is in one, and goes on by stream."""
         why = "this topic goes by stream at this hub (topics.carrier, gossip.enabled), or too many have a swarm"
         self._sessions.complain(session.peer, "NO_SWARM", why, topic)
+        self._dismiss(session, topic)
+
+    def _dismiss(self, session: Session, topic: str) -> None:
         self._sessions.send(session.peer, "topic.swarm", {"topic": topic, "id": None, "generation": 0})
 
     def batch(self, session: Session, detail: Any) -> None:

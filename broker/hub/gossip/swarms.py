@@ -249,8 +249,13 @@ class Swarms(Part):
     def may_move(self, channel: Channel, now: float, *, measured: bool = False) -> bool:
         """Whether ``auto`` may try gossip for a topic. Soon after a failure it may only if its streams were just
         ``measured`` to be far slower still."""
-        until, rate = self._failures.get(channel.topic, (now, 0.0))
-        return now >= until or (measured and 2 * self.uplink(now) < rate * len(channel.group))
+        if not self.has_failed(channel.topic, now):
+            return True
+        return measured and 2 * self.uplink(now) < self._failures[channel.topic][1] * len(channel.group)
+
+    def has_failed(self, topic: str, now: float) -> bool:
+        """Whether gossip has not helped a topic within `BACKOFF`."""
+        return topic in self._failures and now < self._failures[topic][0]
 
     def move(self, swarm: TopicSwarm, now: float) -> None:
         """Makes a standby swarm carry its topic, because of the uplink."""

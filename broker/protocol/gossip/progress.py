@@ -44,7 +44,7 @@ MIN_RATE: Final = 25_000.0
 """Bytes a second."""
 LEADERS: Final = 2
 """The first so many members to confirm a checkpoint stand for the hub's neighbours."""
-SLACK: Final = 1.5
+SLACK: Final = 2.5
 """Seconds that gossip may fall further behind streams than it was at the beginning of a burst."""
 STAKE: Final = 0.15
 """The part of what streams would still need that is added to that: the more there is, the more a wrong verdict
