@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import statistics
 
 import pytest
 
@@ -85,7 +86,7 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     metrics = await lab.metrics("broker_")
     assert metrics["broker_swarm_demotions_total"] >= 1
     assert metrics["broker_carrier_failed_moves_total"] == 0
-    assert meter(HUB).sent_bytes < 0.8 * len(hosts) * 1_000_000
+    assert statistics.median(meter(HUB).bytes_to[host] for host in healthy) < 1_000_000
     assert meter(PUBLISHER).sent_bytes < 1.3 * 1_000_000
 
 

@@ -467,6 +467,9 @@ class Overlay:
             member.attempts += 1
             if member.attempts >= ATTEMPTS:
                 return self._suspend(peer, now, slow=False)
+        if member.kind == "spoke" and member.attempts:
+            # Its first candidates may still be answering. More that are as untried would only load the relay.
+            return [self._invitation(peer, self._pools(now)[:2], now)]
         return [self._tell(peer, now)]
 
     def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
