@@ -88,7 +88,6 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
             },
             graft_timeout_1: FIRST_GRAFT,
             graft_timeout_2: NEXT_GRAFT,
-            ..PlumtreeConfig::default()
         },
         max_message_size: message_bytes,
     }
