@@ -114,6 +114,19 @@ async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fas
     assert set((await fleet.carriers(TOPIC)).values()) == {"stream"}
 
 
+async def test_auto_stays_on_a_slow_swarm_when_the_hubs_uplink_is_slower_still(lab):
+    hosts = spoke_hosts(20)
+    lab.wan.configure(HUB, up_mbit=10)
+    lab.wan.configure(hosts, up_mbit=3)
+    publisher, fleet = await start(lab, hosts)
+    await until_metric(lab, "broker_swarm_neighbours")
+    meter = lab.wan.meter()
+    burst = await publisher.publish(TOPIC, count=100, size=20_000)
+    await assert_all_have(fleet, burst.numbers)
+    assert (await lab.metrics("broker_carrier_failed"))["broker_carrier_failed_moves_total"] == 0
+    assert meter(HUB).sent_bytes < len(hosts) * 2_000_000
+
+
 async def test_spokes_do_not_forward_through_a_relay(lab):
     hosts = spoke_hosts(6)
     lab.wan.configure([PUBLISHER, *hosts], firewall=Firewall.SERVERS_ONLY)

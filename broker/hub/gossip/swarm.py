@@ -28,6 +28,7 @@ from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS, Carrier
 from broker.protocol.gossip.heartbeat import Heartbeat
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.pacing import Pacing
+from broker.protocol.gossip.probe import Probe
 from broker.protocol.gossip.progress import WINDOW, Progress
 from broker.protocol.gossip.references import Frame, References, runs
 from broker.protocol.topics.positions import check_seq
@@ -112,6 +113,7 @@ class TopicSwarm(Intake):
         """`left_out` when the last head had been announced."""
         self._heartbeat = Heartbeat()
         self._join_at = 0.0
+        self._probe: Probe | None = None
         self._hold_until = 0.0
         """Nothing is put into the swarm before its members have the new lists."""
         self._over_at: float | None = None
@@ -191,6 +193,7 @@ class TopicSwarm(Intake):
         self._swarms.totals.switches["gossip" if installed else "stream"] += 1
 
     def _stop_forwarding(self) -> None:
+        self._probe = None
         self._forwards.clear()
         self._heads = Heads(self._most_authors)
         self._serve_streams()
@@ -633,7 +636,7 @@ class TopicSwarm(Intake):
     def _check_progress(self, now: float) -> None:
         swarms, progress = self._swarms, self.progress
         lagging = progress.check(now)
-        if self.overlay.mode == "hub" and (rate := progress.too_slow(now)) is not None:
+        if self.overlay.mode == "hub" and (rate := self._failing_rate(now)) is not None:
             swarms.move_back(self, rate, now)
             return
         for peer, slow in lagging:
@@ -648,6 +651,27 @@ class TopicSwarm(Intake):
                 self._serve_streams()
             if sent:
                 self._swarm_first_until = None
+
+    def _failing_rate(self, now: float) -> float | None:
+        """Returns the bytes a second that gossip delivers if streams are known to do better."""
+        swarms = self._swarms
+        if self._probe is None:
+            rate = self.progress.too_slow(now)
+            if rate is None or swarms.knows_uplink(now) or self.progress.mostly_repairs:
+                return rate
+            self._probe = Probe(self.overlay.joined(), rate, now)
+            for peer in self._probe.peers:
+                self.step(overlay.Lagged(peer, slow=False), now)
+            self._serve_streams()
+        probe = self._probe
+        if now < probe.due or not probe.read(swarms.delivered(probe.peers), now):
+            return None
+        self._probe = None
+        if probe.streams_are_faster:
+            return probe.gossip_rate
+        swarms.measured(probe.uplink, now)
+        self.progress.set_uplink(swarms.uplink(now))
+        return None
 
     def _tell_heads(self, heads: list[tuple[Key, int]]) -> None:
         """Announces where sequences end, unless every member is known to have all. Members do not confirm events
@@ -708,6 +732,7 @@ class TopicSwarm(Intake):
         holes = self.sequences.next_due()
         dues = [self.overlay.next_due(), self.repairs.next_due(), self.pacing.next_due(), holes]
         dues += [self.progress.next_due(), self._swarm_first_until if self.channel.swarm_first else None]
+        dues.append(self._probe.due if self._probe and self.overlay.mode == "hub" else None)
         dues.append(self._over_at if holes is None else None)
         if self.handles:
             dues += [self._heartbeat.due, None if self._forwards else self._heads.next_due()]

@@ -62,6 +62,9 @@ DISTANT: Final = 0.01
 ASSUMED_UPLINK: Final = 12_500_000.0
 """Bytes a second (100 Mbit/s) that the hub's uplink is taken to carry to distant subscribers until it is measured or
 configured."""
+LEAST_UPLINK: Final = 125_000.0
+"""Bytes a second. An uplink that seems narrower was cut for a moment."""
+PACKET_BYTES: Final = 1_400
 MEASURED_TIME: Final = 600.0
 """Seconds for which a measurement of the uplink counts."""
 BACKOFF: Final = 300.0
@@ -220,10 +223,18 @@ class Swarms(Part):
 
     def uplink(self, now: float) -> float:
         """Bytes a second that the hub's uplink is taken to carry."""
-        configured = self._budget.uplink_bytes
         if self.is_measured(now):
-            return min(self._measured, configured)
-        return ASSUMED_UPLINK if configured == TopicsConfig().uplink_bytes else configured
+            return min(self._measured, self._budget.uplink_bytes)
+        return self._budget.uplink_bytes if self.knows_uplink(now) else ASSUMED_UPLINK
+
+    def knows_uplink(self, now: float) -> bool:
+        """Whether the uplink was measured or configured, and is not only assumed."""
+        return self.is_measured(now) or self._budget.uplink_bytes != TopicsConfig().uplink_bytes
+
+    def delivered(self, peers: Sequence[int]) -> int:
+        """About how many bytes these connections have carried to their spokes."""
+        stats = filter(None, map(self._transport.stats, peers))
+        return sum(one.bytes_sent - one.lost_packets * PACKET_BYTES for one in stats)
 
     def is_measured(self, now: float) -> bool:
         """Whether streams have filled the uplink of late."""
@@ -231,7 +242,7 @@ class Swarms(Part):
 
     def measured(self, uplink: float, now: float) -> None:
         """Records that streams have filled the uplink at so many bytes a second."""
-        self._measured, self._measured_until = uplink, now + MEASURED_TIME
+        self._measured, self._measured_until = max(uplink, LEAST_UPLINK), now + MEASURED_TIME
 
     def remote_sample(self, channel: Channel) -> tuple[list[int], bool]:
         """Returns a sample of a topic's subscribers that keep up and could gossip, and whether most of it is distant.
@@ -260,7 +271,7 @@ class Swarms(Part):
     def move(self, swarm: TopicSwarm, now: float) -> None:
         """Makes a standby swarm carry its topic, because of the uplink."""
         swarm.progress.uplink = uplink = self.uplink(now)
-        known = "measured" if self.is_measured(now) else "assumed"
+        known = "measured" if self.is_measured(now) else "configured" if self.knows_uplink(now) else "assumed"
         log.info("%s goes by gossip: its streams need more than the %s %.1f Mbit/s", swarm.topic, known, uplink * 8e-6)
         swarm.carrier.narrow(uplink)
         swarm.follow_carrier(now)

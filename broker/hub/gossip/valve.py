@@ -44,8 +44,6 @@ WORTH_FORMING: Final = 1.0
 """Seconds that streams must need for a burst for it to go to a swarm that is ready, and to wait for one that is not."""
 WAIT: Final = 0.3
 """Seconds after a quiet time in which only the first events go by stream, while a swarm is ready to take a burst."""
-LEAST_WIDTH: Final = 125_000.0
-"""Bytes a second. An uplink that seems narrower was cut for a moment."""
 
 
 @dataclass(slots=True)
@@ -157,7 +155,7 @@ class Valve(Part, Intake):
             return UNWATCHED
         line, full = self._look(backlog, now)
         if full:
-            swarms.measured(max(line.rate * len(channel.group), LEAST_WIDTH), now)
+            swarms.measured(line.rate * len(channel.group), now)
         predictable = backlog.distant or swarms.is_measured(now)  # on a local network it is cheap to try the streams
         if ending or not predictable or not swarms.may_move(channel, now, measured=full):
             return line.room if line.rate < QUICK else UNWATCHED

@@ -44,7 +44,7 @@ MIN_RATE: Final = 25_000.0
 """Bytes a second."""
 LEADERS: Final = 2
 """The first so many members to confirm a checkpoint stand for the hub's neighbours."""
-SLACK: Final = 2.5
+SLACK: Final = 1.5
 """Seconds that gossip may fall further behind streams than it was at the beginning of a burst."""
 STAKE: Final = 0.15
 """The part of what streams would still need that is added to that: the more there is, the more a wrong verdict
@@ -142,6 +142,12 @@ class Progress:
         oldest = next((one for one in self._closed if one.leaders_at is None), self._open)
         return 0 if oldest is None else self._bytes - oldest.offset
 
+    @property
+    def mostly_repairs(self) -> bool:
+        """Whether most members have fetched most of the present burst from the hub."""
+        carried = self._bytes - self._busy_offset
+        return 2 * sum(2 * member.repaired > carried for member in self._members.values()) > len(self._members)
+
     def next_due(self) -> float | None:
         """When `check` has something to do."""
         return None if self.idle else self._due
@@ -202,6 +208,13 @@ class Progress:
         if self._open.size >= CHECKPOINT_BYTES and len(self._closed) < MAX_CHECKPOINTS:
             self._close()
 
+    def set_uplink(self, uplink: float) -> None:
+        """Corrects the uplink, and with it when streams would have delivered the present burst."""
+        scale, self.uplink = self.uplink / uplink, uplink
+        for checkpoint in (*self._closed, *filter(None, [self._open])):
+            checkpoint.streams_at = self._busy_since + (checkpoint.streams_at - self._busy_since) * scale
+        self._streams_at = self._busy_since + (self._streams_at - self._busy_since) * scale
+
     # -- time
 
     def check(self, now: float) -> list[Lagging]:
@@ -224,9 +237,7 @@ class Progress:
         expected = self._expected(late)
         at_stake = STAKE * max(self._streams_at - now, 0.0)
         deadline = expected + at_stake + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
-        carried = self._bytes - self._busy_offset
-        repairing = sum(2 * member.repaired > carried for member in self._members.values())
-        if now < deadline and 2 * repairing <= len(self._members):
+        if now < deadline and not self.mostly_repairs:
             return None
         return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
 

@@ -81,6 +81,8 @@ class Swarms(Part):
         self._counts: Counter[str] = Counter()
         self._managed = False
         """Whether the hub, or the last one, has the capability ``gossip/2``."""
+        self._denied: set[str] = set()
+        """Topics whose swarm the program has asked for and the present hub has refused."""
         self._stream_only: set[str] = set()
         """Patterns of topics that the program wants by stream alone."""
 
@@ -143,8 +145,8 @@ class Swarms(Part):
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_SILENCE))
 
     def was_heard(self, topic: str) -> bool:
-        """Whether a swarm of this topic has been heard since it was joined."""
-        return (entry := self._topics.get(topic)) is not None and entry.was_heard
+        """Whether a swarm of this topic has been heard since it was joined, or there is none to wait for."""
+        return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.was_heard)
 
     def by_stream(self, pattern: str) -> None:
         """From now on these topics come by stream alone."""
@@ -203,7 +205,16 @@ class Swarms(Part):
                 raise FrameError(f"hub.peers: {error}", close_code=CloseCode.BAD_MESSAGE) from None
 
     def complained(self, complaint: Complaint) -> None:
-        code, message, topic, _ = complaint
+        code, message, topic, action = complaint
+        if code == "ACCESS_DENIED" and action == "subscribe" and (entry := self._topics.get(topic)) is not None:
+            # A member can read, so a spoke that may only publish does so by stream.
+            if len(self._denied) >= MAX_SWARMS:
+                self._denied.clear()
+            self._denied.add(topic)
+            for waiter in entry.waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+            self._handle(entry, m.NoSwarm())
         if code == "NO_SWARM" and (entry := self._topics.get(topic)) is not None:
             error = TopicError(f"{topic}: the hub will have no swarm for it: {message}", code="NO_SWARM")
             for waiter in entry.waiters:
@@ -215,6 +226,7 @@ class Swarms(Part):
         """After the subscriptions were made: the hub hears where we are, and what it may lack."""
         self._managed = MANAGED_GOSSIP in hub.said.capabilities
         self._require_direct_paths(self._managed)
+        self._denied.clear()
         if not self._topics and self._link.options.gossip and self._link.endpoint is not None:
             # Whom it let in before may be banned by now, and the hub tells of peers with the first swarm.
             self._link.endpoint.admit_peers([], full=True, framed=True)
