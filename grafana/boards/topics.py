@@ -9,7 +9,12 @@ from grafana.panel import Board, Panel
 __all__ = ["TOPICS"]
 
 PUBLISHED = "Each event counts once, at the hub that its publisher is connected to."
-DELIVERED = "What hubs sent, plus what subscribers report as received by gossip alone. Reports take a few seconds."
+DELIVERED = (
+    "Copies that hubs sent, plus events that subscribers report as received by gossip (reports take a few seconds). "
+    "An event counts again if a hub resends it, or streams it to a subscriber that also gets it by gossip; "
+    "broker_subscriber_received_events_total counts it once. The carrier label is the topic's carrier, not the "
+    "subscriber's."
+)
 NO_REPORTS = "no subscriber has reported an event yet"
 GOSSIP_BYTES = 'rate(broker_subscriber_received_bytes_total{topic=~"$topic",carrier="gossip"}[30s])'
 SWARM_BYTES = 'rate(broker_topic_gossip_sent_bytes_total{topic=~"$topic"}[30s])'

@@ -248,6 +248,38 @@ async def test_a_false_report_changes_its_own_receipt_and_no_more_than_the_topic
         assert numbers("delivery_seconds_sum") <= 120
 
 
+async def report_early(pub, peer, events):
+    """Report ``events`` deliveries by gossip while the hub has only the first."""
+    await raw_subscriber(peer)
+    event = await pub.publish(TOPIC, 1)
+    await pub.flush()
+    early = row(pub.node_id, event, counts=(0, 0, events, 0, 0, 0, 0), latency=(5,))
+    peer.say("topic.report", {"clock": 0, "sequences": [early]})
+    await barrier(peer)
+
+
+async def test_events_reported_before_the_hub_has_them_count_when_they_arrive():
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
+        await report_early(pub, peer, 3)
+        assert Numbers(hub)("subscriber_received_events_total") == 1
+        for published, expected in ((1, 2), (5, 3)):
+            for _ in range(published):
+                await pub.publish(TOPIC, 1)
+            await until(lambda expected=expected: Numbers(hub)("subscriber_received_events_total") == expected)
+            assert Numbers(hub)("delivery_seconds_count") == expected
+
+
+async def test_a_false_report_stops_growing_with_the_topic(monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.reports.MAX_EARLY_AGE", 0.0)
+    monkeypatch.setattr("broker.hub.reports.reports.RETRY_INTERVAL", 0.01)
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
+        await report_early(pub, peer, 10**12)
+        await pub.publish(TOPIC, 1)
+        await pub.flush()
+        await asyncio.sleep(0.1)
+        assert Numbers(hub)("subscriber_received_events_total") == 1
+
+
 async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection():
     async with a_hub() as hub, a_peer(hub.ticket) as peer, a_peer(hub.ticket) as other:
         for _ in range(30):

@@ -59,7 +59,11 @@ COMPLAINTS: Final = (
 EVENT_COUNTS: Final = {
     "published": "Events that authors have published.",
     "originated": "Published events whose publisher is connected to this hub. A cluster counts each event once.",
-    "delivered": "Events that the hub sent to subscribers, plus those that subscribers received by gossip alone.",
+    "delivered": (
+        "Copies that the hub sent to subscribers, plus events that subscribers report as received by gossip. An event "
+        "counts again if the hub resends it, or streams it to a subscriber that also gets it by gossip. The carrier "
+        "label is the topic's carrier, not the subscriber's."
+    ),
     "dropped": "Deliveries given up because a subscriber was too slow.",
     "repaired": "Deliveries made from the ring: after a hole, a reconnect or a lag, and of the past.",
     "lost": "Deliveries that can no longer be made: the range left the ring.",

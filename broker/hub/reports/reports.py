@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 from broker.clock import Clock
@@ -15,7 +16,7 @@ from broker.hub.topics.channel import Channel
 from broker.hub.topics.topics import Topics
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
-from broker.protocol.reports.message import Report, SequenceReport
+from broker.protocol.reports.message import Counts, Report, SequenceReport
 from broker.transport import Transport
 
 __all__ = ["MESSAGE_COST", "ROW_RATE", "Reports"]
@@ -26,6 +27,25 @@ MESSAGE_COST: Final = 4
 """Rows that a report counts for in addition to its own."""
 MAX_LATENCY: Final = 60.0
 """Seconds. A longer latency is recorded as this, which bounds what a false sample adds to the histogram's sum."""
+RETRY_INTERVAL: Final = 0.5
+"""Seconds between attempts to credit counts that were reported before the hub had their events."""
+MAX_EARLY_AGE: Final = 60.0
+"""Seconds after a report for which that is attempted, so that a false report does not grow with the topic forever."""
+MAX_EARLY: Final = 8_192
+"""Pairs of NodeId and topic with such counts. Those of further pairs wait for the subscriber's next report."""
+
+
+@dataclass(slots=True)
+class _Claim:
+    """What is needed to credit a subscriber's counts for one topic, also after it has disconnected."""
+
+    session: Session
+    connections: int
+    latency: list[float]
+    """Samples in seconds, corrected for clock offsets."""
+    expires_at: float
+    checked_events: int = 0
+    """The total of the topic's label at the last attempt."""
 
 
 class Reports(Part):
@@ -44,10 +64,21 @@ class Reports(Part):
         self._metrics, self._clock = metrics, clock
         self._buckets: dict[int, Bucket] = {}
         self._allowances, self._offsets = Allowances(), ClockOffsets()
+        self._early: dict[tuple[str, str], _Claim] = {}
+        """By NodeId and topic: claims that exceed what the hub has. Gossip can reach a subscriber first."""
+        self._retry_at = 0.0
         self.controls = {Report.TYPE: self.on_report}
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:
         self._buckets.pop(session.peer, None)
+
+    def settle(self, now: float) -> float | None:
+        return self._retry_at if self._early else None
+
+    def tick(self, now: float) -> None:
+        self._retry_at = now + RETRY_INTERVAL
+        for key in list(self._early):
+            self._retry(key, now)
 
     def on_report(self, session: Session, detail: Any) -> None:
         now = self._clock.monotonic()
@@ -67,28 +98,52 @@ class Reports(Part):
             self._receipts.record(session, row, now)
             # Only a topic that the hub knows has a label: a report must not use labels up.
             if any(row.counts) and (channel := self._topics.channels.get(row.topic)) is not None:
-                self._count(session, channel, row)
+                self._count(session, channel, row, now)
 
-    def _count(self, session: Session, channel: Channel, row: SequenceReport) -> None:
-        totals = self._metrics.topic_totals(channel.topic)
+    def _count(self, session: Session, channel: Channel, row: SequenceReport, now: float) -> None:
+        key = session.node_id, channel.topic
+        if key in self._early:
+            self._retry(key, now)  # first, so that earlier events are recorded with their own latency
+        skew = self._offsets.get(session.node_id) - self._offsets.get(row.author)
+        latency = [min(max(ms / 1000 - skew, 0.0), MAX_LATENCY) for ms in row.latency]
+        claim = _Claim(session, len(self._sessions.by_node[session.node_id]), latency, now + MAX_EARLY_AGE)
+        earlier = self._early.pop(key, None)
+        if self._credit(claim, channel, row.counts) and len(self._early) < MAX_EARLY:
+            if earlier is not None and not latency:
+                claim.latency = earlier.latency
+            self._early[key] = claim
+
+    def _retry(self, key: tuple[str, str], now: float) -> None:
+        """Credit an early claim with the events that the hub has received since the last attempt."""
+        claim, channel = self._early[key], self._topics.channels.get(key[1])
+        if channel is None or now >= claim.expires_at:
+            del self._early[key]
+            return
+        grown = self._metrics.topic_totals(channel.topic).events != claim.checked_events
+        if grown and not self._credit(claim, channel, Counts()):
+            del self._early[key]
+
+    def _credit(self, claim: _Claim, channel: Channel, reported: Counts) -> bool:
+        """Add to the metrics as much as the topic has carried, and return whether an excess remains."""
+        session, totals = claim.session, self._metrics.topic_totals(channel.topic)
+        claim.checked_events = totals.events
         # A durable topic also has events from before this process, of unknown size.
         stored = max(0, channel.ring.next_index - channel.published - len(channel.pending))
-        connections = len(self._sessions.by_node[session.node_id])
         counts = self._allowances.credit(
             session.node_id,
             totals.label,
-            row.counts,
-            events=(totals.events + stored) * connections,
-            size=(totals.bytes + stored * self._sessions.max_frame_bytes) * connections,
+            reported,
+            events=(totals.events + stored) * claim.connections,
+            size=(totals.bytes + stored * self._sessions.max_frame_bytes) * claim.connections,
         )
         totals.add(counts)
         session.reported_dropped += counts.dropped
         session.reported_lost += counts.lost
         if counts.gossip_events:
             self._metrics.topic(channel.topic, "gossip").delivered += counts.gossip_events
-            channel.gossip_bytes += counts.gossip_bytes
-        if row.latency:
-            skew = self._offsets.get(session.node_id) - self._offsets.get(row.author)
-            each, extra = divmod(counts.stream_events + counts.gossip_events, len(row.latency))
-            for index, ms in enumerate(row.latency):
-                totals.latency.add_many(min(max(ms / 1000 - skew, 0.0), MAX_LATENCY), each + (index < extra))
+        channel.gossip_bytes += counts.gossip_bytes
+        if claim.latency:
+            each, extra = divmod(counts.stream_events + counts.gossip_events, len(claim.latency))
+            for index, seconds in enumerate(claim.latency):
+                totals.latency.add_many(seconds, each + (index < extra))
+        return self._allowances.has_excess(session.node_id, totals.label)

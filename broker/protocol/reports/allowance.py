@@ -25,10 +25,15 @@ class Allowances:
     def __len__(self) -> int:
         return len(self._accounts)
 
+    def has_excess(self, node_id: str, label: str) -> bool:
+        """Return whether the subscriber has claimed more than it has been credited with."""
+        claimed, credited = self._accounts.get((node_id, label), (_ZERO, _ZERO))
+        return claimed != credited
+
     def credit(self, node_id: str, label: str, counts: Counts, *, events: int, size: int) -> Counts:
         """Return the part of ``counts`` that fits the topic's totals of ``events`` and ``size`` bytes.
 
-        The rest is carried over to the next report, because gossip can reach a subscriber before it reaches the hub.
+        The rest is carried over to the next call, because gossip can reach a subscriber before it reaches the hub.
         """
         claimed, before = self._accounts.pop((node_id, label), (_ZERO, _ZERO))
         claimed = tuple(map(int.__add__, claimed, counts))
