@@ -467,3 +467,22 @@ async def test_a_large_event_overtakes_nothing_when_its_author_has_missed_the_en
         async with late.subscribe(TOPIC, since="start") as events:
             assert await events.settle(PATIENCE) == "complete"
             assert await anext(events.details()) == ["first", *values]
+
+
+async def test_a_spoke_that_may_only_publish_uses_its_stream_when_it_asks_for_gossip() -> None:
+    key = ext.generate_secret()
+    access = {
+        "scopes": {"writer": {"publish": [TOPIC]}, "reader": {"subscribe": [TOPIC]}},
+        "nodes": {ext.node_id(key): ["writer"]},
+        "default": ["reader"],
+    }
+    async with (
+        a_hub(access=access) as hub,
+        spokes(hub.ticket, "reader") as (reader,),
+        reading(reader) as events,
+        connect(hub.ticket, secret=key) as writer,
+    ):
+        for number in range(3):
+            await writer.publish(TOPIC, number, carrier="gossip", timeout=PATIENCE)
+        await events.has(range(3))
+        assert writer.carrier(TOPIC) == "stream"
