@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks import fleet_plot
 from broker.clock import SystemClock
 from broker.config import HubConfig
 from broker.hub.metrics.metrics import HubMetrics
@@ -64,7 +65,8 @@ def test_readers_without_grafana_see_a_picture(board: Board) -> None:
 
 
 def test_no_picture_is_left_over() -> None:
-    assert {path.stem for path in PICTURES.iterdir()} == {board.uid for board in BOARDS} | set(CONSOLE)
+    drawn = {board.uid for board in BOARDS} | set(CONSOLE) | {fleet_plot.PICTURE.stem}
+    assert {path.stem for path in PICTURES.iterdir()} == drawn
 
 
 @by_uid
