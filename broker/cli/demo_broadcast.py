@@ -35,7 +35,7 @@ class Broadcast(NamedTuple):
     received: int
     confirmed_ms: float
     gossip_bytes: int
-    """What subscribers received by gossip alone, which the hub would otherwise have sent."""
+    """The bytes that subscribers received by gossip alone, which the hub would otherwise have sent."""
     hub_bytes: int
     """All gossip messages that the hub sent, including forwarding and the swarm's upkeep."""
 

@@ -48,7 +48,7 @@ WAIT: Final = 0.3
 
 @dataclass(slots=True)
 class _Backlog:
-    """What waits of one topic: by publisher, the peer, epoch, seq and frame of each event.
+    """One topic's waiting events, queued by publisher as (peer, epoch, seq, frame).
 
     It waits for the streams, or from ``gathering_since`` on for subscribers to join the swarm; either ``until`` a time.
     ``probes`` are the connections that are watched, and ``distant`` is whether a wide-area network leads to them."""

@@ -34,7 +34,7 @@ class TopicTotals:
     def __init__(self, label: str) -> None:
         self.label = label
         self.events = self.bytes = 0
-        """What was published."""
+        """The number of events published, and their bytes."""
         self.swarm_bytes = 0
         self.reported = Counts()
         self.latency = TracedHistogram(LATENCY_BUCKETS)

@@ -68,7 +68,7 @@ ASK_EVERY: Final = 2.0
 LAG_EVERY: Final = 0.2
 """Seconds between words that it was overrun: one wave counts as one (protocol/gossip/pacing.py)."""
 JOINS: Final = 2
-"""Of the spokes that a hub names, those that a further attempt joins by way of: each join moves five neighbours."""
+"""The number of the hub's contacts that a spoke uses when it retries a join. Each join moves five neighbours."""
 REMEMBERED: Final = 32
 """Peers to join by way of while the hub is away."""
 
@@ -282,7 +282,7 @@ class Membership:
         self.wanted = False
         """A program asked for a swarm."""
         self.mode: Mode | None = None
-        """What the hub last said that the swarm carries."""
+        """The swarm's mode, as the hub last announced it."""
         self._reserve: Told | None = None
 
     # -- what is known

@@ -77,7 +77,8 @@ ATTEMPT: Final = 3.0
 FEW: Final = 10
 """A swarm is ready when it has so many times as many members as are still joining."""
 BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
-"""Seconds in reserve. A slow member begins with the second. One that has stayed for the last begins anew."""
+"""Seconds that a spoke waits on its stream before each attempt to rejoin. A slow member starts at the second value.
+A spoke that has been a member for as long as the last value starts again at the first."""
 KNEW: Final = 20_000
 """NodeIds remembered as knowing this generation's id. Beyond it everybody counts as knowing it."""
 
