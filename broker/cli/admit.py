@@ -15,15 +15,8 @@ import typer
 
 from broker.cli.options import (
     Common,
-    ConnectTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
+    client_command,
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run
@@ -38,6 +31,7 @@ NodeIdArgument = Annotated[
 ]
 
 
+@client_command
 def invite(
     ticket: TicketArgument,
     scopes: Annotated[
@@ -52,26 +46,10 @@ def invite(
         str | None,
         typer.Option("--web", metavar="URL", help="Prints a link to the hub at this https:// URL.", show_default=False),
     ] = None,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Prints a ticket that admits one NodeId, once: the first that connects with it."""
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
         page = None if web is None else HubUrl.read(web)
@@ -101,28 +79,13 @@ async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[
 def _change_of(verb: str, text: str) -> Callable[..., int]:
     """The command that changes what one NodeId may: they differ in the word alone."""
 
+    @client_command
     def command(
         ticket: TicketArgument,
         node_id: NodeIdArgument,
-        json: Json = False,
-        key: KeyFile = None,
-        connect_timeout: ConnectTimeout = 10.0,
-        relay: RelaysOption = None,
-        relay_ca: RelayCaOption = None,
-        no_gossip: NoGossip = False,
-        log_level: LogLevelOption = None,
-        log_format: LogFormatOption = None,
+        *,
+        common: Common,
     ) -> int:
-        common = Common.start(
-            json,
-            log_level,
-            log_format,
-            key=key,
-            connect_timeout=connect_timeout,
-            relay=relay,
-            relay_ca=relay_ca,
-            no_gossip=no_gossip,
-        )
         return run(_change(common, ticket, verb, _checked(node_id)))
 
     command.__name__, command.__doc__ = verb, text

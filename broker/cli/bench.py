@@ -73,7 +73,14 @@ def bench(
         raise UsageError(
             "bench counts to the last event, and nobody acknowledges a datagram; auto, stream and gossip go"
         )
-    common = Common.start(json, log_level, log_format, connect_timeout=connect_timeout, relay=relay, relay_ca=relay_ca)
+    common = Common.start(
+        json=json,
+        connect_timeout=connect_timeout,
+        relay=relay,
+        relay_ca=relay_ca,
+        log_level=log_level,
+        log_format=log_format,
+    )
     load = _Load(read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes, direct)
     return run(load.run(common))
 

@@ -10,16 +10,9 @@ import typer
 
 from broker.cli.options import (
     Common,
-    ConnectTimeout,
     DrainTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
+    client_command,
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run, stop_signal, wait_for_either
@@ -38,6 +31,7 @@ SAYS = {
 }
 
 
+@client_command
 def bridge(
     ticket: TicketArgument,
     url: Annotated[
@@ -58,15 +52,9 @@ def bridge(
     name: Annotated[
         str, typer.Option("--name", metavar="NAME", help="Of the bridges of one name one works; the others stand by.")
     ] = "bridge",
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
     drain_timeout: DrainTimeout = 10.0,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Carries events between the hub and Redis until it is stopped. Started again, it goes on where it was."""
     outs, ins = outward or [], inward or []
@@ -77,16 +65,6 @@ def bridge(
     for pattern in (*outs, *ins):
         check_pattern(pattern)
     server = Server(url)
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
 
     async def main() -> int:
         writer = LineWriter()

@@ -13,15 +13,8 @@ from rich.text import Text
 
 from broker.cli.options import (
     Common,
-    ConnectTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
+    client_command,
     read_json,
 )
 from broker.cli.output import LineWriter, table
@@ -38,6 +31,7 @@ ROLL_CALL_TIMEOUT = 1.0
 CALL_TIMEOUT = 30.0
 
 
+@client_command
 def call(
     ticket: TicketArgument,
     operation: Annotated[str, typer.Argument(metavar="OPERATION", show_default=False)],
@@ -58,28 +52,12 @@ def call(
         bool, typer.Option("--all", help="Asks every spoke that offers it; ends with who is missing.")
     ] = False,
     stream: Annotated[bool, typer.Option("--stream", help="Prints each item of a subscription as it comes.")] = False,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Calls an operation and prints its output, one JSON a line."""
     if all and stream:
         raise UsageError("--all and --stream are two different questions; choose one")
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
     value = read_json(input, "INPUT")
     if all:
         return run(_roll_call(common, ticket, operation, value, timeout or ROLL_CALL_TIMEOUT))

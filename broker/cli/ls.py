@@ -10,15 +10,8 @@ import typer
 
 from broker.cli.options import (
     Common,
-    ConnectTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
+    client_command,
 )
 from broker.cli.output import LineWriter, table
 from broker.cli.running import run
@@ -76,6 +69,7 @@ WHOLE: Columns = {"NodeId": lambda row: row["node_id"]}
 """For who is no terminal."""
 
 
+@client_command
 def ls(
     ticket: TicketArgument,
     kind: Annotated[
@@ -84,26 +78,10 @@ def ls(
             metavar="[spokes|operations|topics|names]", help="The first three if not given.", show_default=False
         ),
     ] = None,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Lists the spokes, operations, topics or names of a hub as they are now."""
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 
 

@@ -11,15 +11,8 @@ import typer
 
 from broker.cli.options import (
     Common,
-    ConnectTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
+    client_command,
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run
@@ -36,6 +29,7 @@ TOLD = {
 }
 
 
+@client_command
 def name(
     ticket: TicketArgument,
     which: Annotated[str, typer.Argument(metavar="NAME", help="`broker ls TICKET names`.", show_default=False)],
@@ -44,29 +38,13 @@ def name(
     ] = None,
     forget: Annotated[bool, typer.Option("--forget", help="The hub forgets it.")] = False,
     retry_dead: Annotated[bool, typer.Option("--retry-dead", help="It gets its dead letters again.")] = False,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Changes a subscription's name. To be rewound or forgotten it must have no members."""
     if (rewind is not None) + forget + retry_dead != 1:
         raise UsageError("give one of --rewind WHEN, --forget and --retry-dead; `broker ls TICKET names` only looks")
     what, how = ("forget" if forget else "retryDead", True) if rewind is None else ("rewind", _when(rewind))
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
     return run(_change(common, ticket, which, what, how))
 
 

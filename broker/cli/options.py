@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import sys
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +39,7 @@ __all__ = [
     "RelaysOption",
     "SpokeName",
     "TicketArgument",
-    "check_gossip",
+    "client_command",
     "kept",
     "read_json",
     "relay_urls",
@@ -120,7 +123,6 @@ class Common:
 
     json: bool
     key: Path | None = None
-    name: str | None = None
     connect_timeout: float = 10.0
     relays: tuple[str, ...] = ()
     relay_ca: Path | None = None
@@ -128,23 +130,21 @@ class Common:
 
     @staticmethod
     def start(
-        json: bool,
-        level: LogLevel | None,
-        format: LogFormat | None,
         *,
-        key: Path | None = None,
-        name: str | None = None,
-        connect_timeout: float = 10.0,
-        relay: list[str] | None = None,
-        relay_ca: Path | None = None,
-        no_gossip: bool = False,
+        json: Json = False,
+        key: KeyFile = None,
+        connect_timeout: ConnectTimeout = 10.0,
+        relay: RelaysOption = None,
+        relay_ca: RelayCaOption = None,
+        no_gossip: NoGossip = False,
+        log_level: LogLevelOption = None,
+        log_format: LogFormatOption = None,
     ) -> Common:
-        """From the options, with logging begun."""
-        start_logging(level or "warning", format or "text")
+        """Start logging and collect the options. These parameters are the flags of every `client_command`."""
+        start_logging(log_level or "warning", log_format or "text")
         return Common(
             json=json,
             key=key,
-            name=name,
             connect_timeout=connect_timeout,
             relays=relay_urls(relay),
             relay_ca=relay_ca,
@@ -155,7 +155,7 @@ class Common:
     def secret(self) -> bytes | None:
         return keys.load(self.key) if self.key is not None else None
 
-    def connect(self, ticket: str, default_name: str) -> AbstractAsyncContextManager[Spoke]:
+    def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
         """A session with the ticket's hub."""
         from broker import connect
         from broker.spoke.options import SpokeOptions
@@ -163,7 +163,7 @@ class Common:
         log.info("connecting")
         return connect(
             kept(ticket, self.key),
-            name=self.name or default_name,
+            name=name,
             secret=self.secret,
             timeout=self.connect_timeout,
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip),
@@ -173,11 +173,26 @@ class Common:
         """Whether output is for programs: asked for, or no terminal to look at."""
         return self.json or not writer.terminal
 
+    def check_carrier(self, carrier: Carrier) -> None:
+        """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip``."""
+        if carrier == "gossip" and not self.gossip:
+            raise UsageError("--no-gossip and --carrier gossip exclude each other")
 
-def check_gossip(carrier: Carrier, no_gossip: bool) -> None:
-    """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip``."""
-    if no_gossip and carrier == "gossip":
-        raise UsageError("--no-gossip and --carrier gossip exclude each other")
+
+def client_command(command: Callable[..., int]) -> Callable[..., int]:
+    """Give a command the flags of `Common.start`, which it receives together as its argument ``common``."""
+    shared = inspect.signature(Common.start, eval_str=True).parameters
+    own = [one for one in inspect.signature(command, eval_str=True).parameters.values() if one.name != "common"]
+
+    @functools.wraps(command)
+    def with_flags(**arguments: Any) -> int:
+        common = Common.start(**{name: arguments.pop(name) for name in shared})
+        return command(common=common, **arguments)
+
+    # Typer reads a command's flags from these two.
+    signature = vars(with_flags)["__signature__"] = inspect.Signature([*own, *shared.values()])
+    with_flags.__annotations__ = {name: one.annotation for name, one in signature.parameters.items()}
+    return with_flags
 
 
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:

@@ -14,17 +14,9 @@ from broker.cli.options import (
     Carrier,
     CarrierOption,
     Common,
-    ConnectTimeout,
     DrainTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
-    check_gossip,
+    client_command,
     read_json,
 )
 from broker.cli.output import LineWriter
@@ -42,6 +34,7 @@ DATAGRAMS_A_TURN = 64
 """Sent before the network has its turn: far below what QUIC holds of them."""
 
 
+@client_command
 def pub(
     ticket: TicketArgument,
     topic: Annotated[str, typer.Argument(metavar="TOPIC", show_default=False)],
@@ -81,15 +74,9 @@ def pub(
         float | None,
         typer.Option(metavar="S", min=0.0, help="With --receipts: ignore subscribers offline for S seconds or longer."),
     ] = None,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
     drain_timeout: DrainTimeout = 10.0,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Publishes one event, or one for each line of a file, and ends when the hub has acknowledged all of them. With
     --carrier datagram each is sent once, and nobody acknowledges it."""
@@ -99,25 +86,15 @@ def pub(
         raise UsageError("--receipts does not work with --carrier datagram: datagrams are not reported")
     if receipts is None and max_offline is not None:
         raise UsageError("--max-offline needs --receipts")
-    check_gossip(carrier, no_gossip)
+    common.check_carrier(carrier)
     try:
         options = event_options(event_key, ttl, carrier)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
     if data is None and file is None and is_fed():
         file = "-"
     if file is not None:
-        events = json_lines(file, Progress.on_terminal(file, quiet=json))
+        events = json_lines(file, Progress.on_terminal(file, quiet=common.json))
     else:
         events = _one(read_json(data, "DATA"))
     publishing = _Publishing(topic, carrier, rate, timeout, options)

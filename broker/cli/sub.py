@@ -18,16 +18,8 @@ from broker.cli.member import work
 from broker.cli.options import (
     CarrierOption,
     Common,
-    ConnectTimeout,
-    Json,
-    KeyFile,
-    LogFormatOption,
-    LogLevelOption,
-    NoGossip,
-    RelayCaOption,
-    RelaysOption,
     TicketArgument,
-    check_gossip,
+    client_command,
 )
 from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal
@@ -51,6 +43,7 @@ LOOK_INTERVAL = 0.25
 """Seconds between looks at what is lost while nothing comes: that an event is lost is no event."""
 
 
+@client_command
 def sub(
     ticket: TicketArgument,
     topics: Annotated[
@@ -106,14 +99,8 @@ def sub(
         ),
     ] = None,
     at_once: Annotated[int, typer.Option("--at-once", metavar="N", min=1, max=1_000, help="Commands at a time.")] = 1,
-    json: Json = False,
-    key: KeyFile = None,
-    connect_timeout: ConnectTimeout = 10.0,
-    relay: RelaysOption = None,
-    relay_ca: RelayCaOption = None,
-    no_gossip: NoGossip = False,
-    log_level: LogLevelOption = None,
-    log_format: LogFormatOption = None,
+    *,
+    common: Common,
 ) -> int:
     """Prints events, one a line, until the count or the time is reached. With --check, status 1 if any were lost.
     Datagrams come too, without a number; --carrier datagram prints them alone."""
@@ -121,7 +108,7 @@ def sub(
         raise UsageError(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
-    check_gossip(carrier, no_gossip)
+    common.check_carrier(carrier)
     start = _since(since)
     if name is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec are for a subscription with a --name")
@@ -130,16 +117,6 @@ def sub(
     if name is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
         raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
     command = None if exec is None else Command.of(str(name), exec, "--exec")
-    common = Common.start(
-        json,
-        log_level,
-        log_format,
-        key=key,
-        connect_timeout=connect_timeout,
-        relay=relay,
-        relay_ca=relay_ca,
-        no_gossip=no_gossip,
-    )
 
     async def main() -> int:
         async with (
