@@ -272,12 +272,19 @@ async def test_events_reported_before_the_hub_has_them_count_when_they_arrive():
 async def test_a_false_report_stops_growing_with_the_topic(monkeypatch):
     monkeypatch.setattr("broker.hub.reports.reports.MAX_EARLY_AGE", 0.0)
     monkeypatch.setattr("broker.hub.reports.reports.RETRY_INTERVAL", 0.01)
-    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
-        await report_early(pub, peer, 10**12)
-        await pub.publish(TOPIC, 1)
-        await pub.flush()
-        await asyncio.sleep(0.1)
-        assert Numbers(hub)("subscriber_received_events_total") == 1
+    async with (
+        a_hub() as hub,
+        spokes(hub.ticket, "pub") as (pub,),
+        a_peer(hub.ticket) as false,
+        a_peer(hub.ticket) as true,
+    ):
+        await report_early(pub, false, 10**12)
+        monkeypatch.setattr("broker.hub.reports.reports.MAX_EARLY_AGE", 60.0)
+        await report_early(pub, true, 6)  # its growth shows that the hub has looked at early reports again
+        for _ in range(4):
+            await pub.publish(TOPIC, 1)
+        await until(lambda: Numbers(hub)("subscriber_received_events_total") >= 1 + 6)
+        assert Numbers(hub)("subscriber_received_events_total") == 1 + 6
 
 
 async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection():
