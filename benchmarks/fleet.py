@@ -33,6 +33,8 @@ IDLE_SECONDS = 8.0
 LINGER_SECONDS = 1.0
 """After each burst, so that late duplicates are counted."""
 MIN_DEADLINE_SECONDS = 100
+PROCESS_SUBSCRIBERS = 100
+"""Subscribers in one process. A process uses one core, and more of them would measure that instead of the network."""
 NATS_PORT = 4222
 SYSTEMS = ("ours", "stream", "nats")
 ERRORS = ("missing", "doubled", "faults")
@@ -130,33 +132,39 @@ async def _run(case: Case, row: Row, parent: Path, seed: int) -> list[Figure]:
             lab.wan.configure(HUB, up_mbit=HUB_UP_MBIT)
             lab.wan.configure(hosts, up_mbit=SUBSCRIBER_UP_MBIT, down_mbit=SUBSCRIBER_DOWN_MBIT)
             lab.wan.configure(hosts[: round(row.firewalled * len(hosts))], firewall=Firewall.SERVERS_ONLY)
-            publisher, fleet = await _start_system(lab, case.system, deadline)
+            processes = math.ceil(len(hosts) / PROCESS_SUBSCRIBERS)
+            publisher, *fleets = await _start_system(lab, case.system, 1 + processes, deadline)
             await publisher.connect([PUBLISHER])
-            await fleet.connect(hosts, TOPIC)
+            for index, fleet in enumerate(fleets):
+                await fleet.connect(hosts[index::processes], TOPIC)
             await publisher.publish(TOPIC)
-            if not await fleet.wait(1):
+            if not all([await fleet.wait(1) for fleet in fleets]):
                 raise FleetError(f"the warm-up event did not reach every subscriber in {case}")
-            await fleet.report()
-            bursts = [await _burst(lab, publisher, fleet, row, deadline)]
+            await _reports(fleets)
+            bursts = [await _burst(lab, publisher, fleets, row, deadline)]
             if case.system == "ours" and not bursts[0]["missing"]:
-                bursts.append(await _burst(lab, publisher, fleet, row, deadline))
+                bursts.append(await _burst(lab, publisher, fleets, row, deadline))
             return bursts
 
 
-async def _start_system(lab: Deployment, system: str, deadline: int) -> tuple[Fleet, Fleet]:
-    """Start the server, and return the publisher's process and the subscribers'."""
+async def _reports(fleets: Sequence[Fleet]) -> list[Report]:
+    return [report for fleet in fleets for report in (await fleet.report()).values()]
+
+
+async def _start_system(lab: Deployment, system: str, processes: int, deadline: int) -> list[Fleet]:
+    """Start the server, and return so many processes for its clients."""
     if system != "nats":
         await lab.start_hub("--data", "data", config='[topics]\ncarrier = "stream"\n' if system == "stream" else "")
-        return await lab.start_fleet(), await lab.start_fleet()
+        return [await lab.start_fleet() for _ in range(processes)]
     listen = f"{address(HUB)}:{NATS_PORT}"
     # With its default write deadline of 10 s, the server would disconnect subscribers that wait for the uplink.
     (lab.directory / "nats.conf").write_text(f'listen: "{listen}"\nwrite_deadline: "{deadline}s"\n')
     await lab.start_server(["nats-server", "--config", "nats.conf"], HUB, NATS_PORT, log="nats")
     command, server = (sys.executable, "-m", "benchmarks.fleet_nats"), f"nats://{listen}"
-    return await lab.start_fleet(command=command, server=server), await lab.start_fleet(command=command, server=server)
+    return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
-async def _burst(lab: Deployment, publisher: Fleet, fleet: Fleet, row: Row, deadline: int) -> Figure:
+async def _burst(lab: Deployment, publisher: Fleet, fleets: Sequence[Fleet], row: Row, deadline: int) -> Figure:
     await asyncio.sleep(IDLE_SECONDS)
     meter, overruns, cpu_before = lab.wan.meter(), lab.wan.overruns(), psutil.cpu_times()
     burst = await publisher.publish(TOPIC, count=row.events, size=row.size, flush=False)
@@ -166,12 +174,13 @@ async def _burst(lab: Deployment, publisher: Fleet, fleet: Fleet, row: Row, dead
             await publisher.flush(deadline)
 
     flushing = asyncio.create_task(flush())
-    complete = await fleet.wait(row.events, timeout=burst.started_at + deadline - time.monotonic())
+    until = burst.started_at + deadline
+    complete = all([await fleet.wait(row.events, timeout=until - time.monotonic()) for fleet in fleets])
     flushing.cancel()
     hub_bytes, cpu_after = meter(HUB).sent_bytes, psutil.cpu_times()
     if complete:
         await asyncio.sleep(LINGER_SECONDS)
-    reports = list((await fleet.report()).values())
+    reports = await _reports(fleets)
     errors = count_errors(reports, burst.numbers)
     last = max((one.received_at for report in reports for one in report.deliveries), default=math.inf)
     return {
