@@ -41,6 +41,15 @@ def test_it_moves_back_after_ten_cheap_seconds_on_end() -> None:
     assert not one.gossip
 
 
+def test_the_quiet_time_begins_again_after_a_burst() -> None:
+    one = Carrier("auto", BUDGET)
+    one.look(load(10, size=200_000), 0.0)
+    assert not one.look(load(10), 1.0)
+    one.note_busy()
+    assert not one.look(load(10), 1.0 + QUIET)
+    assert one.look(load(10), 1.0 + 2 * QUIET)
+
+
 def test_what_the_config_settles_is_settled() -> None:
     stream, gossip = Carrier("stream", BUDGET), Carrier("gossip", BUDGET)
     for second in range(60):

@@ -84,6 +84,14 @@ def test_all_are_cut_off_when_none_confirms_in_the_time_that_the_bytes_may_take(
     assert progress.check(limit + REPORT_DELAY) == [Lagging(peer, slow=False) for peer in PEERS]
 
 
+def test_nobody_is_cut_off_while_a_checkpoint_still_spreads() -> None:
+    progress, limit = swarm(1), MAX_SILENCE + CHECKPOINT_BYTES / MIN_RATE
+    for peer in PEERS[:3]:
+        assert progress.check((peer + 1) * limit - 1) == []
+        report(progress, [peer], 1, (peer + 1) * limit - 1)
+    assert progress.check(4 * limit) == [Lagging(peer, slow=False) for peer in PEERS[3:]]
+
+
 def verdict(progress: Progress, leaders: Iterable[int], seconds_each: float, events: int = 30) -> float | None:
     """The ``leaders`` confirm everything at once, and the other members one event every ``seconds_each``."""
     report(progress, leaders, events, 0.1)

@@ -660,6 +660,7 @@ class TopicSwarm(Intake):
             if rate is None or swarms.knows_uplink(now) or self.progress.mostly_repairs:
                 return rate
             self._probe = Probe(self.overlay.joined(), rate, now)
+            log.info("%s: gossip is slow; measuring streams with %d members", self.topic, len(self._probe.peers))
             for peer in self._probe.peers:
                 self.step(overlay.Lagged(peer, slow=False), now)
             self._serve_streams()

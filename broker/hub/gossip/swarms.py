@@ -33,6 +33,7 @@ from broker.hub.topics.channel import Channel
 from broker.hub.topics.topics import Topics
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.carrier import LEAST_SUBSCRIBERS, Budget, Carrier, Choice, Load, weigh
+from broker.protocol.gossip.failures import Failures
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import Ack, Head
 from broker.protocol.registration import GossipPlace
@@ -67,8 +68,6 @@ LEAST_UPLINK: Final = 125_000.0
 PACKET_BYTES: Final = 1_400
 MEASURED_TIME: Final = 600.0
 """Seconds for which a measurement of the uplink counts."""
-BACKOFF: Final = 300.0
-"""Seconds for which a topic stays on streams after gossip has not helped."""
 LOOK: Final = 1.0
 """Seconds between looks at what topics cost."""
 SOONEST: Final = 0.005
@@ -119,9 +118,7 @@ class Swarms(Part):
         """What topics had published at the last look."""
         self._given_up: dict[str, None] = {}
         """Topics that no swarm can carry."""
-        self._failures: dict[str, tuple[float, float]] = {}
-        """Topics that gossip has not helped: until when they stay on streams, and the bytes a second that it
-        achieved."""
+        self._failures = Failures()
         self._transport = transport
         self._measured, self._measured_until = 0.0, -math.inf
         self._looked_at = self._clock.monotonic()
@@ -260,13 +257,12 @@ class Swarms(Part):
     def may_move(self, channel: Channel, now: float, *, measured: bool = False) -> bool:
         """Whether ``auto`` may try gossip for a topic. Soon after a failure it may only if its streams were just
         ``measured`` to be far slower still."""
-        if not self.has_failed(channel.topic, now):
-            return True
-        return measured and 2 * self.uplink(now) < self._failures[channel.topic][1] * len(channel.group)
+        rate = self._failures.rate(channel.topic, now)
+        return rate is None or (measured and 2 * self.uplink(now) < rate * len(channel.group))
 
     def has_failed(self, topic: str, now: float) -> bool:
-        """Whether gossip has not helped a topic within `BACKOFF`."""
-        return topic in self._failures and now < self._failures[topic][0]
+        """Whether a topic stays on streams because gossip has not helped it."""
+        return self._failures.rate(topic, now) is not None
 
     def move(self, swarm: TopicSwarm, now: float) -> None:
         """Makes a standby swarm carry its topic, because of the uplink."""
@@ -278,13 +274,12 @@ class Swarms(Part):
 
     def move_back(self, swarm: TopicSwarm, rate: float, now: float) -> None:
         """Ends a swarm that is no better than streams. It delivered ``rate`` bytes a second to most members."""
+        backoff = self._failures.add(swarm.topic, rate, now)
         log.warning(
             "%s goes back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
-            *(swarm.topic, BACKOFF, rate * 8e-6),
+            *(swarm.topic, backoff, rate * 8e-6),
         )
         self.totals.failed_moves += 1
-        self._failures = {topic: one for topic, one in self._failures.items() if one[0] > now}
-        self._failures[swarm.topic] = now + BACKOFF, rate
         swarm.carrier.move_back()
         swarm.end(now)
 
@@ -349,10 +344,11 @@ class Swarms(Part):
         for topic, events in moved.items():
             channel = self.topics.channels[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                if swarm.busy or (swarm.overlay.ending and not self.may_move(channel, now)):
-                    continue  # its publishers are quiet because they wait, or it has failed
-                if swarm.overlay.ending and swarm.carrier.narrowed:
-                    continue  # the ingress throttle moves it again, once a new swarm has members
+                if swarm.busy:
+                    swarm.carrier.note_busy()
+                    continue
+                if swarm.overlay.ending and (swarm.carrier.narrowed or not self.may_move(channel, now)):
+                    continue  # it has failed, or the ingress throttle moves it again once a new swarm has members
                 carrier = swarm.carrier
             elif enough and self.choice(topic) == "auto" and self.may_move(channel, now):
                 carrier = Carrier("auto", self._budget)

@@ -114,6 +114,10 @@ class Carrier:
         self._budget = replace(self._configured, uplink_bytes=min(width, self._configured.uplink_bytes))
         self.found()
 
+    def note_busy(self) -> None:
+        """A burst is on its way to the members: the topic is not quiet, however little is published."""
+        self._cheap_since = None
+
     def move_back(self) -> None:
         """Gossip has not helped: the topic goes by stream again."""
         self._become(False)

@@ -5,8 +5,9 @@ brought it of each publisher. From that follow:
 
 1. The window: the hub puts no more than `WINDOW` bytes into the swarm ahead of its slowest member.
 2. Lagging members, which go back to the stream. A member is *slow* when it has not confirmed a checkpoint `MAX_LAG`
-   after half of the members did, or twice the time that those needed. It is *cut off* when it confirms nothing for
-   `MAX_SILENCE`, plus the time that the checkpoint's bytes take at `MIN_RATE`.
+   after half of the members did, or twice the time that those needed. It is *cut off* when neither it nor another
+   member has confirmed the checkpoint for `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`. A checkpoint
+   that is still spreading shows a slow swarm, which 3 judges as a whole.
 3. Whether gossip helps. It does not when half of the members are later than streams would be, unless the hub's own
    neighbours are late too, which shows that the hub's uplink is the limit. Nor does it when half of the members fetch
    most bytes from the hub as repairs. One member among several cannot decide either.
@@ -14,6 +15,7 @@ brought it of each publisher. From that follow:
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -70,7 +72,7 @@ class _Checkpoint:
     """Events that entered the swarm at about the time ``at``, after ``offset`` bytes of earlier ones.
 
     ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when so many members
-    had confirmed them."""
+    had confirmed them, and ``spread_at`` is the last confirmation."""
 
     at: float
     offset: int
@@ -79,6 +81,7 @@ class _Checkpoint:
     newest: dict[Key, int] = field(default_factory=dict)
     waiting: int = 0
     confirmed: int = 0
+    spread_at: float = -math.inf
     leaders_at: float | None = None
     half_at: float | None = None
 
@@ -205,7 +208,7 @@ class Progress:
         self._open.streams_at, self._open.newest[key] = self._streams_at, seq
         self._open.size += size
         self._bytes += size
-        if self._open.size >= CHECKPOINT_BYTES and len(self._closed) < MAX_CHECKPOINTS:
+        if self._open.size >= CHECKPOINT_BYTES:
             self._close()
 
     def set_uplink(self, uplink: float) -> None:
@@ -222,8 +225,7 @@ class Progress:
         if self.idle or now < self._due:
             return []
         self._due = now + REPORT_DELAY
-        if len(self._closed) < MAX_CHECKPOINTS:
-            self._close()
+        self._close()
         for member in self._members.values():
             self._advance(member, now)
         self._forget_confirmed()
@@ -252,7 +254,7 @@ class Progress:
         return max(checkpoint.streams_at, uplink_at)
 
     def _close(self) -> None:
-        if self._open is not None:
+        if self._open is not None and len(self._closed) < MAX_CHECKPOINTS:
             self._open.waiting = len(self._members)
             self._closed.append(self._open)
             self._open = None
@@ -269,7 +271,7 @@ class Progress:
                     del member.positions[key]
             member.next, member.moved_at = member.next + 1, now
             checkpoint.waiting -= 1
-            checkpoint.confirmed += 1
+            checkpoint.confirmed, checkpoint.spread_at = checkpoint.confirmed + 1, now
             checkpoint.count(now)
             if self._path_delay is None and checkpoint.half_at is not None and checkpoint.size >= BURST_BYTES:
                 self._path_delay = max(now - self._expected(checkpoint), 0.0)
@@ -291,6 +293,6 @@ class Progress:
         half_at = checkpoint.half_at
         if half_at is not None and now > half_at + max(MAX_LAG, half_at - checkpoint.at):
             return Lagging(peer, slow=member.moved_at > half_at)
-        if now > max(checkpoint.at, member.moved_at) + MAX_SILENCE + checkpoint.size / MIN_RATE:
+        if now > max(checkpoint.at, checkpoint.spread_at, member.moved_at) + MAX_SILENCE + checkpoint.size / MIN_RATE:
             return Lagging(peer, slow=False)
         return None
