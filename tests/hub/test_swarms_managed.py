@@ -8,6 +8,7 @@ from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
 from broker.hub.gossip.forwards import MAX_WAITING
 from broker.hub.gossip.swarm import MAX_SWARM_FIRST
 from broker.hub.gossip.swarms import STANDBY_TIME
+from broker.protocol.gossip.carrier import QUIET
 from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW
 from broker.protocol.wire import GOSSIP
 from tests.hub.fleet import MEMBERS, PUBLISHER, Fleet, node
@@ -101,6 +102,21 @@ async def test_a_burst_moves_the_topic_to_its_swarm_and_quiet_moves_it_back() ->
     fleet.publish()
     assert all(fleet.streamed(conn)[-1] == 102 for conn in MEMBERS)
     assert fleet.gossiped()[-1] == 101
+
+
+async def test_the_quiet_time_before_a_second_burst_does_not_count() -> None:
+    fleet = Fleet()
+    fleet.stand_by()
+    fleet.burst()
+    fleet.run(0.3)
+    fleet.confirm()
+    fleet.run(QUIET - 2.0)
+    fleet.publish(100, 4_000)
+    fleet.run(3.0)
+    fleet.confirm()
+    fleet.run(QUIET - 1.0)
+    assert fleet.invitation()["mode"] == "hub"
+    fleet.run_until(lambda: fleet.invitation()["mode"] == "standby", 4.0)
 
 
 # -- publishers from before the move
@@ -256,6 +272,7 @@ async def test_streams_repairs_and_sync_wait_until_the_burst_has_left_the_hub() 
     assert fleet.streamed(STREAM) == list(range(1, 102))
     repair, sync = fleet.got(asker, "a", "topic.sync")[-2:]
     assert (repair["meta"]["seq"], sync["type"]) == (50, "topic.sync")
+    assert fleet.router.topics.channels["a"].counters.repaired == 1, "a stream that waited is no repair"
 
 
 async def test_streams_do_not_wait_for_ever() -> None:

@@ -105,6 +105,7 @@ async def test_a_cluster_counts_each_event_once_and_its_receipts_are_partial(tmp
             await take(events, 100)
             await until(lambda: sum(Numbers(hub)("events_published_total") for hub in hubs) == 200)
             await until(lambda: sum(Numbers(hub)("subscriber_received_events_total") for hub in hubs) == 100)
+            assert [Numbers(hub)("topic_subscribers") for hub in hubs] == [0, 1]
         assert [Numbers(hub)("events_originated_total") for hub in hubs] == [100, 0]
         assert sum(Numbers(hub)("events_delivered_total") for hub in hubs) >= 100
         assert (await pub.receipts(TOPIC, event)).partial == "cluster"

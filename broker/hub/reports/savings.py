@@ -134,11 +134,12 @@ class GossipSavings(Part, Collector):
     def _subscribers(self) -> Metric:
         """Count from the channels' own sets: matching patterns for every topic would slow a scrape down."""
         counts: dict[str, list[int]] = {}
+        hubs = {hub.peer for hub in self._sessions.hubs()}
         for channel in self._topics.channels.values():
             row = counts.setdefault(channel.counters.totals.label, [0, 0])
             lagging = len(channel.leftover.keys() - channel.by_gossip) if channel.leftover else 0
-            row[0] += len(channel.group) + lagging
-            row[1] += len(channel.by_gossip)
+            row[0] += len(channel.group) + lagging - sum(hub in channel.group for hub in hubs)
+            row[1] += len(channel.by_gossip) - len(hubs & channel.by_gossip)
         family = GaugeMetricFamily(
             "broker_topic_subscribers", "Connected subscribers, by what serves them.", labels=("topic", "carrier")
         )

@@ -84,6 +84,7 @@ class Channel:
         "forgotten",
         "gossip_bytes",
         "group",
+        "held_back",
         "intake",
         "kept",
         "leftover",
@@ -132,6 +133,8 @@ class Channel:
         """Subscribers that hear the swarm: the group leaves them out."""
         self.swarm_first = False
         """The hub's uplink serves the swarm: lagging subscribers and repairs wait (`Readers.hold_back`)."""
+        self.held_back: set[int] = set()
+        """Subscribers that lag only because the swarm came first. What they read is not counted as repaired."""
         self.withheld = False
         """Gossip is full: no acknowledgements until it has room."""
 

@@ -101,6 +101,7 @@ class Readers:
         channel.swarm_first = True
         for peer in self._lag(channel, channel.group.members(), channel.ring.next_index):
             channel.group.remove(peer)
+            channel.held_back.add(peer)
 
     def let_go(self, channel: Channel) -> None:
         """Ends `hold_back`: the streams are served, and then the repairs."""
@@ -162,7 +163,7 @@ class Readers:
                 self._hungry.setdefault(peer, set()).add(channel.topic)
                 break
             channel.leftover[peer] = None
-            self._count_read(channel, feed.events)
+            self._count_read(channel, feed.events, repaired=peer not in channel.held_back)
             if caught_up:
                 self.rejoin(channel, peer)
             elif not feed.frames:
@@ -185,9 +186,9 @@ class Readers:
             packed = self._packed[key] = self._transport.pack(frames)
         return Feed(packed, events)
 
-    def _count_read(self, channel: Channel, events: int) -> None:
+    def _count_read(self, channel: Channel, events: int, *, repaired: bool = True) -> None:
         channel.counters.delivered += events
-        channel.counters.repaired += events
+        channel.counters.repaired += events if repaired else 0
 
     def add(self, channel: Channel, peer: int) -> None:
         channel.leftover.setdefault(peer, None)
@@ -197,6 +198,7 @@ class Readers:
     def end(self, channel: Channel, peer: int) -> None:
         channel.ring.forget(peer)
         channel.paused.discard(peer)
+        channel.held_back.discard(peer)
         channel.leftover.pop(peer, None)
         self._not_behind(channel, peer)
         if not channel.ring.readers:
