@@ -36,6 +36,7 @@ from broker.hub.names.part import ONE_HUB
 from broker.hub.realm.joining import join_realm
 from broker.hub.realm.realm import Realm
 from broker.hub.relay_watch import RelayWatch
+from broker.hub.reports.roster import ROSTER_FILE, RosterFile
 from broker.hub.sharing.terms import sharing
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.store.opening import all_stored, open_store
@@ -179,7 +180,9 @@ class Hub:
     def _left(self) -> dict[str, int]:
         router = self.router
         calls = len(router.calls) - len(router.operations.streams)  # a console watches for ever
-        return {"calls": calls, "queued_bytes": sum(size for _, size in router.transport.queued())}
+        queued = sum(size for _, size in router.transport.queued())
+        bursts = sum(swarm.undelivered for swarm in router.swarms.by_topic.values())
+        return {"calls": calls, "queued_bytes": queued + bursts}
 
     # Start.
 
@@ -206,6 +209,9 @@ class Hub:
         self._stack.push_async_callback(web.transport.aclose)
         metrics.registry.register(web)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
+        roster = None
+        if config.data is not None:
+            roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
         one_store = isinstance(store.store, RedisStore)
         named = any(kind == NAME and key for kind, key in store.state.records)
@@ -224,6 +230,7 @@ class Hub:
             store=store,
             last=self._last,
             book=book,
+            roster=roster,
             admins=self._admins(),
             on_realm_changed=self._write_ticket,
             not_ready=self._not_ready,

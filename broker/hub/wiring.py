@@ -39,6 +39,7 @@ from broker.hub.realm.links import RealmLinks
 from broker.hub.realm.realm import Realm
 from broker.hub.reports.receipts import Receipts
 from broker.hub.reports.reports import Reports
+from broker.hub.reports.roster import RosterFile
 from broker.hub.reports.savings import GossipSavings
 from broker.hub.router import Router
 from broker.hub.sessions import Sessions
@@ -97,6 +98,7 @@ class HubRouter(Router):
         store: Opened | None = None,
         last: HubState = HubState(),  # noqa: B008 - frozen
         book: AddressBook | None = None,
+        roster: RosterFile | None = None,
         admins: Iterable[str] = (),
         admissions: State | None = None,
         on_realm_changed: Callable[[], None] = lambda: None,
@@ -147,6 +149,7 @@ class HubRouter(Router):
         self.valve = Valve(transport, sessions, swarms, metrics, agenda, clock)
         topic_messages = TopicMessages(
             sessions, topics, limits, swarm_messages, self.valve, chance, patience=config.topics.patience,
+            on_subscribe=lambda: receipts.on_subscribe(),
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
 
@@ -184,8 +187,8 @@ class HubRouter(Router):
         )  # fmt: skip
         self.shortcuts = Shortcuts(config, sessions, calls, self.introductions, metrics)
         receipts: Receipts = Receipts(
-            sessions, subscriptions, admission, realm, operations, listings, metrics, clock,
-            restarted=last.port is not None,
+            sessions, subscriptions, admission, realm, operations, listings, metrics, agenda, clock,
+            restarted=last.port is not None, file=roster,
         )  # fmt: skip
         savings = GossipSavings(sessions, topics, swarms, realm, metrics, clock)
         metrics.registry.register(savings)

@@ -162,17 +162,47 @@ async def test_a_reconnect_keeps_the_receipt_and_counts_nothing_twice():
         assert Numbers(hub)("subscriber_received_events_total") == 2
 
 
-async def test_a_restarted_hub_learns_positions_again_and_says_that_its_list_is_partial(tmp_path):
+@pytest.mark.parametrize("roster", ["final", "crashed", "damaged", "missing"])
+async def test_a_restarted_hub_learns_positions_again_and_says_if_its_list_is_partial(tmp_path, roster, caplog):
+    file = tmp_path / "subscribers.json"
     async with AsyncExitStack() as stack:
         async with a_hub(data=tmp_path) as hub:
             pub, a = await stack.enter_async_context(spokes(hub.ticket, "pub", "a"))
             await subscribed(stack, a)
             event = await pub.publish(TOPIC, 1)
             assert await pub.receipts(TOPIC, event, timeout=PATIENCE)
+            await until(lambda: file.exists() and a.node_id in file.read_text())
+            before_the_stop = file.read_text()
+        if roster == "missing":
+            file.unlink()
+        elif roster != "final":
+            file.write_text(before_the_stop if roster == "crashed" else before_the_stop[:20])
         async with a_hub(data=tmp_path):
             await until(lambda: pub.counts()["connects"] == 2)
             receipts = await eventually(pub, event, {"a": "received"})
-            assert (receipts.partial, receipts.complete) == ("restarted", False)
+            assert (receipts.partial, receipts.complete) == (
+                (None, True) if roster == "final" else ("restarted", False)
+            )
+    assert ("subscribers.json cannot be read" in caplog.text) == (roster == "damaged")
+
+
+async def test_a_restart_forgets_neither_who_is_offline_nor_who_missed_an_event(tmp_path):
+    key, file = ext.generate_secret(), tmp_path / "subscribers.json"
+    async with AsyncExitStack() as stack:
+        async with a_hub(data=tmp_path) as hub:
+            pub, a = await stack.enter_async_context(spokes(hub.ticket, "pub", "a"))
+            await subscribed(stack, a)
+            for name, secret in (("returns", key), ("gone", None)):
+                async with connect(hub.ticket, name=name, secret=secret) as device, AsyncExitStack() as its:
+                    await subscribed(its, device)
+            event = await pub.publish(TOPIC, 1)
+            await eventually(pub, event, {"a": "received", "returns": "offline", "gone": "offline"})
+        async with a_hub(data=tmp_path) as hub, connect(hub.ticket, name="returns", secret=key) as device:
+            await until(lambda: '"final":false' in file.read_text())  # a crash from here on is known as one
+            await subscribed(stack, device)
+            await until(lambda: pub.counts()["connects"] == 2)
+            await pub.publish(TOPIC, 2)
+            assert not await eventually(pub, event, {"a": "received", "returns": "missed", "gone": "offline"})
 
 
 async def test_only_administrators_and_publishers_of_the_topic_read_receipts():

@@ -153,6 +153,19 @@ async def test_a_swarm_that_auto_chose_goes_on_while_the_hub_is_away(lab):
     await assert_all_have(fleet, burst.numbers, timeout=40)
 
 
+async def test_a_hub_that_drains_finishes_a_burst(lab):
+    hosts = spoke_hosts(16)
+    lab.wan.configure(HUB, up_mbit=10)
+    publisher, fleet = await start(lab, hosts, "drain_timeout = 60.0\n[topics]\nuplink_bytes = 1250000\n")
+    burst = await publisher.publish(TOPIC, size=600_000)
+    await assert_all_have(fleet, burst.numbers)
+    await until_carrier(fleet, hosts, "gossip")
+
+    burst = await publisher.publish(TOPIC, count=4, size=600_000)
+    lab.hub.terminate()
+    await assert_all_have(fleet, burst.numbers, timeout=60)
+
+
 @pytest.fixture(scope="module", params=["c1526ad", "b985b8f"])
 def release(request):
     return os.environ | releases.environment(request.param)

@@ -143,6 +143,11 @@ class TopicSwarm(Intake):
         return bool(self._forwards) or self.progress.room < WINDOW - BURST
 
     @property
+    def undelivered(self) -> int:
+        """Bytes of a burst that the hub feeds to the swarm and that not all members have. A drain waits for them."""
+        return self._forwards.size + WINDOW - self.progress.room if self.overlay.mode == "hub" and self.busy else 0
+
+    @property
     def room(self) -> int:
         """Bytes that the swarm can be given now."""
         return QUEUED - self._forwards.size

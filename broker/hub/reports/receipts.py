@@ -1,6 +1,7 @@
 """The operation ``hub.receipts``: for a published event, which subscribers have it and which do not.
 
-Owns the subscribers' reported positions and the subscriptions that have ended. Both are in memory only.
+Owns the subscribers' reported positions, which are in memory only, and the subscriptions that have ended. Who
+subscribes to what outlasts a restart (roster.py).
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 from sys import intern
 from typing import Annotated, Any, Final
 
@@ -19,12 +21,13 @@ from broker.hub.access.admission import Admission
 from broker.hub.calls.listings import Listings, Row, keyed
 from broker.hub.calls.operations import HubOperations
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Part
+from broker.hub.part import Agenda, Part
 from broker.hub.realm.realm import Realm
+from broker.hub.reports.roster import Roster, RosterFile, Subscriber
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.messages import Name, Seq
-from broker.protocol.reports.departures import Departures
+from broker.protocol.reports.departures import MAX_DEPARTURES, MAX_PATTERNS, Departures
 from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
 from broker.protocol.reports.positions import PositionTable
 from broker.protocol.topics.names import Subscriptions, check_topic
@@ -33,7 +36,9 @@ from broker.protocol.values import adapter, misfit
 __all__ = ["RESTART_GRACE", "Receipts"]
 
 RESTART_GRACE: Final = 45.0
-"""Seconds after a restart in which subscribers may still be reconnecting: a spoke's longest backoff and one attempt."""
+"""Seconds after a crash in which unsaved subscribers may be reconnecting: a spoke's longest backoff and one attempt."""
+SAVE_INTERVAL: Final = 5.0
+"""Seconds between writes of the roster, at least."""
 EXPIRY_INTERVAL: Final = 60.0
 """Seconds between sweeps for expired entries."""
 
@@ -63,15 +68,23 @@ class Receipts(Part):
         operations: HubOperations,
         listings: Listings,
         metrics: HubMetrics,
+        agenda: Agenda,
         clock: Clock,
         *,
         restarted: bool,
+        file: RosterFile | None,
     ) -> None:
         self._sessions, self._subscriptions, self._admission, self._realm = sessions, subscriptions, admission, realm
-        self._listings, self._metrics, self._clock = listings, metrics, clock
+        self._listings, self._metrics, self._agenda, self._clock = listings, metrics, agenda, clock
         self._positions, self._departures = PositionTable(), Departures()
         self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
-        self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted else 0.0)
+        self._file, self._save_at = file, clock.monotonic()
+        roster = Roster() if file is None else file.load()
+        self._changed = roster.final  # the file must not stay final while this hub runs
+        self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted and not roster.final else 0.0)
+        for one in roster.subscribers:
+            age = 0.0 if one.offline_since is None else max(clock.time() - one.offline_since, 0.0)
+            self._count(self._departures.restore(one.node_id, one.name, one.patterns, clock.monotonic() - age))
         operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
@@ -90,26 +103,65 @@ class Receipts(Part):
         lingers = any(self._subscriptions.covering(peer, topic) for peer in others)
         return lingers or self._departures.includes(session.node_id, topic, now)
 
+    def on_subscribe(self) -> None:
+        """Note that a connection has new patterns."""
+        self._note_change()
+
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
         """Remember patterns that a connection has just given up."""
         self._count(self._departures.unsubscribed(session.node_id, session.name, patterns, self._clock.monotonic()))
+        self._note_change()
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:
         if not session.hub:
             patterns = self._subscriptions.patterns(session.peer)
             self._count(self._departures.disconnected(session.node_id, session.name, patterns, self._clock.monotonic()))
+            if patterns:
+                self._note_change()
+
+    def _note_change(self) -> None:
+        if self._file is not None and not self._changed:
+            self._changed = True
+            self._agenda.touch(self)
 
     def _count(self, evicted: int) -> None:
         for _ in range(evicted):
             self._metrics.limited("offline_subscribers")
 
     def settle(self, now: float) -> float:
-        return self._expire_at
+        return min(self._expire_at, self._save_at) if self._changed else self._expire_at
 
     def tick(self, now: float) -> None:
-        self._expire_at = now + EXPIRY_INTERVAL
-        self._positions.expire(now)
-        self._departures.expire(now)
+        if now >= self._expire_at:
+            self._expire_at = now + EXPIRY_INTERVAL
+            self._positions.expire(now)
+            self._departures.expire(now)
+        if self._file is not None and self._changed and now >= self._save_at:
+            self._save_at = now + SAVE_INTERVAL
+            if not self._file.busy:
+                self._changed = False
+                self._file.save(self._roster(final=False))
+
+    def stop(self) -> None:
+        if self._file is not None:
+            self._file.save(self._roster(final=self._clock.monotonic() >= self._reconnecting_until))
+
+    def _roster(self, *, final: bool) -> Roster:
+        """Return the offline subscribers and then the connected ones, which a later hub thus evicts last."""
+        now, unix_now = self._clock.monotonic(), self._clock.time()
+        subscribers = [
+            Subscriber(node_id, one.name, tuple(patterns), unix_now - (now - one.at))
+            for node_id, one, patterns in self._departures.offline(now)
+        ]
+        capacity = MAX_DEPARTURES
+        for session in self._sessions.values():
+            patterns = self._subscriptions.patterns(session.peer)
+            if patterns and not session.hub:
+                saved = tuple(islice(patterns, min(capacity, MAX_PATTERNS)))
+                capacity -= len(saved)
+                final &= len(saved) == len(patterns)
+                subscribers.append(Subscriber(session.node_id, session.name, saved, None))
+        return Roster(tuple(subscribers), final)
 
     def _answer(self, input: Any, caller: str) -> dict[str, Any]:
         query, now = _parse(input), self._clock.monotonic()

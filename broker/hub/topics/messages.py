@@ -41,7 +41,7 @@ class Gossip(Protocol):
 
 class TopicMessages(Part):
     """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none.
-    ``on_unsubscribe`` is called with the patterns that a spoke gives up."""
+    ``on_subscribe`` is called when a spoke subscribes, and ``on_unsubscribe`` with the patterns that it gives up."""
 
     def __init__(
         self,
@@ -53,9 +53,10 @@ class TopicMessages(Part):
         chance: Random,
         *,
         patience: float,
+        on_subscribe: Callable[[], None],
         on_unsubscribe: Callable[[Session, list[str]], None],
     ) -> None:
-        self._on_unsubscribe = on_unsubscribe
+        self._on_subscribe, self._on_unsubscribe = on_subscribe, on_unsubscribe
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
         self._valve, self._chance, self._kept = valve, chance, topics.kept
         self.patience = min(patience, MAX_PATIENCE)
@@ -182,6 +183,7 @@ class TopicMessages(Part):
         for pattern, error in taken:
             self._sessions.complain(session.peer, error.code, str(error), pattern)
         self._gossip.subscribed(session, patterns)
+        self._on_subscribe()
         self.topics.reservations.came_back(session.node_id)
 
     def subscribable(self, session: Session, patterns: list[str]) -> list[str]:

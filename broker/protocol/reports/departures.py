@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from broker.protocol.reports.positions import MAX_AGE
@@ -45,7 +45,20 @@ class Departures:
         """Record the patterns of a closed connection, and those just given up. Returns the number evicted."""
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, one in known.items() if one.at > now - UNSUBSCRIBE_GRACE]
-        return self._add(node_id, (*recent, *patterns), Departure(name, now, now + MAX_AGE))
+        return self.restore(node_id, name, (*recent, *patterns), now)
+
+    def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
+        """Record patterns of a subscriber that has been offline since the time ``at``. Returns the number evicted."""
+        return self._add(node_id, patterns, Departure(name, at, at + MAX_AGE))
+
+    def offline(self, now: float) -> Iterator[tuple[str, Departure, list[str]]]:
+        """Yield each disconnect that is remembered, with its NodeId and patterns."""
+        for node_id, known in self._by_node.items():
+            patterns: dict[Departure, list[str]] = {}
+            for pattern, one in known.items():
+                if one.expires > now + UNSUBSCRIBE_GRACE:
+                    patterns.setdefault(one, []).append(pattern)
+            yield from ((node_id, one, its) for one, its in patterns.items())
 
     def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
         """Return the latest departure of each NodeId that subscribed to a topic."""

@@ -43,7 +43,7 @@ class Receipts:
 
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
-    """Why the hub may not know every subscriber: ``cluster`` (there are other hubs) or ``restarted`` (just now)."""
+    """Why the hub may not know every subscriber: ``cluster`` (other hubs exist) or ``restarted`` (after a crash)."""
 
     @property
     def received(self) -> list[Receipt]:
