@@ -261,6 +261,8 @@ async def test_no_head_is_announced_for_what_all_members_have_confirmed() -> Non
 async def test_streams_repairs_and_sync_wait_until_the_burst_has_left_the_hub() -> None:
     fleet, asker = with_stream_subscriber(), MEMBERS[-1]
     fleet.burst()
+    counters = fleet.router.topics.channels["a"].counters  # these routers share their metrics
+    repaired = counters.repaired
     fleet.say(asker, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 50, "to": 50})
     fleet.say(asker, "topic.sync")
     fleet.run(0.3)
@@ -272,7 +274,7 @@ async def test_streams_repairs_and_sync_wait_until_the_burst_has_left_the_hub() 
     assert fleet.streamed(STREAM) == list(range(1, 102))
     repair, sync = fleet.got(asker, "a", "topic.sync")[-2:]
     assert (repair["meta"]["seq"], sync["type"]) == (50, "topic.sync")
-    assert fleet.router.topics.channels["a"].counters.repaired == 1, "a stream that waited is no repair"
+    assert counters.repaired == repaired + 1, "a stream that waited is no repair"
 
 
 async def test_streams_do_not_wait_for_ever() -> None:

@@ -69,7 +69,7 @@ def test_a_member_that_loses_the_last_other_spoke_goes_back_to_the_stream() -> N
 
 def test_a_spoke_in_reserve_subscribes_again_leaves_and_waits_to_be_invited() -> None:
     machine = invited(told(), "a")
-    assert machine.handle(told(reserve=True), 1.0) == [Subscribe(), Leave("x")]
+    assert machine.handle(told(reserve=True), 1.0) == [TellHub(1, False, 1), Subscribe(), Leave("x")]
     assert (machine.in_reserve, machine.joined, machine.idle, machine.next_due()) == (True, False, False, None)
     assert machine.handle(told(), 9.0) == [Join("x", ("a", "b"))]
     assert not machine.in_reserve

@@ -258,13 +258,20 @@ def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time() -> None:
 def test_a_member_that_lags_is_put_back_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
     one = managed(5)
     effects = one.handle(Lagged(1, slow), 1.0)
-    assert effects[0] == PutBack(1)
     assert tells(effects)[1].reserve
+    assert (PutBack(1) in effects, PutBack(1) in one.handle(NotJoined(1), 1.0)) == (not slow, slow)
     one.handle(Linked(1), 1.0)
     one.handle(Joined(1, 1), 1.0)
     assert one.handle(Tick(), 1.0 + OVERLAP) == []
     assert "n1" not in tells(one.handle(Admit(9, "n9", True, "spoke"), 2.0))[9].bootstrap
     assert one.next_due() == 1.0 + backoff
+
+
+def test_a_slow_member_that_does_not_answer_is_put_back_all_the_same() -> None:
+    one = managed(5)
+    one.handle(Lagged(1, True), 1.0)
+    assert one.next_due() == 1.0 + MOVE
+    assert one.handle(Tick(), 1.0 + MOVE) == [PutBack(1)]
 
 
 def test_a_released_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
@@ -291,7 +298,7 @@ def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -
 
 def test_a_new_generation_does_not_wait_for_spokes_in_reserve() -> None:
     one = managed(3)
-    one.handle(Lagged(1, True), 1.0)
+    one.handle(Lagged(1, False), 1.0)
     assert tells(one.handle(Banned(frozenset({"n3"}), 2), 2.0))[1].reserve, "it needs the new id if the hub goes"
     assert one.handle(Joined(2, 2), 2.1) == [Leave(1)]
 
@@ -307,6 +314,7 @@ class Swarms(RuleBasedStateMachine):
         self.one = Overlay(HUB, 1, lambda among, most: seed.sample(among, min(most, len(among))))  # type: ignore[attr-defined]
         self.entered: set[int] = set()
         self.out: set[int] = set()
+        self.slow_until: dict[int, float] = {}
         self.said: dict[int, int] = {}
         self.told: dict[int, set[int]] = {}
         self.nodes: dict[int, str] = {}
@@ -326,7 +334,8 @@ class Swarms(RuleBasedStateMachine):
                 case Tell(peer, bootstrap):
                     by_hub = self.one.kind(peer) != "spoke" or (len(self.one) <= SMALL and not effect.reserve)
                     assert (HUB in bootstrap) == by_hub
-                    assert not (effect.reserve and peer in self.out), "the stream feeds a spoke in reserve"
+                    unserved = effect.reserve and peer in self.out and peer not in self.slow_until
+                    assert not unserved, "the stream feeds a spoke in reserve"
                     assert len(set(bootstrap)) == len(bootstrap) <= 5
                     assert self.nodes[peer] not in bootstrap
                     assert not self.banned & {*bootstrap, self.nodes[peer]}
@@ -337,6 +346,7 @@ class Swarms(RuleBasedStateMachine):
                     assert self.said.get(peer) == self.one.generation, "it said that it hears it"
                     assert peer not in self.out
                     self.out.add(peer)
+                    self.slow_until.pop(peer, None)
                 case PutBack(peer):
                     self.out.remove(peer)
                 case Dismiss(peer):
@@ -364,8 +374,10 @@ class Swarms(RuleBasedStateMachine):
 
     @rule(peer=peers, slow=st.booleans())
     def lagged(self, peer: int, slow: bool) -> None:
+        if slow and peer in self.out:
+            self.slow_until[peer] = self.now + MOVE
         self.step(Lagged(peer, slow))
-        assert self.one.ending or peer not in self.out
+        assert self.one.ending or peer not in self.out or peer in self.slow_until
 
     @rule(mode=st.sampled_from(["gossip", "hub", "standby"]))
     def change_mode(self, mode: Mode) -> None:
@@ -421,6 +433,7 @@ class Swarms(RuleBasedStateMachine):
         self.step(Tick())
         due = self.one.next_due()
         assert due is None or due > self.now
+        assert all(self.now < until for peer, until in self.slow_until.items() if peer in self.out)
 
     @precondition(lambda self: not self.one.ending)
     @rule(really=st.integers(0, 5))

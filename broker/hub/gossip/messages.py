@@ -79,7 +79,8 @@ class SwarmMessages(Part):
         swarm = swarms.by_topic.get(topic)
         if not (joined or want or said.linked):
             if swarm is not None:
-                swarm.carrier.unpin(session.peer)
+                if not said.pin:
+                    swarm.carrier.unpin(session.peer)
                 swarm.step(overlay.NotJoined(session.peer), now)
                 swarms.touched(swarm)
             return

@@ -648,6 +648,8 @@ class TopicSwarm(Intake):
             swarms.totals.demoted += 1
             why = "is slower than the others" if slow else "receives nothing from the swarm"
             log.info("%s: %s %s, and is served by stream", self.topic, swarms.members.peers.sessions[peer].name, why)
+            self.pacing.gone(peer)
+            progress.unfollow(peer, now)
             self.step(overlay.Lagged(peer, slow), now)
             self.neighbours_changed()
         if self._swarm_first_until is not None:

@@ -15,7 +15,7 @@ Rules:
    of others, and what is sent meanwhile comes late. A hub that was away is joined, since nobody is its neighbour.
 7. A hub that names a `Told.mode` watches its members' progress, and sends no heartbeats in an idle swarm: silence means
    nothing then. Unless such a hub is among the bootstrap, only other spokes count as neighbours.
-8. A spoke that is told to stay in reserve leaves the swarm, and joins it only while the hub is away.
+8. A spoke that is told to stay in reserve leaves the swarm, says so, and joins it only while the hub is away.
 
 Not here: the wire, addresses, what is sent in a swarm, and clocks. ``jitter`` draws from 0 to 1.
 """
@@ -410,7 +410,8 @@ class Membership:
         returned, self._returned = self._returned and told.mode is None, False  # a managing hub joins by itself
         self.mode, self._reserve = told.mode, told if told.reserve else None
         if told.reserve:
-            return self._drop_swarms()
+            left = [replace(self._tell(), joined=False, linked=False)] if self.joined and self._up else []
+            return [*left, *self._drop_swarms()]
         for swarm in (self._now, self._next):
             if swarm is not None and swarm.id == told.id:
                 swarm.learn(told, now)

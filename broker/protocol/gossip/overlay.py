@@ -13,8 +13,10 @@ Rules:
 5. A spoke that does not join in `ATTEMPTS`, or that lags (`Lagged`), is *in reserve*: the stream feeds it, and it joins
    only while it has no hub. It is invited again after a `BACKOFF` that grows. A spoke that only publishes is in reserve
    unless the mode is "gossip". In the mode "standby" nobody is taken out.
+6. A slow member is put back when it says that it has left, or after `MOVE`. It then subscribes from its position; newer
+   events sent before that would fill its narrow link ahead of those that it lacks.
 
-So a spoke that is taken out hears this generation, or heard the one before a moment ago; every other is fed by stream.
+So a spoke that is taken out hears this generation, or heard a swarm a moment ago; every other is fed by stream.
 Peers are connections; a NodeId may have several. Not here: ids and secrets, sending, and what is published.
 """
 
@@ -249,8 +251,8 @@ Effect = Tell | Dismiss | TakeOut | PutBack | Enter | Leave | Finished
 
 
 class _Member:
-    __slots__ = ("answer_at", "answered", "attempts", "by_hub", "heard", "joined", "kind", "linked", "node_id", "out",
-                 "out_at", "reads", "retry_at", "settles_until", "strikes")  # fmt: skip
+    __slots__ = ("answer_at", "answered", "attempts", "back_at", "by_hub", "heard", "joined", "kind", "linked",
+                 "node_id", "out", "out_at", "reads", "retry_at", "settles_until", "strikes")  # fmt: skip
 
     def __init__(self, admit: Admit) -> None:
         self.node_id, self.reads, self.kind = admit.node_id, admit.reads, admit.kind
@@ -274,6 +276,8 @@ class _Member:
         again, and may not keep the hub beating fast."""
         self.out = False
         self.out_at: float | None = None
+        self.back_at: float | None = None
+        """When a slow member is put back at the latest."""
 
 
 class Overlay:
@@ -363,9 +367,8 @@ class Overlay:
 
     def next_due(self) -> float | None:
         """When a `Tick` has something to do."""
-        dues = [
-            at for one in self._members.values() for at in (one.out_at, one.answer_at, one.retry_at) if at is not None
-        ]
+        times = (at for one in self._members.values() for at in (one.out_at, one.back_at, one.answer_at, one.retry_at))
+        dues = [at for at in times if at is not None]
         if self._moved_at is not None:
             dues.append(self._moved_at)
         return min(dues, default=None)
@@ -481,7 +484,9 @@ class Overlay:
         member.strikes = min(max(member.strikes, slow) + 1, len(BACKOFF))
         member.retry_at = now + BACKOFF[member.strikes - 1]
         member.attempts, member.answer_at = ATTEMPTS - 1, None
-        found = self._not_joined(peer)
+        if slow and member.out and member.kind == "spoke":
+            member.joined, member.linked, member.back_at = 0, False, now + MOVE
+        found = self._not_joined(peer) if member.back_at is None else []
         return [*found, *([self._tell(peer, now)] if member.kind == "spoke" else []), *self._moved()]
 
     def _change_mode(self, mode: Mode, now: float) -> list[Effect]:
@@ -545,6 +550,8 @@ class Overlay:
             if member.out_at is not None and member.out_at <= now:
                 member.out_at, member.out = None, self.mode != "standby"
                 found += [TakeOut(peer)] if member.out else []
+            if member.back_at is not None and member.back_at <= now:
+                found += self._back(peer, member)
             if member.retry_at is not None and member.retry_at <= now:
                 member.retry_at = member.settles_until = None
                 member.answered = member.answer_at = now
@@ -602,7 +609,7 @@ class Overlay:
     def _back(self, peer: int, member: _Member) -> list[Effect]:
         if not member.out:
             return []
-        member.out = False
+        member.out, member.back_at = False, None
         return [PutBack(peer)]
 
     def _moved(self) -> list[Effect]:
