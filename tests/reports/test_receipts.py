@@ -205,6 +205,18 @@ async def test_a_restart_forgets_neither_who_is_offline_nor_who_missed_an_event(
             assert not await eventually(pub, event, {"a": "received", "returns": "missed", "gone": "offline"})
 
 
+async def test_a_subscriber_that_unsubscribes_and_then_disconnects_is_saved_before_the_hub_stops(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.receipts.SAVE_INTERVAL", 0.01)
+    file = tmp_path / "subscribers.json"
+    async with a_hub(data=tmp_path) as hub:
+        async with connect(hub.ticket) as device:
+            node_id = device.node_id
+            async with device.subscribe(TOPIC):
+                await until(lambda: file.exists() and node_id in file.read_text())
+            await until(lambda: node_id not in file.read_text())
+        await until(lambda: node_id in file.read_text())
+
+
 async def test_only_administrators_and_publishers_of_the_topic_read_receipts():
     keys = {name: ext.generate_secret() for name in ("admin", "writer", "reader")}
     ids = {name: ext.node_id(key) for name, key in keys.items()}

@@ -116,7 +116,7 @@ class Receipts(Part):
         if not session.hub:
             patterns = self._subscriptions.patterns(session.peer)
             self._count(self._departures.disconnected(session.node_id, session.name, patterns, self._clock.monotonic()))
-            if patterns:
+            if session.node_id in self._departures:  # also by patterns that it gave up a moment ago
                 self._note_change()
 
     def _note_change(self) -> None:

@@ -37,6 +37,9 @@ class Departures:
     def __len__(self) -> int:
         return self._size
 
+    def __contains__(self, node_id: object) -> bool:
+        return node_id in self._by_node
+
     def unsubscribed(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
         """Record patterns that a connected spoke gave up. Returns the number of entries evicted."""
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
