@@ -296,9 +296,11 @@ def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -
     assert not tells(one.handle(ModeChanged("gossip"), 2.0))[9].reserve
 
 
-def test_a_new_generation_does_not_wait_for_spokes_in_reserve() -> None:
+@pytest.mark.parametrize("slow", [False, True])
+def test_a_new_generation_does_not_wait_for_spokes_in_reserve(slow: bool) -> None:
     one = managed(3)
-    one.handle(Lagged(1, False), 1.0)
+    one.handle(Lagged(1, slow), 1.0)
+    one.handle(NotJoined(1), 1.1)
     assert tells(one.handle(Banned(frozenset({"n3"}), 2), 2.0))[1].reserve, "it needs the new id if the hub goes"
     assert one.handle(Joined(2, 2), 2.1) == [Leave(1)]
 
