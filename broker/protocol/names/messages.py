@@ -23,7 +23,7 @@ from broker.protocol.wire import DEAD
 __all__ = [
     "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY", "MAX_WILL", "REJOIN",
     "Dealt", "Failure", "Id", "Join", "Presence", "Report", "Standing", "Work",
-    "check_name", "dead_letter", "key_of", "revived", "work_frames",
+    "check_name", "dead_letter", "describe_skipped", "key_of", "revived", "work_frames",
 ]  # fmt: skip
 
 MAX_AT_ONCE: Final = 1_000
@@ -124,7 +124,9 @@ class Work(Shape):
 class Standing(Shape):
     """Reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
     ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection.
-    ``commit``: how far the store is; ``unsure``: it has lost what nobody can name."""
+    ``commit``: how far the store is; ``unsure``: it has lost what nobody can name.
+    ``accepted``: when the hub found the latest loss of the store that an operator has accepted for this group.
+    ``skipped``: stored events that the group left out when this member created it."""
 
     TYPE = "topic.standing"
     member: str
@@ -137,6 +139,8 @@ class Standing(Shape):
     code: str = ""
     commit: Count = 0
     unsure: bool = False
+    accepted: float | None = None
+    skipped: Count | None = None
 
 
 @dataclass(frozen=True)
@@ -153,6 +157,14 @@ def check_name(name: object) -> None:
     """It is one token of a topic, since its dead letters have one."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise TopicError(f"name {name!r:.80}: 1 to 64 letters, digits, '_' and '-'", code="BAD_NAME")
+
+
+def describe_skipped(group: str, count: int) -> str:
+    """Return the warning, logged by hub and member, that a new consumer group starts after stored events."""
+    return (
+        f'new consumer group {group} skips {count} stored events; since="start" (--since start) includes them. '
+        f"To get them now, stop its members and run `broker name TICKET {group} --rewind start`"
+    )
 
 
 def key_of(meta: dict[str, Any] | None) -> str | None:
