@@ -128,7 +128,11 @@ class Member:
                 self._lines[key] = deque()
 
     def answered(self, standing: Standing) -> None:
-        self.unsure |= standing.unsure or (self.standing is not None and self.standing.store != standing.store)
+        previous = self.standing or standing
+        if (standing.accepted or 0) > (previous.accepted or 0):  # an operator has accepted the loss
+            self.unsure = standing.unsure
+        else:
+            self.unsure |= standing.unsure or previous.store != standing.store
         self.standing, self._dealt = standing, False
         while self._unstored and self._unstored[0][0] <= standing.ref:
             self._unstored.popleft()

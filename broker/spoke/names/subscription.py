@@ -18,7 +18,7 @@ from broker.clock import Alarm, Clock
 from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
 from broker.protocol.names.member import Job, Member
-from broker.protocol.names.messages import Join, Report, Standing
+from broker.protocol.names.messages import Join, Report, Standing, describe_skipped
 
 __all__ = ["NamedSubscription", "check_handler"]
 
@@ -234,7 +234,12 @@ class NamedSubscription:
         self.moved()
 
     def answered(self, standing: Standing) -> None:
+        if standing.skipped and self.member.standing is None:
+            log.warning("%s", describe_skipped(self.name, standing.skipped))
+        was_unsure = self.member.unsure
         self.member.answered(standing)
+        if self.member.unsure and not was_unsure:
+            log.warning("consumer group %s may have missed events: %s", self.name, self.why)
         if standing.lost > self._told and (now := self._clock.monotonic()) >= self._told_at + TELL_AGAIN:
             self._told, self._told_at = standing.lost, now
             log.warning("name %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why)
