@@ -81,6 +81,7 @@ class Channel:
         "by_gossip",
         "counters",
         "credit",
+        "durable",
         "forgotten",
         "gossip_bytes",
         "group",
@@ -126,6 +127,8 @@ class Channel:
         what subscribers that were here may be taken to have had."""
         self.intake = intake
         self.kept: KeptTopic | None = None
+        self.durable = False
+        """Whether acknowledged events are in a store that survives a restart."""
         self.credit = 0
         """Bytes that the intake is given before somebody looks at the hub's ``line`` (gossip/valve.py)."""
         self.line: Line | None = None
