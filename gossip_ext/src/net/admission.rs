@@ -1,7 +1,7 @@
 //! Who may connect: three sets given by Python, asked by iroh after each handshake, for every ALPN.
 
 use std::collections::HashSet;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use iroh::endpoint::{
     AfterHandshakeOutcome, BeforeConnectOutcome, Connection, EndpointHooks, Side,
@@ -16,6 +16,9 @@ use crate::python::error::Result;
 use crate::python::keys;
 use crate::relay::probe::PROBE;
 use crate::wire::token::unhex;
+
+/// Refused peers that are remembered until Python takes them. Further ones are only counted.
+const MAX_REFUSED: usize = 64;
 
 /// The sets. Deny beats allow beats open.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ pub struct Admission {
     /// This endpoint's own prober; `None`: nobody may probe.
     prober: Option<PublicKey>,
     counters: Arc<Counters>,
+    /// The peers refused on `alkhub/1` and their close codes, oldest first, each pair once.
+    refused: Mutex<Vec<(PublicKey, u32)>>,
 }
 
 impl Admission {
@@ -49,6 +54,7 @@ impl Admission {
             peers: Peers::default(),
             prober,
             counters,
+            refused: Mutex::default(),
         }
     }
 
@@ -102,6 +108,20 @@ impl Admission {
             _ => self.counters.refused_not_admitted.inc(),
         }
     }
+
+    /// Remembers a peer whose incoming connection was refused, for the log.
+    pub fn remember(&self, peer: PublicKey, refusal: &close::Close) {
+        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = (peer, refusal.code);
+        if refused.len() < MAX_REFUSED && !refused.contains(&entry) {
+            refused.push(entry);
+        }
+    }
+
+    /// Removes and returns the remembered peers with their close codes.
+    pub fn take_refused(&self) -> Vec<(PublicKey, u32)> {
+        std::mem::take(&mut *self.refused.lock().unwrap_or_else(PoisonError::into_inner))
+    }
 }
 
 /// Admission as iroh asks for it. It must not hold the endpoint: the endpoint holds it.
@@ -136,6 +156,9 @@ impl EndpointHooks for Hook {
         };
         if incoming {
             self.0.count(&refusal);
+            if conn.alpn() != GOSSIP && conn.alpn() != PROBE {
+                self.0.remember(peer, &refusal);
+            }
         }
         AfterHandshakeOutcome::Reject {
             error_code: refusal.code.into(),

@@ -254,6 +254,7 @@ impl Core {
         // The sets may have changed since the handshake.
         if let Some(refusal) = self.admission.refusal(&quic.remote_id(), true) {
             self.admission.count(&refusal);
+            self.admission.remember(quic.remote_id(), &refusal);
             return Err(refusal);
         }
         if self.open(socket, quic.clone(), send, recv, decoder, None) {

@@ -464,6 +464,11 @@ impl Endpoint {
         Ok(ended)
     }
 
+    fn take_refused(&self) -> Vec<(String, u32)> {
+        let refused = self.core.admission.take_refused().into_iter();
+        refused.map(|(id, code)| (id.to_string(), code)).collect()
+    }
+
     #[pyo3(signature = (add, remove=Vec::new(), *, full=false, framed=false))]
     fn admit_peers(
         &self,
