@@ -124,6 +124,8 @@ pub struct Link {
     pub count_only: AtomicBool,
     /// The peer takes any number of small writes.
     pub at_once: AtomicBool,
+    /// The largest payload that the peer may send.
+    pub receive_limit: AtomicUsize,
     /// Frames read.
     pub frames_in: Counter,
     /// Frames handed to QUIC.
@@ -147,6 +149,8 @@ pub struct Bounds {
     pub topics: usize,
     /// Of the undrained bytes.
     pub inbox: usize,
+    /// Of a received payload, until Python sets another for the connection.
+    pub frame: usize,
 }
 
 impl Link {
@@ -167,6 +171,7 @@ impl Link {
             inbox: Arc::new(InboxShare::new(bounds.inbox)),
             count_only: AtomicBool::new(false),
             at_once: AtomicBool::new(false),
+            receive_limit: AtomicUsize::new(bounds.frame),
             frames_in: Counter::default(),
             frames_out: Counter::default(),
             congestion: AtomicU64::new(0),

@@ -38,7 +38,7 @@ const SILENT_LIMIT: usize = 1024;
 /// What an endpoint was bound with.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Largest payload.
+    /// Largest payload to send.
     pub max_frame_bytes: usize,
     /// Of each connection.
     pub bounds: Bounds,
@@ -233,7 +233,7 @@ impl Core {
             let gone = || Close::new(close::NORMAL, "");
             let (send, mut recv) = quic.accept_bi().await.map_err(|_| gone())?;
             what = "first frame";
-            let mut decoder = Decoder::new(self.options.max_frame_bytes);
+            let mut decoder = Decoder::new(self.options.bounds.frame);
             while decoder.held() < HEADER {
                 match stream::fill(&mut recv, &mut decoder).await {
                     Ok(Some(count)) => self.counters.bytes_in.add(count as u64),
@@ -296,7 +296,7 @@ impl Core {
         });
         let (kind, code, message) = match connected.await {
             Ok(Ok((quic, send, recv))) => {
-                let decoder = Decoder::new(self.options.max_frame_bytes);
+                let decoder = Decoder::new(self.options.bounds.frame);
                 let number = socket.number;
                 if self.open(number, quic.clone(), send, recv, decoder, Some(token)) {
                     return;

@@ -81,6 +81,7 @@ async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: 
     // When the unfinished frame began; the time that this side did not read is not the peer's.
     let mut began = None;
     loop {
+        decoder.set_limit(link.receive_limit.load(Ordering::Relaxed));
         let mut frames = Vec::new();
         let fault = loop {
             match decoder.next_frame() {

@@ -141,7 +141,7 @@ impl Endpoint {
         secret, *, bind=Bind::default(), relay_urls=Vec::new(), relay_ca=None, accept=false, open=false,
         max_frame_bytes=1_048_576, calls_queue_bytes=8_388_608, topics_queue_bytes=1_048_576,
         inbox_bytes=4_194_304, open_timeout=10.0, frame_timeout=30.0, idle_timeout=15.0,
-        gossip_message_bytes=0, lookup="", advertise=Vec::new(), relay_quic_port=0,
+        gossip_message_bytes=0, lookup="", advertise=Vec::new(), relay_quic_port=0, receive_limit=None,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn bind(
@@ -163,6 +163,7 @@ impl Endpoint {
         lookup: &str,
         advertise: Vec<String>,
         relay_quic_port: u16,
+        receive_limit: Option<usize>,
     ) -> Result<Self> {
         if u32::try_from(max_frame_bytes).is_err() || max_frame_bytes == 0 {
             return Err(Error::value("max_frame_bytes must be 1 to 4294967295"));
@@ -194,6 +195,7 @@ impl Endpoint {
                     calls: calls_queue_bytes,
                     topics: topics_queue_bytes,
                     inbox: inbox_bytes,
+                    frame: receive_limit.unwrap_or(max_frame_bytes),
                 },
                 open_timeout: seconds("open_timeout", open_timeout)?,
                 frame_timeout: seconds("frame_timeout", frame_timeout)?,
@@ -405,6 +407,12 @@ impl Endpoint {
     fn write_at_once(&self, conn: u64) {
         if let Some(link) = self.core.link(conn) {
             link.at_once.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn set_receive_limit(&self, conn: u64, limit: usize) {
+        if let Some(link) = self.core.link(conn) {
+            link.receive_limit.store(limit, Ordering::Relaxed);
         }
     }
 

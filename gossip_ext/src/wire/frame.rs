@@ -36,6 +36,11 @@ impl Decoder {
         }
     }
 
+    /// Changes the largest payload, also for the unfinished frame.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
     /// Adds received bytes.
     pub fn feed(&mut self, data: &[u8]) {
         self.buffer.extend_from_slice(data);
