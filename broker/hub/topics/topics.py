@@ -385,6 +385,7 @@ class Topics(Part, Listener):
         """Whether a topic is kept; from now on, if the rules say so, or let somebody who has ``wanted`` it decide."""
         if channel.kept is None and (keep := self.kept.keep_of(channel.topic, wanted=wanted)):
             channel.kept = self.kept.add(channel.topic, channel.ring, keep, row)
+            channel.durable = self.kept.lasting
         return channel.kept is not None
 
     def _wanted(self, pattern: str) -> None:
