@@ -7,6 +7,7 @@ Rules:
 3. Of a member that is lost, the first event of its ``at_once`` oldest lines has failed: the others had not begun.
 4. After its last try an event is a dead letter, and settled.
 5. A restarted hub deals nothing until the members that it had have said what they hold, or their grace is over.
+   While one may still be reconnecting, the keys that it may hold stay reserved: see `Dealer.expect`.
 
 ``now`` is for deadlines, ``wall`` is seconds since 1970. Not here: places and reading (progress.py), connections.
 """
@@ -123,6 +124,12 @@ class Dealer:
         self.hungry = False
         """A member would take more than is at hand."""
         self._expected: set[str] = set()
+        self._paused_until: float | None = None
+        self._reserved_until = 0.0
+        self._reserved: dict[Track, int] = {}
+        """While members are expected: where each topic ended at the restart."""
+        self._claimed: set[str | None] = set()
+        """While members are expected: the keys that others hold."""
         self._open: dict[Id, _Item] = {}
         self._bytes = self._counter = 0
         self._lines: dict[str, _Line] = {}
@@ -132,13 +139,32 @@ class Dealer:
 
     # Members.
 
-    def expect(self, members: Iterable[str], now: float) -> None:
-        """Those that it had before a restart. They may have begun anything."""
+    def expect(self, members: Iterable[str], now: float, until: float = 0.0) -> None:
+        """Wait for the members from before a restart, which may have begun any stored event.
+
+        Nothing is dispatched during the grace. From then to ``until`` only keys with an unacknowledged event from
+        before the restart wait, unless a member that is back holds them."""
+        self._reserved_until = max(until, now + self._rules.grace)
         for id in members:
-            self.seats[id] = Seat(id, now + self._rules.grace)
+            self.seats[id] = Seat(id, self._reserved_until)
             self._expected.add(id)
+            self._paused_until = now + self._rules.grace
         for track in self.progress.tracks.values() if self._expected else ():
-            track.dealt = track.end
+            track.dealt = self._reserved[track] = track.end
+
+    def _stop_expecting(self, seat: Seat) -> None:
+        if self._expected == {seat.id}:
+            self._paused_until, self._reserved, self._claimed = None, {}, set()
+            while self._delayed:
+                item = self._delayed.pop()[1]
+                heapq.heappush(self._free, (item.order, item))
+        self._expected.discard(seat.id)
+
+    def _due(self, item: _Item) -> float:
+        """Return when the first event of a key queue may be dispatched."""
+        key = item.line.key
+        reserved = key is not None and key not in self._claimed and item.id[2] < self._reserved.get(item.track, 0)
+        return max(item.tried.due, self._reserved_until) if reserved else item.tried.due
 
     def join(self, id: str, at_once: int, now: float) -> Seat:
         """For the first time, or again."""
@@ -165,7 +191,7 @@ class Dealer:
         if report.only:
             self._take_back([item for id, item in seat.out.items() if id not in seat.named])
             seat.ready = not report.drains
-            self._expected.discard(seat.id)
+            self._stop_expecting(seat)
         seat.named.clear()
         if report.leaves:
             self._unseat(seat)
@@ -189,16 +215,15 @@ class Dealer:
 
     def next_due(self) -> float | None:
         """When `expire` or `deal` has something to do."""
-        return min(
-            [*(seat.until for seat in self.seats.values()), *(due for due, _ in self._delayed[:1])], default=None
-        )
+        dues = [*(seat.until for seat in self.seats.values()), *(due for due, _ in self._delayed[:1])]
+        return min(dues if self._paused_until is None else [*dues, self._paused_until], default=None)
 
     def _unseat(self, seat: Seat) -> None:
         for item in seat.out.values():
             item.again = True
         self._take_back(list(seat.out.values()))
         del self.seats[seat.id]
-        self._expected.discard(seat.id)
+        self._stop_expecting(seat)
         if not self.seats:  # a name that nobody attends holds no events in memory
             self._open, self._lines, self._free, self._delayed, self._bytes = {}, {}, [], [], 0
             self.progress.unload()
@@ -241,6 +266,8 @@ class Dealer:
                 item.line.waiting.remove(item)
             self._open[id] = item
             self._hand(item, seat)
+            if self._expected and len(self._claimed) < MAX_OPEN:
+                self._claimed.add(item.line.key)
         seat.named.add(id)
 
     # Events.
@@ -252,7 +279,9 @@ class Dealer:
             heapq.heappush(self._free, (item.order, item))
         self.hungry = False
         dealt: dict[Seat, list[Dealt]] = {}
-        seats = [] if self._expected else [seat for seat in self.seats.values() if seat.ready]
+        if self._paused_until is not None and self._paused_until <= now:
+            self._paused_until = None
+        seats = [] if self._paused_until is not None else [seat for seat in self.seats.values() if seat.ready]
         queue = sorted(_rank(seat) for seat in (seats[:1] if self.in_order else seats) if not seat.full)
         while queue:
             seat = self.seats[heapq.heappop(queue)[-1]]
@@ -300,9 +329,9 @@ class Dealer:
         while self._free:
             item = self._free[0][1]
             if item.line.seat is None and item.line.waiting and item.line.waiting[0] is item:
-                if item.tried.due <= now:
+                if (due := self._due(item)) <= now:
                     return item.line
-                heapq.heappush(self._delayed, (item.tried.due, item))
+                heapq.heappush(self._delayed, (due, item))
             heapq.heappop(self._free)
         return None
 
