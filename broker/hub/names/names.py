@@ -19,6 +19,7 @@ from broker.clock import Clock
 from broker.config import HubConfig
 from broker.errors import CallError, TopicError, ValidationFailed
 from broker.hub.names.author import Author
+from broker.hub.names.index import GroupIndex
 from broker.hub.part import Agenda, Part, earliest
 from broker.hub.store import Run
 from broker.hub.store.kept import KeptTopic, Listener
@@ -101,8 +102,7 @@ class Names(Part, Listener):
         self._leapt = range(0)
         """Each start leaps to the time, so that the numbers of commits that the store has lost are not given again."""
         self._all: dict[str, _Served] = {}
-        self._readers: dict[str, list[_Served]] = {}
-        """By kept topic, as far as it was asked for."""
+        self._index = GroupIndex()
         self._peers: dict[Peer, dict[str, _Member]] = {}
         self._moved: dict[_Served, None] = {}
         self._unwritten: dict[_Served, None] = {}
@@ -238,7 +238,7 @@ class Names(Part, Listener):
 
     def _add(self, name: Name) -> _Served:
         served = self._all[name.name] = _Served(name, told=name.progress.lost)
-        self._readers.clear()
+        self._index.add(name.name, name.patterns)
         for pattern in (*name.patterns, DEAD + name.name):
             self._kept.want(pattern)
         return served
@@ -249,7 +249,7 @@ class Names(Part, Listener):
         for pattern in (*served.name.patterns, DEAD + served.name.name):
             self._kept.unwant(pattern)
         del self._all[served.name.name]
-        self._readers.clear()
+        self._index.remove(served.name.name, served.name.patterns)
         self._moved.pop(served, None)
         self._unwritten.pop(served, None)
 
@@ -265,13 +265,13 @@ class Names(Part, Listener):
         self._touch(served)
 
     def _following(self, topic: str) -> list[_Served]:
-        if (found := self._readers.get(topic)) is None:
-            found = self._readers[topic] = [served for served in self._all.values() if _follows(served.name, topic)]
-        return found
+        return [self._all[group] for group in self._index.matching(topic) if topic != DEAD + group]
 
     def _tracking(self, topic: str) -> list[_Served]:
         """A name does not follow its own dead letters, but may have been given some back."""
-        among = self._all.values() if topic.startswith(DEAD) else self._following(topic)
+        among = self._following(topic)
+        if topic.startswith(DEAD) and (owner := self._all.get(topic.removeprefix(DEAD))) is not None:
+            among.append(owner)
         return [served for served in among if topic in served.name.progress.tracks]
 
     # The store.
@@ -293,7 +293,6 @@ class Names(Part, Listener):
         for served in self._tracking(topic):
             served.name.ended(topic)
             self._touch(served)
-        self._readers.pop(topic, None)
 
     def doubted(self) -> None:
         for served in self._all.values():

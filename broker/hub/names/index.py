@@ -1,0 +1,34 @@
+"""Finds the consumer groups that consume a topic, without matching the topic against every group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from broker.protocol.topics.index import NameIndex
+
+__all__ = ["GroupIndex"]
+
+
+class GroupIndex:
+    """The names of consumer groups, by their patterns."""
+
+    def __init__(self) -> None:
+        self._patterns = NameIndex()
+        self._groups: dict[str, dict[str, None]] = {}
+
+    def add(self, group: str, patterns: Iterable[str]) -> None:
+        for pattern in patterns:
+            if pattern not in self._groups:
+                self._patterns.add(pattern)
+            self._groups.setdefault(pattern, {})[group] = None
+
+    def remove(self, group: str, patterns: Iterable[str]) -> None:
+        for pattern in patterns:
+            del self._groups[pattern][group]
+            if not self._groups[pattern]:
+                del self._groups[pattern]
+                self._patterns.remove(pattern)
+
+    def matching(self, topic: str) -> Iterable[str]:
+        """Return each group that has a pattern matching the topic, once."""
+        return {group: None for pattern in self._patterns.covering(topic) for group in self._groups[pattern]}
