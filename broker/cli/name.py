@@ -1,4 +1,4 @@
-"""``broker name``: rewinds or forgets a subscription's name, or gives it its dead letters again."""
+"""``broker name``: rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of the store."""
 
 from __future__ import annotations
 
@@ -22,30 +22,55 @@ __all__ = ["name"]
 
 SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 WHEN = "start, now, so long ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
-TOLD = {
-    "rewind": "{name} begins anew, with {waiting} events",
-    "forget": "{name} is forgotten; its topics keep their events",
-    "retryDead": "{name} gets {retried} dead letters again",
-}
 
 
 @client_command
 def name(
     ticket: TicketArgument,
-    which: Annotated[str, typer.Argument(metavar="NAME", help="`broker ls TICKET names`.", show_default=False)],
-    rewind: Annotated[
-        str | None, typer.Option("--rewind", metavar="WHEN", help=f"It begins anew at {WHEN}.", show_default=False)
+    which: Annotated[
+        str | None,
+        typer.Argument(metavar="NAME", help="The group; `broker ls TICKET names` lists them.", show_default=False),
     ] = None,
-    forget: Annotated[bool, typer.Option("--forget", help="The hub forgets it.")] = False,
-    retry_dead: Annotated[bool, typer.Option("--retry-dead", help="It gets its dead letters again.")] = False,
+    rewind: Annotated[
+        str | None,
+        typer.Option(
+            "--rewind",
+            metavar="WHEN",
+            help=f"Restart the group at {WHEN}. Earlier unacknowledged events are dropped.",
+            show_default=False,
+        ),
+    ] = None,
+    forget: Annotated[
+        bool, typer.Option("--forget", help="Delete the group, and drop its unacknowledged events.")
+    ] = False,
+    retry_dead: Annotated[bool, typer.Option("--retry-dead", help="Redeliver the group's dead letters.")] = False,
+    accept_loss: Annotated[
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="End the verdict `unknown` after the hub's store was lost or restored; progress is unchanged. "
+            "Without NAME: for all groups, future ones included.",
+        ),
+    ] = False,
     *,
     common: Common,
 ) -> int:
-    """Changes a subscription's name. To be rewound or forgotten it must have no members."""
-    if (rewind is not None) + forget + retry_dead != 1:
-        raise UsageError("give one of --rewind WHEN, --forget and --retry-dead; `broker ls TICKET names` only looks")
-    what, how = ("forget" if forget else "retryDead", True) if rewind is None else ("rewind", _when(rewind))
-    return run(_change(common, ticket, which, what, how))
+    """Rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of the store.
+
+    Stop all its members before --rewind or --forget."""
+    flags = {"forget": forget, "retryDead": retry_dead, "acceptLoss": accept_loss}
+    input: dict[str, Any] = {key: True for key, given in flags.items() if given}
+    if rewind is not None:
+        input["rewind"] = _when(rewind)
+    if len(input) != 1:
+        raise UsageError(
+            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss; `broker ls TICKET names` only looks"
+        )
+    if which is not None:
+        input["name"] = which
+    elif not accept_loss:
+        raise UsageError("give the NAME of a consumer group; `broker ls TICKET names` lists them")
+    return run(_change(common, ticket, input))
 
 
 def _when(text: str) -> Any:
@@ -62,15 +87,32 @@ def _when(text: str) -> Any:
     return at
 
 
-async def _change(common: Common, ticket: str, which: str, what: str, how: Any) -> int:
+async def _change(common: Common, ticket: str, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker name") as spoke:
         try:
-            answer = await spoke.call("hub.name", {"name": which, what: how})
+            answer = await spoke.call("hub.name", input)
         except ValidationFailed as error:  # it says what to do, and no schema would
             raise BrokerError(error.message) from None
     if common.plain(writer):
         await writer.json({"event": "name", **answer})
     else:
-        await writer.text(TOLD[what].format(**answer))
+        await writer.text(_describe(answer))
     return 0
+
+
+def _describe(answer: dict[str, Any]) -> str:
+    group, count = answer["name"], answer.get("dropped")  # an older hub does not count
+    dropped = f"; {count} unacknowledged events were dropped" if count else ""
+    match answer:
+        case {"accepted": accepted}:
+            whom = group or "all consumer groups"
+            return f"the loss is accepted for {whom}" if accepted else f"there is no loss to accept for {whom}"
+        case {"retried": retried}:
+            return f"{group} gets {retried} dead letters again"
+        case {"waiting": waiting}:
+            undo = "; --rewind to an earlier time delivers them" if count else ""
+            return f"{group} restarts with {waiting} events{dropped}{undo}"
+        case _:
+            undo = "; a new group with --since start gets them, and the acknowledged ones too" if count else ""
+            return f"{group} is deleted, and its topics keep their events{dropped}{undo}"

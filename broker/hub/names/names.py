@@ -1,15 +1,15 @@
 """All names of a hub: it joins their machines (protocol/names/) to the store and to their members' connections.
 
 A name sees an event when it is stored, and a member's report is answered when what it changed is. Not here: who may
-(part.py).
+(part.py), and an operator's changes (administration.py).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 from broker.clock import Clock
 from broker.config import HubConfig
-from broker.errors import CallError, TopicError, ValidationFailed
+from broker.errors import TopicError
 from broker.hub.names.author import Author
 from broker.hub.names.index import GroupIndex
 from broker.hub.part import Agenda, Part, earliest
@@ -26,21 +26,25 @@ from broker.hub.store.kept import KeptTopic, Listener
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode
 from broker.protocol.names.dealing import Rules, Seat
-from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, work_frames
-from broker.protocol.names.name import Name, restore
+from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, describe_skipped, work_frames
+from broker.protocol.names.name import KIND, Name, restore
 from broker.protocol.names.progress import Stored, Wanted
 from broker.protocol.topics.keeping import keeps_some
 from broker.protocol.topics.names import matches
 from broker.protocol.wire import DEAD
 
-__all__ = ["KIND", "STORE", "Names", "Peer"]
+__all__ = ["ACCEPTED_LOSS", "KIND", "STORE", "Names", "Peer"]
 
 log = logging.getLogger("broker.hub")
 
-KIND: Final = "name"
-"""Of its records in the store."""
 STORE: Final = KIND, ""
 """The record that tells this store from any other, and how far it is. A backup lacks it."""
+ACCEPTED_LOSS: Final = "loss", "accepted"
+"""The record of the latest `Kept.loss` that an operator has accepted for all groups, future ones included."""
+UNACCEPTED_LOSS: Final = (
+    "the hub's store was lost or restored from a backup, so acknowledged events may be missing; "
+    "`broker name TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
+)
 MAX_MEMBERS: Final = 1_000
 """Of one name, with those that are expected back; and on one connection."""
 SHOWN_MEMBERS: Final = 20
@@ -78,8 +82,10 @@ class _Member:
     seat: Seat
     unsent: deque[bytes] = field(default_factory=deque)
     """One deal at most: it is dealt nothing while this waits."""
-    unsure: bool = False
-    """It was told of a commit that the store lacks."""
+    lost_commit: int = 0
+    """The commit that the member was last told of, if the store lacks it."""
+    skipped: int = 0
+    """Stored events that the group left out when this member created it."""
     stored: int = 0
     commit: int = 0
     owed: bool = False
@@ -94,13 +100,15 @@ class Names(Part, Listener):
     def __init__(
         self, config: HubConfig, topics: Topics, author: Author, agenda: Agenda, clock: Clock, chance: Random
     ) -> None:
-        self._kept, self._covered, self._given_up = topics.kept, topics.covered, topics.given_up
+        self.kept, self._covered, self._given_up = topics.kept, topics.covered, topics.given_up
         self._author, self._agenda, self._clock, self._chance = author, agenda, clock, chance
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
         self._store, self._commit, self._writing = "", 0, 0
         self._leapt = range(0)
         """Each start leaps to the time, so that the numbers of commits that the store has lost are not given again."""
+        kind, key = ACCEPTED_LOSS
+        self._accepted: float = self.kept.records(kind).get(key, 0.0)
         self._all: dict[str, _Served] = {}
         self._index = GroupIndex()
         self._peers: dict[Peer, dict[str, _Member]] = {}
@@ -109,34 +117,35 @@ class Names(Part, Listener):
         self._reported: dict[_Member, None] = {}
         self._committing: dict[_Member, int] | None = None
         """The reports that the commit under way answers."""
-        self._kept.listen(self)
+        self.kept.listen(self)
 
     def __len__(self) -> int:
         return len(self._all)
 
     def start(self) -> None:
-        records, now = self._kept.records(KIND), self._clock.monotonic()
+        records, now = self.kept.records(KIND), self._clock.monotonic()
         self._store, last = records.get("", ("", 0))
-        self._commit = max(last, int(self._kept.now() * 1e6))
+        self._commit = max(last, int(self.kept.now() * 1e6))
         self._leapt = range(last + 1, self._commit)
-        for name, members in restore(records, self._rules, now, self._kept.now()):
-            served = self._add(name)
+        for name, members in restore(records, self._rules, now, self.kept.now()):
+            self._add(name)
             for topic in filter(partial(_follows, name), self._given_up):
                 name.progress.grow(name.track(topic), self._given_up[topic])
-            for topic in [topic for topic in name.progress.tracks if topic not in self._kept.topics]:
+            for topic in [topic for topic in name.progress.tracks if topic not in self.kept.topics]:
                 name.ended(topic)
-            self._catch_up(served)
-            if not self._store:
+            self.catch_up(name)
+            if not self._store or last < _commit_at(self.kept.loss):
                 name.from_backup(self._chance.getrandbits(40))
             name.dealer.expect(members, now)
         if self._all:
             self._name_store()
         self._given_up.clear()
+        self._warn_of_loss()
 
     def _name_store(self) -> None:
         self._store = self._store or self._chance.randbytes(8).hex()
-        self._commit += 1
-        self._kept.put(*STORE, [self._store, self._commit])
+        self._commit = max(self._commit + 1, _commit_at(self.kept.loss))
+        self.kept.put(*STORE, [self._store, self._commit])
 
     def _lacks(self, commit: int) -> bool:
         return commit in self._leapt or commit > self._commit
@@ -156,7 +165,9 @@ class Names(Part, Listener):
         try:
             if len(self._peers.get(peer, ())) >= MAX_MEMBERS:
                 raise TopicError(f"a connection has {MAX_MEMBERS} members of names at most", code="LIMIT")
-            served = self._name_for(join)
+            self._check_patterns(join)
+            skipped = 0 if join.name in self._all else self._create_for(join)
+            served = self._all[join.name]
             if id not in served.name.dealer.seats and len(served.name.dealer.seats) >= MAX_MEMBERS:
                 raise TopicError(f"name {join.name} has {MAX_MEMBERS} members, which is the most", code="LIMIT")
         except TopicError as error:
@@ -166,7 +177,8 @@ class Names(Part, Listener):
         if seat in served.members:  # on a connection whose end has not been noticed
             self._detach(served.members[seat])
         served.members[seat] = self._peers.setdefault(peer, {})[join.member] = _Member(peer, join.member, served, seat)
-        served.members[seat].unsure = self._lacks(join.commit)
+        served.members[seat].lost_commit = join.commit if self._lacks(join.commit) else 0
+        served.members[seat].skipped = skipped
         self._touch(served)
 
     def handled(self, peer: Peer, report: Report) -> None:
@@ -177,7 +189,7 @@ class Names(Part, Listener):
             return
         member.of.name.dealer.report(member.seat, report, self._clock.monotonic())
         self._reported[member] = None
-        self._kept.soon()
+        self.kept.soon()
         self._touch(member.of)
 
     def left(self, peer: Peer) -> None:
@@ -185,42 +197,39 @@ class Names(Part, Listener):
         for member in list(self._peers.get(peer, {}).values()):
             self._away(member)
 
-    def _name_for(self, join: Join) -> _Served:
+    def _check_patterns(self, join: Join) -> None:
         for pattern in join.topics:
-            if not keeps_some(self._kept.rules, pattern):
+            if not keeps_some(self.kept.rules, pattern):
                 raise TopicError(f"a name needs kept topics, and topics.keep leaves out {pattern}", code="NOT_KEPT")
-        if (served := self._all.get(join.name)) is None:
-            return self._create(join)
-        if (served.name.patterns, served.name.dealer.in_order) != (sorted(set(join.topics)), join.in_order):
+        name = self.get(join.name)
+        if name is not None and (name.patterns, name.dealer.in_order) != (sorted(set(join.topics)), join.in_order):
             raise TopicError(
                 f"name {join.name} was made with other patterns or another in_order (`broker ls TICKET names`): "
-                f"take another name, or `broker name TICKET {join.name} --forget`",
+                f"take another name, or `broker name TICKET {join.name} --forget`, "
+                f"which drops its {name.progress.waiting} unacknowledged events",
                 code="NAME_TAKEN",
             )
-        return served
 
-    def _create(self, join: Join) -> _Served:
+    def _create_for(self, join: Join) -> int:
+        """Create the group for its first member. Return how many stored events it skips for lack of a ``since``."""
         if join.store and join.store == self._store and not self._lacks(join.commit):
             raise TopicError(f"name {join.name} was forgotten while this member was away", code="NAME_FORGOTTEN")
         if len(self._all) >= self._most:
             raise TopicError(f"the hub has {self._most} names, which is names.most", code="LIMIT")
         self._name_store()
-        if not self._kept.lasting:
+        if not self.kept.lasting:
             log.warning("name %s is in memory and ends with this hub: give it --data", join.name)
-        name = Name(join.name, join.topics, self._rules, self._chance.getrandbits(40), in_order=join.in_order)
-        served = self._add(name)
+        name = self.create(join.name, join.topics, in_order=join.in_order)
         since = "start" if join.store else join.since  # who comes from another store has missed all of this one
-        for topic in self._topics(name):
-            name.progress.skip(name.track(topic.name), self._place(topic, since))
-        if (letters := self._kept.topics.get(DEAD + name.name)) is not None:  # those of a name that was forgotten
+        topics = self.topics_of(name)
+        for topic in topics:
+            name.progress.skip(name.track(topic.name), self.start_index(topic, since))
+        if (letters := self.kept.topics.get(DEAD + name.name)) is not None:  # those of a name that was forgotten
             name.progress.skip(name.track(letters.name), letters.next)
-        self._catch_up(served)
-        return served
-
-    def _place(self, topic: KeptTopic, since: str | None) -> int:
-        if since == "last" and not 0 < topic.expires <= self._kept.now():
-            return max(topic.first, topic.next - 1)
-        return topic.first if since == "start" else topic.next
+        self.catch_up(name)
+        if skipped := 0 if since else sum(topic.next - topic.first for topic in topics):
+            log.warning("%s", describe_skipped(name.name, skipped))
+        return skipped
 
     def _away(self, member: _Member) -> None:
         self._detach(member)
@@ -236,33 +245,60 @@ class Names(Part, Listener):
 
     # Names and their topics.
 
-    def _add(self, name: Name) -> _Served:
-        served = self._all[name.name] = _Served(name, told=name.progress.lost)
+    def get(self, name: str) -> Name | None:
+        return served.name if (served := self._all.get(name)) else None
+
+    def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> Name:
+        """Add a group without progress. The caller sets where it starts in each topic, then calls `catch_up`."""
+        group = Name(name, patterns, self._rules, self._chance.getrandbits(40), in_order=in_order)
+        self._add(group)
+        return group
+
+    def delete(self, name: Name) -> None:
+        """Remove a group, from the store too."""
+        self._bury(name)
+        self._remove(self._all[name.name])
+        for key in name.records():
+            self.kept.put(KIND, key, None)
+
+    def count_members(self, name: Name) -> int:
+        return sum(map(_seated, self._all[name.name].members.values()))
+
+    def schedule(self, name: Name) -> None:
+        """Store and dispatch what has changed in a group's progress."""
+        self._touch(self._all[name.name])
+
+    def _add(self, name: Name) -> None:
+        self._all[name.name] = _Served(name, told=name.progress.lost)
         self._index.add(name.name, name.patterns)
         for pattern in (*name.patterns, DEAD + name.name):
-            self._kept.want(pattern)
-        return served
+            self.kept.want(pattern)
 
     def _remove(self, served: _Served) -> None:
         for member in list(served.members.values()):
             self._detach(member)
         for pattern in (*served.name.patterns, DEAD + served.name.name):
-            self._kept.unwant(pattern)
+            self.kept.unwant(pattern)
         del self._all[served.name.name]
         self._index.remove(served.name.name, served.name.patterns)
         self._moved.pop(served, None)
         self._unwritten.pop(served, None)
 
-    def _topics(self, name: Name) -> list[KeptTopic]:
+    def topics_of(self, name: Name) -> list[KeptTopic]:
         return [one.kept for one in self._covered(name.patterns) if one.kept and _follows(name, one.topic)]
 
-    def _catch_up(self, served: _Served) -> None:
-        name = served.name
-        for topic in self._topics(name):
+    def start_index(self, topic: KeptTopic, since: str | None) -> int:
+        if since == "last" and not 0 < topic.expires <= self.kept.now():
+            return max(topic.first, topic.next - 1)
+        return topic.first if since == "start" else topic.next
+
+    def catch_up(self, name: Name) -> None:
+        """Bring a group up to date with what its topics have stored and removed."""
+        for topic in self.topics_of(name):
             name.progress.grow(name.track(topic.name), topic.stored)
-        for topic in map(self._kept.topics.__getitem__, name.progress.tracks):
+        for topic in map(self.kept.topics.__getitem__, name.progress.tracks):
             name.removed(topic.name, topic.first, topic.why)
-        self._touch(served)
+        self.schedule(name)
 
     def _following(self, topic: str) -> list[_Served]:
         return [self._all[group] for group in self._index.matching(topic) if topic != DEAD + group]
@@ -284,29 +320,28 @@ class Names(Part, Listener):
 
     def removed(self, topic: str) -> None:
         for served in self._tracking(topic):
-            served.name.removed(topic, self._kept.topics[topic].first, self._kept.topics[topic].why)
+            served.name.removed(topic, self.kept.topics[topic].first, self.kept.topics[topic].why)
             self._touch(served)
 
     def ended(self, topic: str) -> None:
         for served in self._following(topic):  # what was not stored yet is acknowledged too
-            served.name.progress.grow(served.name.track(topic), self._kept.topics[topic].next)
+            served.name.progress.grow(served.name.track(topic), self.kept.topics[topic].next)
         for served in self._tracking(topic):
             served.name.ended(topic)
             self._touch(served)
 
     def doubted(self) -> None:
+        self._warn_of_loss()
         for served in self._all.values():
-            for member in served.members.values():
-                member.owed = True
-            self._touch(served)
+            self._notify_members(served)
 
     def writing(self) -> None:
         changed = False
         while self._unwritten:
             served, _ = self._unwritten.popitem()
             self._bury(served.name)
-            for key, value in served.name.changes(self._clock.monotonic(), self._kept.now()):
-                self._kept.put(KIND, key, value)
+            for key, value in served.name.changes(self._clock.monotonic(), self.kept.now()):
+                self.kept.put(KIND, key, value)
                 changed = True
         if changed:
             self._name_store()
@@ -314,7 +349,7 @@ class Names(Part, Listener):
         if self._reported:
             if self._committing is None:
                 self._committing = {}
-                self._kept.when_stored(self._committed)
+                self.kept.when_stored(self._committed)
             self._committing |= {member: member.seat.heard for member in self._reported}
             self._reported.clear()
 
@@ -343,6 +378,39 @@ class Names(Part, Listener):
         name.progress.took(wanted, _whole(runs), runs[-1].end if runs else wanted.end, attended=bool(served.members))
         self._touch(served)
 
+    # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
+
+    def accept_loss(self, loss: float) -> bool:
+        """Accept the losses up to this one for all groups, future ones included. Return False if none was open."""
+        if loss <= self._accepted:
+            return False
+        self._accepted = loss
+        self.kept.put(*ACCEPTED_LOSS, loss)
+        for served in self._all.values():
+            self._notify_members(served)
+        return True
+
+    def accept_loss_for(self, name: Name) -> bool:
+        """Accept all losses so far for one group. Return False if none was open."""
+        was_unknown, name.accepted = self._is_unknown(name), self.kept.loss
+        self._notify_members(self._all[name.name])
+        return was_unknown
+
+    def _accepted_for(self, name: Name) -> float:
+        return max(name.accepted, self._accepted)
+
+    def _is_unknown(self, name: Name) -> bool:
+        return self._accepted_for(name) < self.kept.loss
+
+    def _warn_of_loss(self) -> None:
+        if self._accepted < self.kept.loss:
+            log.warning("consumer groups report `unknown`: %s", UNACCEPTED_LOSS)
+
+    def _notify_members(self, served: _Served) -> None:
+        for member in served.members.values():
+            member.owed = True
+        self._touch(served)
+
     # Its turn.
 
     def _touch(self, served: _Served) -> None:
@@ -369,7 +437,7 @@ class Names(Part, Listener):
                 self._detach(members[seat])
         for member in members.values():
             _flush(member)
-        for seat, events in dealer.deal(now, self._kept.now()).items():
+        for seat, events in dealer.deal(now, self.kept.now()).items():
             members[seat].unsent.extend(work_frames(members[seat].id, seat.heard, events, self._frame_bytes))
             members[seat].idle = False
             _flush(members[seat])
@@ -380,19 +448,22 @@ class Names(Part, Listener):
                 self._answer(member)
         if not served.reading and (wanted := progress.wanted(hungry=dealer.hungry)) is not None:
             served.reading = True
-            self._kept.read(wanted.track.topic, wanted.place, partial(self._took, served, wanted))
+            self.kept.read(wanted.track.topic, wanted.place, partial(self._took, served, wanted))
         self._unwritten[served] = None
         if gone or lost or dealer.dead:
-            self._kept.soon()
+            self.kept.soon()
         waits = any(member.unsent or (member.owed and member.stored) for member in members.values())
         served.due = earliest(dealer.next_due(), now + SEND_AGAIN if waits else None)
 
     def _answer(self, member: _Member) -> None:
-        progress = member.of.name.progress
-        why = "; ".join(f"{events} of {topic} ({why})" for topic, why, events in progress.losses)
+        name = member.of.name
+        progress, accepted, unknown = name.progress, self._accepted_for(name), self._is_unknown(name)
+        reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
+        why = "; ".join([*reasons, UNACCEPTED_LOSS] if unknown else reasons)
         said = Standing(
             member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why,
-            commit=member.commit, unsure=member.unsure or member.of.name.accepted < self._kept.loss,
+            commit=member.commit, unsure=unknown or member.lost_commit > _commit_at(accepted),
+            accepted=accepted or None, skipped=member.skipped or None,
         )  # fmt: skip
         member.owed, member.idle = not member.peer.send([said.frame()]), not said.waiting
         if not member.owed and not _seated(member) and member.stored == member.seat.heard:
@@ -404,8 +475,8 @@ class Names(Part, Listener):
         return {name: self._row(served) for name, served in self._all.items()}
 
     def _row(self, served: _Served) -> dict[str, Any]:
-        name, now = served.name, self._kept.now()
-        progress, topics = name.progress, self._kept.topics
+        name, now = served.name, self.kept.now()
+        progress, topics = name.progress, self.kept.topics
         ages = {topic: max(now - at, 0.0) for topic, at in name.dealer.oldest().items() if topic in topics}
         shares = [age / most for topic, age in ages.items() if (most := topics[topic].keep.age)]
         members = [member.peer.label for member in served.members.values() if _seated(member)]
@@ -422,98 +493,15 @@ class Names(Part, Listener):
             "dead": name.dead,
             "lost": progress.lost,
             "losses": [loss._asdict() for loss in progress.losses],
+            "unknown": self._is_unknown(name),
             "oldest": round(max(ages.values(), default=0.0), 3),
             "aged": round(max(shares, default=0.0), 3),
         }
 
-    def change(self, input: Any) -> Future[dict[str, Any]]:
-        """What ``hub.name`` asks. The answer comes when it is stored."""
-        answer: Future[dict[str, Any]] = Future()
 
-        def finish(**said: Any) -> None:
-            self._kept.when_stored(lambda: answer.set_result({"name": input["name"], **said}))
-
-        match input:
-            case {"name": str(name), "forget": True, **rest} if not rest:
-                self._forget(self._idle(name))
-                finish(forgotten=True)
-            case {"name": str(name), "retryDead": True, **rest} if not rest:
-                finish(retried=self._retry_dead(self._known(name)))
-            case {"name": str(name), "rewind": "start" | "now" | int() | float() as to, **rest} if (
-                not rest and type(to) is not bool
-            ):
-
-                def found(places: dict[KeptTopic, int]) -> None:
-                    try:
-                        finish(waiting=self._rewind(self._idle(name), places))
-                    except CallError as error:
-                        answer.set_exception(error)
-
-                self._find(self._topics(self._idle(name).name), to, {}, found)
-            case _:
-                raise ValidationFailed(
-                    'the input has name, and one of forget: true, retryDead: true, rewind: "start", "now" or Unix time'
-                )
-        return answer
-
-    def _known(self, name: str) -> _Served:
-        if name not in self._all:
-            raise ValidationFailed(f"there is no name {name[:80]!r}; `broker ls TICKET names` lists them")
-        return self._all[name]
-
-    def _idle(self, name: str) -> _Served:
-        if count := sum(map(_seated, (served := self._known(name)).members.values())):
-            raise ValidationFailed(f"name {name} has members ({count}): stop them first")
-        return served
-
-    def _forget(self, served: _Served) -> None:
-        self._bury(served.name)
-        self._remove(served)
-        for key in served.name.records():
-            self._kept.put(KIND, key, None)
-
-    def _retry_dead(self, served: _Served) -> int:
-        progress, before = served.name.progress, served.name.progress.waiting
-        if (letters := self._kept.topics.get(DEAD + served.name.name)) is not None:
-            progress.skip(track := served.name.track(letters.name), letters.first)
-            progress.grow(track, letters.stored)
-            self._touch(served)
-        return progress.waiting - before
-
-    def _find(
-        self,
-        topics: list[KeptTopic],
-        to: str | float,
-        places: dict[KeptTopic, int],
-        then: Callable[[dict[KeptTopic, int]], None],
-    ) -> None:
-        """Where each topic was at a time; the store is asked for one after the other."""
-
-        def found(place: int) -> None:
-            places[topics.pop()] = place
-            self._find(topics, to, places, then)
-
-        if isinstance(to, str):
-            then({topic: self._place(topic, to) for topic in topics})
-        elif topics:
-            self._kept.place_at(topics[-1].name, to, found)
-        else:
-            then(places)
-
-    def _rewind(self, served: _Served, places: dict[KeptTopic, int]) -> int:
-        """It begins anew, without tries and losses."""
-        self._forget(served)
-        old = served.name
-        name = Name(old.name, old.patterns, self._rules, self._chance.getrandbits(40), in_order=old.dealer.in_order)
-        name.dead, name.accepted, served = old.dead, self._kept.loss, self._add(name)
-        for topic in self._topics(name):
-            name.progress.skip(name.track(topic.name), max(places.get(topic, 0), topic.first))
-        for before in [track for track in old.progress.tracks.values() if track.topic in self._kept.topics]:
-            name.track(before.topic).dealt = before.dealt
-            if not _follows(name, before.topic):
-                name.progress.skip(name.track(before.topic), before.settled.skip(0))
-        self._catch_up(served)
-        return name.progress.waiting
+def _commit_at(loss: float) -> int:
+    """Return the commit number that divides the commits before a loss of the store from those after it."""
+    return math.ceil(loss * 1e6)
 
 
 def _follows(name: Name, topic: str) -> bool:

@@ -68,7 +68,7 @@ class NameMessages(Part):
         self._connections: dict[int, _Connection] = {}
         self.controls = {"topic.join": self._join, "topic.handled": self._handled}
         listings.add("names", "subscriptions with a name, and what waits", lambda after: keyed(names.rows())(after))
-        what = "rewinds or forgets a name, or gives it its dead letters again (administrators)"
+        what = "rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss (administrators)"
         operations.add("hub.name", what, self._change, kind="mutation")
 
     def gone(self, session: Session, code: int | None, reason: str) -> None:

@@ -2,16 +2,20 @@
 died before it had passed it on. Among running hubs gossip is faster, and this only reads the heads of runs.
 
 So when Redis loses commits, some may have been another hub's alone. A hub that finds that out doubts all before, and
-the others take that over too.
+the others take that over too, as they do an operator's acceptance of the loss.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Any, Final
 
+import orjson
+
 from broker.hub.gossip.swarms import Swarms
+from broker.hub.names.names import ACCEPTED_LOSS
 from broker.hub.store import Run
 from broker.hub.store.kept import Kept, Listener
 from broker.hub.store.redis import HUBS, History
@@ -30,7 +34,16 @@ AT_ONCE: Final = 1_048_576
 
 
 class Copier(Listener):
-    def __init__(self, server: Server, node_id: str, topics: Topics, swarms: Swarms, most_topics: int) -> None:
+    def __init__(
+        self,
+        server: Server,
+        node_id: str,
+        topics: Topics,
+        swarms: Swarms,
+        most_topics: int,
+        on_loss_accepted: Callable[[float], None],
+    ) -> None:
+        self._on_loss_accepted = on_loss_accepted
         self._server, self._own = server, History(server, node_id)
         self._topics, self._kept, self._swarms, self._most_topics = topics, topics.kept, swarms, most_topics
         self._last: dict[str, list[Any]] = self._kept.records(KIND)
@@ -74,6 +87,8 @@ class Copier(Listener):
         before = self._commits.get(other.hub, (b"", b""))
         if before == (life, commit):
             return
+        accepted = await self._server.ask(("HGET", other.key("records"), orjson.dumps(ACCEPTED_LOSS)))
+        self._on_loss_accepted(float(accepted or 0))
         self._doubt(await other.loss())
         since = before[1] if before[0] == life else b"0"
         for name in await self._server.ask(("ZRANGE", other.key("changed"), b"(" + since, "+inf", "BYSCORE")):

@@ -18,6 +18,7 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import CallError, ExecutionFailed, FrameError, ValidationFailed
+from broker.hub.names import administration
 from broker.hub.names.names import SEND_AGAIN, Names, Peer
 from broker.hub.part import Agenda, Part
 from broker.hub.session import Session
@@ -134,6 +135,10 @@ class Dealers(Part):
                     link.say("deals", rows)
             self._agenda.touch(self)
 
+    def on_loss_accepted(self, loss: float) -> None:
+        """Record that a loss was accepted at another hub, so that it stays accepted if this hub takes over."""
+        self._names.accept_loss(loss)
+
     def _choose(self, *, anew: bool = False) -> None:
         way = None if self._moved else next(reversed(self._dealers), None)
         if anew or way is not self._way:
@@ -183,7 +188,7 @@ class Dealers(Part):
     def _change(self, input: Any, answer: Callable[[Any], None]) -> None:
         """The answer is the output, or a text that says what is wrong."""
         try:
-            changed = self._names.change(input)
+            changed = administration.change(self._names, input)
         except CallError as error:
             answer(error.message)
         else:

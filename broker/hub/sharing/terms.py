@@ -39,7 +39,7 @@ async def sharing(
 ) -> AsyncIterator[None]:
     """Begins when the hub has the whole history."""
     async with aclosing(Server(store.url)) as server:
-        copier = Copier(server, swarms.realm.hub, topics, swarms, most_topics)
+        copier = Copier(server, swarms.realm.hub, topics, swarms, most_topics, dealers.on_loss_accepted)
         terms = _Terms(server, store, swarms.realm, topics.kept, dealers, copier)
         await terms.refuse_strangers()
         await terms.catch_up()

@@ -10,6 +10,7 @@ which say their positions and are told heads (topics.py).
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -22,11 +23,14 @@ from broker.hub.topics.readers import Readers
 from broker.keys import HubState
 from broker.protocol.chunks import MORE, chunks
 from broker.protocol.codec import encode
+from broker.protocol.names.name import KIND as GROUP_RECORDS
 from broker.protocol.topics.keeping import keeps_all
 from broker.protocol.topics.names import Subscriptions
 from broker.protocol.topics.positions import MARKS, Beginning, RingSince
 
 __all__ = ["LIFE", "Marks"]
+
+log = logging.getLogger("broker.hub")
 
 EVERY: Final = 1.0
 """Seconds between marks: as much of a stream comes twice after a connection broke."""
@@ -117,9 +121,26 @@ class Marks:
             self._eras = [*((of, mark) for of, mark in eras if of != rules), (rules, forgot)]
             if len(self._eras) > MAX_ERAS:
                 self._forgot = max(self._forgot, self._eras.pop(0)[1])
-        elif newest or last.port is not None:
-            self._forgot = self._number - 1
+        else:
+            if newest or last.port is not None:
+                self._forgot = self._number - 1
+            self._report_loss(last, has_life=bool(record), has_events=bool(newest))
         self._save()
+
+    def _report_loss(self, last: HubState, *, has_life: bool, has_events: bool) -> None:
+        """Record a loss if a store that does not continue the hub's last run lacks something; a first store does not.
+        The record is committed together with the new incarnation id, so no restart can forget it."""
+        has_groups = bool(self._kept.records(GROUP_RECORDS))
+        if not has_life and (has_events or has_groups):
+            cause = "was restored from a backup"
+        elif not has_life and last.life:
+            cause = "is empty, although the hub has had one before"
+        elif has_life and (last.life or has_groups):
+            cause = "is not the one that the hub last ran with"
+        else:
+            return
+        log.error("the store %s: acknowledged events may be missing, and earlier history is `unknown`", cause)
+        self._kept.doubt(max(self._kept.now(), self._kept.loss + 0.001))
 
     def _save(self) -> None:
         self._kept.put(*LIFE, {"life": self.life, "number": self._number, "forgot": self._forgot, "eras": self._eras})

@@ -6,12 +6,15 @@ Not here: what it does (dealing.py, progress.py).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from broker.protocol.names.dealing import Dealer, Rules
 from broker.protocol.names.progress import Loss, Places, Progress, Track, Tried
 
-__all__ = ["Name", "restore"]
+__all__ = ["KIND", "Name", "restore"]
+
+KIND: Final = "name"
+"""The kind of the store's records that belong to consumer groups."""
 
 
 class Name:
@@ -23,7 +26,8 @@ class Name:
         self.dealer = Dealer(self.progress, rules, in_order=in_order)
         self.dead = 0
         self.accepted = 0.0
-        """The last loss of the store that it was rewound after. A new name has none: it may be one that was lost."""
+        """The latest loss of the store that an operator accepted for this group alone, or rewound it after. A new
+        group has none: it may be one that was lost."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> Track:
