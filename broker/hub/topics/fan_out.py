@@ -8,6 +8,7 @@ those who lag (readers.py), and who belongs to a group (topics.py).
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -65,6 +66,8 @@ class FanOut(Intake):
         """Those that a reader holds up, whose patience runs."""
         self.bytes = 0
         """Of all rings."""
+        self._buffered: OrderedDict[Channel, None] = OrderedDict()
+        """The topics that have events in memory, in the order of their last event."""
 
     @property
     def over(self) -> bool:
@@ -75,17 +78,34 @@ class FanOut(Intake):
         ring = channel.ring
         self.bytes += ring.bytes - channel.accounted
         channel.accounted = ring.bytes
+        if ring.bytes:
+            self._buffered[channel] = None
+        else:
+            self._buffered.pop(channel, None)
         if ring.authors.forgotten != channel.forgotten:
             channel.forgotten = ring.authors.forgotten
             self.limited("authors")
 
+    def remove(self, channel: Channel) -> None:
+        """Stop counting the events of a topic that was deleted."""
+        self.bytes -= channel.accounted
+        self._buffered.pop(channel, None)
+
     def shed(self) -> None:
-        """Over the hub's own bound: the topics that have been quiet for longest give their oldest events. Who was to
-        read them is told."""
+        """Evict events until all rings fit the hub's limit, from the topics that have been quiet for longest.
+
+        Topics that have no events in memory, or that need not give any, are not visited."""
         self.limited("log_bytes")
-        for channel in list(self.channels.values()):
-            while self.over and channel.ring.shed(len(channel.ring) // 4 + 1):
-                self.account(channel)
+        excess, visited = self.bytes - self._most_bytes, []
+        for channel in self._buffered:
+            if excess <= 0:
+                break
+            ring = channel.ring
+            while channel.accounted - ring.bytes < excess and ring.shed(len(ring) // 4 + 1):
+                pass
+            excess -= channel.accounted - ring.bytes
+            visited.append(channel)
+        for channel in visited:
             self.mind(channel)
 
     def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
@@ -113,6 +133,8 @@ class FanOut(Intake):
             self._on_begun(channel)
         channel.pending = []
         self.moved[channel] = None
+        if channel in self._buffered:
+            self._buffered.move_to_end(channel)
         members = len(channel.group)
         refused = channel.group.send(pending) if members else []
         count, size = len(pending), sum(map(len, pending))
@@ -149,6 +171,8 @@ class FanOut(Intake):
         detail = {"topic": channel.topic, "epoch": epoch, "seq": seq}
         if (window := channel.intake.window((author, epoch), seq)) is not None:
             detail["window"] = window
+        if channel.durable:
+            detail["durable"] = True
         self._send(peer, "topic.ack", detail)
 
     def mind(self, channel: Channel) -> None:
