@@ -17,6 +17,7 @@ from broker.hub.wiring import HubRouter
 from broker.protocol.ticket import Ticket
 from broker.spoke import Spoke, SpokeOptions
 from broker.spoke.link.network import Bound
+from broker.spoke.options import transport_frame_limit
 from broker.transport.memory import Network
 
 __all__ = ["in_memory"]
@@ -47,7 +48,7 @@ async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
     hub = network.transport(ext.node_id(key), open=True)
 
     def bind(secret: bytes, options: SpokeOptions, _ticket: Ticket | None, handler: Handler, _: SwarmHandler) -> Bound:
-        transport = network.transport(ext.node_id(secret), max_frame_bytes=options.max_frame_bytes)
+        transport = network.transport(ext.node_id(secret), max_frame_bytes=transport_frame_limit(options))
         return Bound(transport, transport.attach(handler), transport.close)
 
     router = HubRouter(

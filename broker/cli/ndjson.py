@@ -19,13 +19,13 @@ from rich.progress import Progress as RichProgress
 
 from broker.cli.output import read_chunks
 from broker.errors import EventTooLarge, UsageError
-from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.values import loads
+from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
 __all__ = ["BEFORE_IT", "Lines", "Progress", "is_fed", "json_lines"]
 
-MAX_LINE: Final = 6 * MAX_FRAME_BYTES
-"""Characters: an event that fills a frame may be written with six for each byte, as \\u0041."""
+MAX_LINE: Final = MAX_HUB_FRAME_BYTES
+"""Characters of a line. Whether its event fits the hub's frame limit is checked when it is published."""
 BEFORE_IT: Final = "the lines before it are published"
 FILE_ADVICE: Final = "--file takes a file of one JSON a line, or - for stdin"
 
@@ -98,7 +98,7 @@ async def _values(fd: int, name: str, progress: Progress, *, close: bool) -> Lin
                     number += len(lines)
                 if size > MAX_LINE:
                     message = f"{name}:{number + 1}: this line has no end after {size} characters\n{BEFORE_IT}"
-                    raise EventTooLarge(message, size=size, limit=MAX_FRAME_BYTES)
+                    raise EventTooLarge(message, size=size, limit=MAX_LINE)
             async for batch in _parsed(["".join(parts)], name, number):
                 yield batch
     finally:

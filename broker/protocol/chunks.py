@@ -11,6 +11,7 @@ Not here: which message has which lists.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -30,18 +31,24 @@ def chunks(
     cut: Sequence[str],
     first: Mapping[str, Any] | None = None,
     rest: Mapping[str, Any] | None = None,
+    max_items: float = math.inf,
 ) -> list[bytes]:
     """The frames of one message, each of at most ``most`` bytes. ``cut``: keys whose lists, maps or texts may be cut.
-    ``first`` and ``rest`` are what the parts before a cut and after it say besides."""
+    ``first`` and ``rest`` are what the parts before a cut and after it say besides. ``max_items``: the length
+    that a value under ``cut`` may have in one part."""
     frame = encode(type, detail)
     longest = max(cut, key=lambda key: len(detail[key]))
-    if len(frame) <= most or sum(len(detail[key]) for key in cut) < 2:
+    if (len(frame) <= most and len(detail[longest]) <= max_items) or sum(len(detail[key]) for key in cut) < 2:
         return [frame]
     left, right = _halves(detail[longest])
     emptied = {key: {} if isinstance(detail[key], dict) else detail[key][:0] for key in cut}
     before = {**detail, longest: left, **(first or {})}
     after = {**detail, **emptied, longest: right, **(rest or {})}
-    return [one for half in (before, after) for one in chunks(type, half, most, cut=cut, first=first, rest=rest)]
+    return [
+        one
+        for half in (before, after)
+        for one in chunks(type, half, most, cut=cut, first=first, rest=rest, max_items=max_items)
+    ]
 
 
 def _halves(value: Any) -> tuple[Any, Any]:

@@ -113,6 +113,8 @@ class Registration:
     addrs: tuple[str, ...] = ()
     """Of a hub: where it can be dialled now."""
     relays: tuple[str, ...] = ()
+    patience: float | None = None
+    """Of a hub: the patience, in seconds, of a subscriber that sends none."""
 
     @property
     def gossips(self) -> bool:
@@ -144,6 +146,7 @@ def parse(detail: Any, *, from_hub: bool = False) -> Registration:
         hubs=_strings(detail, "hubs", MAX_HUBS, MAX_NODE_ID),
         addrs=_places(detail, "addrs", MAX_ADDRS),
         relays=_places(detail, "relays", MAX_RELAYS),
+        patience=patience if type(patience := detail.get("patience")) in (int, float) else None,
     )
 
 
@@ -161,6 +164,8 @@ def to_detail(registration: Registration) -> dict[str, Any]:
         detail["capabilities"] = list(registration.capabilities)
     if registration.max_frame_bytes is not None:
         detail["maxFrameBytes"] = registration.max_frame_bytes
+    if registration.patience is not None:
+        detail["patience"] = registration.patience
     if (place := registration.gossip) is not None:
         detail["gossip"] = {
             "addrs": list(place.addrs[:MAX_ADDRS]),

@@ -8,6 +8,8 @@ from typing import Final
 
 ALPN: Final = "alkhub/1"
 PROTOCOL_VERSION: Final = 1
+MAX_HUB_FRAME_BYTES: Final = 64 * 1024 * 1024
+"""The highest ``limits.max_frame_bytes`` that a hub can have."""
 RESERVED_PREFIXES: Final = ("call.", "hub.", "topic.", "__")
 DEAD: Final = "hub.dead."
 PRESENCE: Final = "hub.presence."

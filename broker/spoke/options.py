@@ -5,9 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import MESSAGE_BYTES, REALM_BYTES, Ticket
+from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["SpokeOptions"]
+__all__ = ["SpokeOptions", "own_frame_limit", "transport_frame_limit"]
+
+
+class _Default(int):
+    """A value that the program did not set. It is a number, because programs compute with their options."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +33,10 @@ class SpokeOptions:
     lookup: str | None = None
     """URL of a pkarr service where hubs are looked up whose addresses are not known, and where a spoke that listens
     says where it is."""
-    max_frame_bytes: int = 1_048_576
+    max_frame_bytes: int = _Default(MAX_FRAME_BYTES)
+    """The largest message that this spoke sends. Unless the program sets it, the spoke adopts the hub's
+    ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it, the lower of
+    the two applies, and subscriptions skip a larger event from the hub and report it as lost."""
     dial_timeout: float = 10.0
     idle_timeout: float = 6.0
     """A connection that is silent for so long is dead: what it takes to notice a hub that was killed. With relays, a
@@ -56,7 +65,10 @@ class SpokeOptions:
     hub_ca: Path | str | None = None
     """The same for a hub that is dialled by a ``wss://`` URL. None: those of the system, or of ``SSL_CERT_FILE``."""
     subscription_events: int = 4_096
-    """A subscription's queue: from here on its policy applies."""
+    """The number of unread events at which a subscription's policy applies."""
+    subscription_bytes: int | None = None
+    """The size of unread events, as JSON, at which a subscription's policy applies. None: 16 KiB for each of
+    ``subscription_events``, and at least 64 MiB."""
 
     def message_bytes(self, ticket: Ticket | None) -> int:
         """The size of gossip messages in the realm of this ticket, or of the hub that is still to come."""
@@ -67,3 +79,16 @@ class SpokeOptions:
     def introduced(self) -> bool:
         """Whether it takes introductions."""
         return self.accept or self.gossip if self.direct is None else self.direct
+
+
+def own_frame_limit(options: SpokeOptions) -> int | None:
+    """Return ``max_frame_bytes`` if the program set it, and None if the spoke adopts its hub's limit."""
+    return None if isinstance(options.max_frame_bytes, _Default) else options.max_frame_bytes
+
+
+def transport_frame_limit(options: SpokeOptions) -> int:
+    """Return the frame limit for a spoke's transport.
+
+    A transport closes the connection at a larger frame, and the hub would send that frame again on the next one. So it
+    accepts whatever a hub can send, and the spoke applies lower limits itself."""
+    return max(options.max_frame_bytes, MAX_HUB_FRAME_BYTES)

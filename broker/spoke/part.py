@@ -22,6 +22,8 @@ class Welcome(NamedTuple):
     said: Registration
     max_frame_bytes: int
     """The largest frame that this spoke may send and that hub takes."""
+    max_event_bytes: int | None = None
+    """The largest event that subscriptions accept from the hub; None if the program set no limit."""
 
 
 class Complaint(NamedTuple):

@@ -23,6 +23,7 @@ from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
+from broker.protocol.topics.names import MAX_PATIENCE
 from broker.protocol.wire import (
     BEGIN,
     DIRECT,
@@ -65,6 +66,7 @@ class Registrations(Part):
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialling, self._swarms, self._transport = limits, dialling, swarms, transport
         self._name, self._greeted, self._on_registered = config.name or "hub", greeted, on_registered
+        self._patience = min(config.topics.patience, MAX_PATIENCE)
         self.controls = {"hub.register": self.receive, "hub.error": _complaint, "hub.ping": self._ping}
 
     def _ping(self, session: Session, detail: Any) -> None:
@@ -119,6 +121,7 @@ class Registrations(Part):
             protocol=PROTOCOL_VERSION,
             capabilities=(*CAPABILITIES, GOSSIP, MANAGED_GOSSIP, REALM) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
+            patience=self._patience,
             addrs=tuple(endpoint.addrs())[:MAX_ADDRS],
             relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],
             **self._swarms.registration(),

@@ -23,7 +23,8 @@ Not here: the wire, and when to ask (`wanted` and `expire` do it, `next_due` nam
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -85,6 +86,7 @@ class Sequences(Generic[T]):
     It is driven by events (`event`, `run`), what the hub says about them (`head`, `lost`), and time (`wanted`, `expire`
     at `next_due`). Topic, author, epoch and seq must come from `origin` or be checked alike. ``patience`` is the
     shell's table, which it may change: seconds by topic, none for topics that come by stream alone.
+    At most ``max_held_bytes``, and one more item, wait behind gaps; ``size_of`` returns the bytes of an item.
     """
 
     def __init__(
@@ -94,10 +96,12 @@ class Sequences(Generic[T]):
         now: float = 0.0,
         *,
         patience: Mapping[str, float] = MappingProxyType({}),
+        max_held_bytes: float = math.inf,
+        size_of: Callable[[T], int] = lambda _item: 0,
     ) -> None:
         self._limits, self._patience = limits or SequenceLimits(), patience
         self._trackers: dict[Key, Tracker] = {}
-        self._budget = Budget(self._limits.held_total)
+        self._budget = Budget(self._limits.held_total, max_held_bytes, size_of)
         self._open: dict[Key, Tracker] = {}
         self._changed: dict[Key, Tracker] = {}
         self._base: int | None = None
@@ -474,6 +478,7 @@ class Sequences(Generic[T]):
             self._open.pop(key, None)
             self._changed.pop(key, None)
             self._budget.left += len(tracker.held)
+            self._budget.bytes_left += sum(tracker.held_sizes.values())
             self._past = _sum(self._past, tracker, past=True)
             asks, due = min(((hole.asks, hole.due) for hole in tracker.holes), default=(0, 0.0))
             if tracker.held:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections.abc import Callable
 from typing import Any, Final
 
 __all__ = [
@@ -53,12 +54,13 @@ Range = tuple[int, int]
 
 
 class Budget:
-    """How many events may still be held back, shared by the trackers of one subscription."""
+    """The events and bytes that may still be held back, shared by the trackers of one subscription.
+    ``size_of`` returns the bytes of an item."""
 
-    __slots__ = ("left",)
+    __slots__ = ("bytes_left", "left", "size_of")
 
-    def __init__(self, left: int = HELD_TOTAL) -> None:
-        self.left = left
+    def __init__(self, left: int, bytes_left: float, size_of: Callable[[Any], int]) -> None:
+        self.left, self.bytes_left, self.size_of = left, bytes_left, size_of
 
 
 class Hole:
@@ -85,6 +87,7 @@ class Tracker:
         "forgotten",
         "former",
         "held",
+        "held_sizes",
         "holes",
         "late",
         "lost",
@@ -104,6 +107,7 @@ class Tracker:
         self.start = self.next = start
         self.top = self.beyond = self.catchup = start - 1
         self.held: dict[int, Any] = {}
+        self.held_sizes: dict[int, int] = {}
         self.holes: list[Hole] = []
         self.lost: list[Range] = []
         self.received = self.duplicates = self.repaired = self.late = self.forgotten = self.merged = 0
@@ -337,7 +341,7 @@ class Tracker:
     # -- held back
 
     def _room(self) -> bool:
-        return len(self.held) < HELD_EVENTS and self.budget.left > 0
+        return len(self.held) < HELD_EVENTS and self.budget.left > 0 and self.budget.bytes_left > 0
 
     def _can_hold(self, place: int, seq: int) -> bool:
         hole = self.holes[place]
@@ -345,7 +349,9 @@ class Tracker:
 
     def _hold(self, seq: int, item: Any) -> None:
         self.held[seq] = item
+        size = self.held_sizes[seq] = self.budget.size_of(item)
         self.budget.left -= 1
+        self.budget.bytes_left -= size
 
     def _release(self) -> list[Any]:
         out: list[Any] = []
@@ -353,6 +359,7 @@ class Tracker:
         while self.next <= self.top:
             if self.next in held:
                 out.append(held.pop(self.next))
+                self.budget.bytes_left += self.held_sizes.pop(self.next)
                 self.next += 1
             elif covers(self.lost, self.next):
                 self.next = self.lost[bisect_right(self.lost, self.next, key=_first) - 1][1] + 1

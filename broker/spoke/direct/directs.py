@@ -128,7 +128,7 @@ class Directs(Part):
 
     @property
     def max_frame_bytes(self) -> int:
-        return self.hub.options.max_frame_bytes
+        return self.hub.peer_frame_bytes
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
         """Our own, for calls there."""

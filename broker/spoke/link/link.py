@@ -25,15 +25,16 @@ from broker.events import Event
 from broker.protocol.chunks import chunks
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import References
+from broker.protocol.messages import MAX_PATTERNS_A_MESSAGE
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import HUB_TOPICS, RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import HUB_TOPICS, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
 from broker.spoke.calls.operations import registrable
 from broker.spoke.link.connections import Connections
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import Hubs, Incoming, Take
 from broker.spoke.link.network import Bound, Network
-from broker.spoke.options import SpokeOptions
+from broker.spoke.options import SpokeOptions, own_frame_limit
 from broker.spoke.part import Control, Welcome
 from broker.ticket_file import TicketFile
 from broker.transport import CALLS, TOPICS, Stats, Transport
@@ -119,6 +120,8 @@ class Link:
         self._secret, self.options = secret, options
         self.max_frame_bytes = options.max_frame_bytes
         """The largest frame to send: what this spoke may and its hub, if it says so, takes."""
+        self.peer_frame_bytes = options.max_frame_bytes
+        """The largest frame on a direct connection: no less than any hub allowed, because calls move there unasked."""
         self.hubs = KnownHubs(options.address_book)
         self.hubs_reason = Hubs(secret, options.hubs, self._take_incoming)
 
@@ -254,13 +257,15 @@ class Link:
             self.in_order(encode(type, detail))
 
     def about_topics(self, type: str, detail: dict[str, Any]) -> None:
-        """The same, in several messages if its list of topics is longer than a frame takes; a tag is the last one's."""
+        """Send a control message, split if its ``topics`` exceed a frame or the number that a hub accepts in one
+        message. Only the last part carries the tag."""
         if "topics" not in detail:
             self.control(type, detail)
         elif self._conn is not None:
             self._pay()
             self.changes += 1
-            for frame in chunks(type, detail, self.max_frame_bytes, cut=("topics",), first={"tag": None}):
+            size, count = self.max_frame_bytes, MAX_PATTERNS_A_MESSAGE
+            for frame in chunks(type, detail, size, cut=("topics",), first={"tag": None}, max_items=count):
                 self.in_order(frame)
 
     def in_order(self, frame: bytes) -> None:
@@ -418,9 +423,10 @@ class Link:
         if not self._registered:
             self._registered, self._failure = True, None
             self.connects += 1
-            own = self.options.max_frame_bytes
-            self.max_frame_bytes = min(own, said.max_frame_bytes or own)
-            self._parts.hub_up(Welcome(self.hub_node_id, said, self.max_frame_bytes))
+            own = own_frame_limit(self.options)
+            self.max_frame_bytes = min(own or MAX_HUB_FRAME_BYTES, said.max_frame_bytes or self.options.max_frame_bytes)
+            self.peer_frame_bytes = max(self.peer_frame_bytes, self.max_frame_bytes)
+            self._parts.hub_up(Welcome(self.hub_node_id, said, self.max_frame_bytes, own))
             self._signal()
 
     def _realm(self, detail: Any) -> None:

@@ -10,7 +10,7 @@ from broker.border import Handler, SwarmHandler, attach
 from broker.clock import SystemClock
 from broker.protocol.ticket import Ticket
 from broker.relays import read_authorities, way
-from broker.spoke.options import SpokeOptions
+from broker.spoke.options import SpokeOptions, transport_frame_limit
 from broker.transport import Transport
 from broker.transport.base import Bounds
 
@@ -45,7 +45,7 @@ def by_ticket(
         return iroh(secret, options, ticket, handler, swarms)
     from broker.transport.websocket.client import WebSocketClient  # who never dials a URL does not load picows
 
-    client = WebSocketClient(secret, SystemClock(), Bounds(options.max_frame_bytes), ca=options.hub_ca)
+    client = WebSocketClient(secret, SystemClock(), Bounds(transport_frame_limit(options)), ca=options.hub_ca)
     return Bound(client, client.attach(handler), client.close)
 
 
@@ -60,7 +60,7 @@ def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: H
         accept=options.accept or options.gossip or options.introduced,
         open=options.accept,
         lookup=options.lookup or "",
-        max_frame_bytes=options.max_frame_bytes,
+        max_frame_bytes=transport_frame_limit(options),
         inbox_bytes=INBOX_BYTES,
         idle_timeout=options.idle_timeout,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,

@@ -1,7 +1,8 @@
 """A subscription: patterns, a bounded queue, and the truth about what is missing from it.
 
 Arriving events pass the sequence tracker (protocol/topics/sequence.py), which drops duplicates and knows holes, and
-wait in the queue until the program reads them. A program that does not keep up meets the policy it chose:
+wait in the queue until the program reads them. The queue is bounded in events and in bytes. When it reaches either
+bound, the subscription's policy applies:
 
 * ``block``: the hub is asked to pause; it holds publishers back for as long as ``patience`` allows. What is still
 under way is
@@ -41,7 +42,7 @@ from broker.protocol.topics.names import matches
 from broker.protocol.topics.positions import MARKS, Beginning, Positions, for_hub
 from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
 from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.unread import Unread
+from broker.spoke.topics.unread import Unread, estimate_size
 
 __all__ = ["Policy", "Since", "Subscription"]
 
@@ -53,6 +54,13 @@ Since = Literal["start", "last"] | int | Positions | None
 UNDER_WAY = 65_536
 """Events that a full queue still takes after the hub was asked to pause: more small ones than the hub's lane, QUIC's
 windows and the inbox hold, so that only a hub that does not know the request ever sends so many."""
+
+DEFAULT_QUEUE_BYTES, DEFAULT_BYTES_PER_EVENT = 64 * 1024 * 1024, 16 * 1024
+"""The default byte limit of a queue is the first, or the second for each event that it may hold if that is more."""
+
+MIN_SPARE_BYTES = 16 * 1024 * 1024
+"""A paused queue takes as many bytes again as its limit, and as many may wait behind gaps; but at least these, which
+exceed what is in transit when the hub is asked to pause."""
 
 DATAGRAMS = 1_024
 """Unread datagrams of one subscription: a second's worth at a rate at which nobody minds one more or less."""
@@ -115,7 +123,7 @@ class Subscription:
         *,
         since: Since,
         policy: Policy,
-        patience: float,
+        patience: float | None,
         bound: int,
         owner: Owner,
         gap_patience: Mapping[str, float],
@@ -123,9 +131,11 @@ class Subscription:
         only_datagrams: bool = False,
         sequences: Callable[..., Sequences[Event]] = Sequences,
         under_way: int | None = None,
+        max_bytes: int | None = None,
     ) -> None:
         """``gap_patience``: seconds, by topic, before a gap there is asked for. ``gossip``: it begins when the swarms
-        of its topics are heard. ``only_datagrams``: events of sequences are nothing to it."""
+        of its topics are heard. ``only_datagrams``: events of sequences are nothing to it. ``bound`` and ``max_bytes``
+        limit the queue in events and in bytes. ``patience`` None: the hub's default."""
         if policy not in get_args(Policy) or not (since in (None, "start", "last") or isinstance(since, int | Mapping)):
             allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', 'last', positions or None"
             raise ValueError(f"policy {policy!r} since {since!r}: a subscription has {allowed}")
@@ -134,12 +144,15 @@ class Subscription:
         self.policy, self.patience = policy, patience
         self._owner = owner
         self._bound, self._hard_bound = bound, bound + (under_way or UNDER_WAY)
+        self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
+        spare_bytes = max(self._max_bytes, MIN_SPARE_BYTES)
+        self._hard_max_bytes = self._max_bytes + spare_bytes
         self._unread = Unread()
         self._datagrams: deque[Event] = deque()
         self.only_datagrams = only_datagrams
         self.datagrams = self.datagrams_dropped = 0
         """Datagrams that came, and those of them that this reader was too slow for."""
-        self._sequences = sequences(since, patience=gap_patience)
+        self._sequences = sequences(since, patience=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size)
         self._gossip, self._by_gossip = gossip, gap_patience
         self._waiter: asyncio.Future[None] | None = None
         self._paused = False
@@ -182,6 +195,8 @@ class Subscription:
         """Lost events that the log has heard of."""
         self._fell_behind = False
         """Since then."""
+        self._too_large = 0
+        """Events skipped since then because they exceed the spoke's frame limit."""
         self._removed_for = ""
         """The hub's word for the last loss, if it had one."""
         self.why = ""
@@ -326,19 +341,22 @@ class Subscription:
 
     # What the link tells it.
 
-    def receive(self, topic: str, author: str, epoch: str, first: int, events: Sequence[Event], now: float) -> None:
-        """Events that match and follow each other in a sequence. Follow a batch of these by :meth:`wake`."""
+    def receive(
+        self, topic: str, author: str, epoch: str, first: int, events: Sequence[Event], now: float, size: int = 0
+    ) -> None:
+        """Take consecutive events of one sequence, of ``size`` bytes in all. Call :meth:`wake` after a batch."""
         if self._ended or not (self.begun or self.takes(topic)):
             return
-        room = self._hard_bound if self.policy == "block" else self._bound
-        if len(self._unread) + len(events) < room:
+        blocks = self.policy == "block"
+        max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
+        if len(self._unread) + len(events) < max_events and self._unread.bytes + size < max_bytes:
             if ready := self._sequences.run(topic, author, epoch, first, events, now):
-                self._admit(ready)
+                self._admit(ready, size if ready is events else None)
             return
         for seq, event in enumerate(events, first):
-            self._receive_one(topic, author, epoch, seq, event, now)
+            self._receive_one(topic, author, epoch, seq, event, now, size // len(events))
 
-    def _receive_one(self, topic: str, author: str, epoch: str, seq: int, event: Event, now: float) -> None:
+    def _receive_one(self, topic: str, author: str, epoch: str, seq: int, event: Event, now: float, size: int) -> None:
         """One for which there may be no room."""
         if self._ended:
             return
@@ -348,25 +366,38 @@ class Subscription:
             return
         ready = self._sequences.event(topic, author, epoch, seq, event, now)
         if ready:
-            self._admit(ready)
+            self._admit(ready, size if len(ready) == 1 else None)
 
     def receive_unplaced(self, topic: str, detail: Any, now: float) -> None:
         """One event of a hub that gives events no place (upstream's): its place is its turn of arrival, counted here
         from where this subscription begins, so that what such a hub never sent is no hole."""
         if self._ended:
             return
-        if len(self._unplaced) >= UNPLACED_TOPICS and topic not in self._unplaced:
-            self._unplaced.clear()
-            self._unplaced_epoch += 1
-        begins = max(self.since, 1) if isinstance(self.since, int) else 1
-        seq = self._unplaced[topic] = self._unplaced.get(topic, begins - 1) + 1
-        epoch = f"{self._unplaced_epoch:016x}"
+        epoch, seq = self._number_unplaced(topic)
         if self._paused and self._full():
             self._release(self._sequences.lost(topic, "", epoch, seq, seq, now))  # nobody can be asked for it
             return
         event = Event(topic, detail, {"author": "", "epoch": epoch, "seq": seq})
         if ready := self._sequences.event(topic, "", epoch, seq, event, now):
             self._admit(ready)
+
+    def _number_unplaced(self, topic: str) -> tuple[str, int]:
+        """Return the epoch and sequence number for the next event of a topic that the hub does not number."""
+        if len(self._unplaced) >= UNPLACED_TOPICS and topic not in self._unplaced:
+            self._unplaced.clear()
+            self._unplaced_epoch += 1
+        begins = max(self.since, 1) if isinstance(self.since, int) else 1
+        seq = self._unplaced[topic] = self._unplaced.get(topic, begins - 1) + 1
+        return f"{self._unplaced_epoch:016x}", seq
+
+    def skip_too_large(self, topic: str, author: str, epoch: str, seq: int, now: float) -> None:
+        """Report an event above the spoke's frame limit as lost. ``seq`` is 0 if the hub did not number it."""
+        if self._ended or not self.takes(topic):
+            return
+        if not seq:
+            epoch, seq = self._number_unplaced(topic)
+        self._too_large += 1
+        self.lost(topic, author, epoch, seq, seq, now)
 
     def receive_datagram(self, event: Event) -> None:
         """One event without a number."""
@@ -380,32 +411,38 @@ class Subscription:
 
     def _full(self) -> bool:
         """Whether a paused queue has no room left."""
-        if len(self._unread) < self._hard_bound:
+        if len(self._unread) < self._hard_bound and self._unread.bytes < self._hard_max_bytes:
             return False
         self.dropped += 1
         self._gaps = True
         return True
 
-    def _admit(self, events: Sequence[Event]) -> None:
+    def _exceeds_bytes(self) -> bool:
+        """Return whether the queue is over its byte limit. A single event never is, so any event can be delivered."""
+        return self._unread.bytes > self._max_bytes and len(self._unread) > 1
+
+    def _admit(self, events: Sequence[Event], size: int | None = None) -> None:
+        """Queue events and apply the policy. ``size``: their bytes on the wire, if known."""
         unread = self._unread
-        unread.add(events)
+        unread.add(events, sum(map(estimate_size, events)) if size is None else size)
         self._admitted += len(events)
-        if len(unread) < self._bound or self._paused:
+        if self._paused or (len(unread) < self._bound and not self._exceeds_bytes()):
             return
         match self.policy:
             case "block":
                 self._paused = self._fell_behind = True
                 self._owner.pause(self)
             case "drop_oldest":
-                while len(unread) > self._bound and unread.refill():
+                while (len(unread) > self._bound or self._exceeds_bytes()) and unread.refill():
                     self._drop(unread.next.popleft())
             case "disconnect":
                 pending = len(unread)
                 self._owner.end(self)
                 self.finish(
                     SlowConsumer(
-                        f"the program fell {pending} events behind on {', '.join(self.patterns)} and its "
-                        "policy is to end then; read faster, or subscribe with policy 'block' or 'drop_oldest'",
+                        f"the program fell {pending} events behind on {', '.join(self.patterns)} "
+                        f"({unread.bytes} bytes) and its policy is to end then; read faster, "
+                        "or subscribe with policy 'block' or 'drop_oldest'",
                         pending=pending,
                     )
                 )
@@ -419,7 +456,7 @@ class Subscription:
     def _resume(self) -> None:
         """Half empty again: the hub goes on where it paused, or, after events were left out, from what is known
         here."""
-        if len(self._unread) > self._bound // 2:
+        if len(self._unread) > self._bound // 2 or self._unread.bytes > self._max_bytes // 2:
             return
         self._paused = False
         if self._ended:
@@ -626,7 +663,8 @@ class Subscription:
 
     def _mind_losses(self) -> None:
         """Something may be lost. Not every program looks at the verdict, and a listener has none: the log tells it."""
-        if self._telling is None and self.policy != "drop_oldest":  # whose program has chosen to miss some
+        # With drop_oldest the program has chosen to miss events when it is slow.
+        if self._telling is None and (self.policy != "drop_oldest" or self._too_large):
             delay = TELL_AGAIN if self._told else TELL_FIRST
             self._telling = self._owner.clock.call_later(delay, self._tell_losses)
 
@@ -636,8 +674,12 @@ class Subscription:
         if lost > self._told:
             why = "its reader was too slow for them" if self._fell_behind else "the hub has them no more"
             why += f" ({self._removed_for})" if self._removed_for else ""
+            if self._too_large:
+                skipped = "this spoke skips events larger than its SpokeOptions.max_frame_bytes"
+                why = skipped if self._too_large >= lost - self._told else f"{skipped}; of the others, {why}"
             log.warning("%d events of %s are lost: %s", lost - self._told, ", ".join(self.patterns[:5]), why)
             self._told, self._fell_behind = lost, False
+        self._too_large = 0
 
 
 def _sequence(event: Event) -> tuple[str, str, str]:

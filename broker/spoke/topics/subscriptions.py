@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import marshal
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -36,6 +37,9 @@ PATTERNS_A_MESSAGE = 1_000
 """So that a subscribe fits in a frame, with its positions."""
 
 STRICTNESS: tuple[Policy, ...] = ("disconnect", "drop_oldest", "block")
+
+ASSUMED_PATIENCE = 2.0
+"""The default patience, in seconds, of a hub that does not announce its own."""
 
 ROUTES = 10_000
 """Topics whose subscriptions are remembered; beyond it the memory starts anew."""
@@ -112,6 +116,8 @@ class Subscriptions(Part):
         }
         self.frame_bytes = 1_048_576
         """What the hub takes in one message."""
+        self._max_event_bytes = math.inf
+        self._hub_patience = ASSUMED_PATIENCE
         self.received = self.repairs = 0
         self.observer = Observer()
         self.gap_patience: dict[str, float] = {}
@@ -231,6 +237,8 @@ class Subscriptions(Part):
     def hub_up(self, hub: Welcome) -> None:
         self.frame_bytes, self._lasting = hub.max_frame_bytes, LASTING in hub.said.capabilities
         self._syncs = SYNC in hub.said.capabilities
+        self._max_event_bytes = hub.max_event_bytes or math.inf
+        self._hub_patience = ASSUMED_PATIENCE if hub.said.patience is None else hub.said.patience
         self.on_up(hub.node_id, begins=BEGIN in hub.said.capabilities)
 
     def on_up(self, hub: str = "", *, begins: bool = False) -> None:
@@ -261,28 +269,35 @@ class Subscriptions(Part):
         them, and they are read as one text, without what they all say. Returns how many frames that took."""
         topic, detail, meta = event
         route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
-        events: Sequence[Event] = [event]
-        if meta is None or "author" not in meta:
-            for subscription in route:
-                subscription.receive_unplaced(topic, detail if subscription is route[0] else _copy(detail), now)
-                self._woken[subscription] = None
-        else:
+        size, limit = len(frames[at]), self._max_event_bytes
+        if meta is not None and "author" in meta:
             author, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
             if type(author) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
                 raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
-            size = len(frames[at])
+        else:
+            author, epoch, seq = "", "", 0
+        for subscription in route:
+            self._woken[subscription] = None
+        if size > limit:
+            for subscription in route:
+                subscription.skip_too_large(topic, author, epoch, seq, now)
+            return 1
+        events: Sequence[Event] = [event]
+        if not seq:
+            for subscription in route:
+                subscription.receive_unplaced(topic, detail if subscription is route[0] else _copy(detail), now)
+        else:
             if at + 1 < len(frames):
                 parts = ext.run_parts(frames, at, at + RUN_EVENTS, (topic, author, epoch), seq)
-                if parts[0] > 1:
+                if parts[0] > 1 and (limit == math.inf or max(map(len, frames[at : at + parts[0]])) <= limit):
                     with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
                         events = decode_parts(parts, topic, author, epoch, seq, Event)
                         size = parts_bytes(topic, seq, parts)
             self.observer.on_events((topic, author, epoch), events, size, now)
             for subscription in route:
                 subscription.receive(
-                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
+                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now, size
                 )
-                self._woken[subscription] = None
         count = len(events)
         self.received += count
         return count
@@ -319,7 +334,7 @@ class Subscriptions(Part):
         for subscription in (route := self._route(topic)):
             if subscription.begun or subscription.takes(topic):
                 subscription.receive(
-                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now
+                    topic, author, epoch, seq, events if subscription is route[0] else _own(events), now, size
                 )
             else:
                 subscription.announced(topic, author, epoch, seq + len(events) - 1, now=now)
@@ -445,21 +460,22 @@ class Subscriptions(Part):
     def _subscribe(self, subscription: Subscription, more: dict[str, Any], some: Iterable[str] | None) -> None:
         wanted = subscription.patterns if some is None else tuple(some)
         self._paused.difference_update(wanted)  # the hub takes a subscribe for a resume
-        groups: dict[tuple[Policy, float], list[str]] = {}
+        groups: dict[tuple[Policy, float | None], list[str]] = {}
         for pattern in wanted:
             groups.setdefault(self._options(pattern), []).append(pattern)
         for (policy, patience), patterns in groups.items():
+            options = {"policy": policy} if patience is None else {"policy": policy, "patience": patience}
             for first in range(0, len(patterns), PATTERNS_A_MESSAGE):
                 topics = patterns[first : first + PATTERNS_A_MESSAGE]
-                self._ask(
-                    subscription, "__subscribe", {"topics": topics, "policy": policy, "patience": patience, **more}
-                )
+                self._ask(subscription, "__subscribe", {"topics": topics, **options, **more})
 
-    def _options(self, pattern: str) -> tuple[Policy, float]:
-        """The hub keeps one policy a pattern: the strictest of those who want it."""
+    def _options(self, pattern: str) -> tuple[Policy, float | None]:
+        """Return the strictest policy and patience among a pattern's subscriptions: the hub keeps only one of each.
+        A patience of None is the hub's default."""
+        default = self._hub_patience
         return max(
             ((one.policy, one.patience) for one in self._holders[pattern]),
-            key=lambda options: (STRICTNESS.index(options[0]), options[1]),
+            key=lambda options: (STRICTNESS.index(options[0]), default if options[1] is None else options[1]),
         )
 
     def _route(self, topic: str) -> list[Subscription]:

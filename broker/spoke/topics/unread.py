@@ -7,38 +7,56 @@ are: of a batch of gossip (`codec.Run`) no event is made then. Not here: how man
 
 from __future__ import annotations
 
+import marshal
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from broker.events import Event
 
-__all__ = ["Unread"]
+__all__ = ["Unread", "estimate_size"]
+
+
+def estimate_size(event: Event) -> int:
+    """Return roughly the bytes of an event as JSON, for one whose size on the wire is not at hand."""
+    return len(marshal.dumps(tuple(event)))  # orjson does not write every depth that it reads
 
 
 class Unread:
     """In the order of arrival."""
 
-    __slots__ = ("_later", "_runs", "next")
+    __slots__ = ("_later", "_later_bytes", "_next_size", "_runs", "_sizes", "next")
 
     def __init__(self) -> None:
         self.next: deque[Event] = deque()
         """The rest of the run that was taken apart. When it is empty, `refill` takes the next one."""
         self._runs: deque[Sequence[Event]] = deque()
-        self._later = 0
+        self._sizes: deque[int] = deque()
+        """The bytes of each of ``_runs``."""
+        self._later = self._later_bytes = 0
+        self._next_size = 0
+        """The average bytes of an event in `next`."""
 
     def __len__(self) -> int:
         return len(self.next) + self._later
 
-    def add(self, run: Sequence[Event]) -> None:
-        """Events that follow each other in one sequence. It is neither copied nor changed."""
+    @property
+    def bytes(self) -> int:
+        """The size of all unread events."""
+        return len(self.next) * self._next_size + self._later_bytes
+
+    def add(self, run: Sequence[Event], size: int = 0) -> None:
+        """Append consecutive events of one sequence, of ``size`` bytes in all. They are neither copied nor changed."""
         if count := len(run):
             self._runs.append(run)
+            self._sizes.append(size)
             self._later += count
+            self._later_bytes += size
 
     def refill(self) -> bool:
         """Whether there is a `next` event now."""
         if not self.next and self._runs:
+            self._next_size = self._sizes[0] // len(self._runs[0])
             self.next.extend(self.run())
         return bool(self.next)
 
@@ -50,6 +68,7 @@ class Unread:
         else:
             run = self._runs.popleft()
             self._later -= len(run)
+            self._later_bytes -= self._sizes.popleft()
         return run
 
     def waiting(self) -> Iterator[Sequence[Event]]:
@@ -67,5 +86,6 @@ class Unread:
         runs: list[Sequence[Event]] = [list(self.next), *self._runs] if self.next else list(self._runs)
         self.next.clear()
         self._runs.clear()
-        self._later = 0
+        self._sizes.clear()
+        self._later = self._later_bytes = 0
         return runs
