@@ -39,7 +39,7 @@ def test_a_sequence_put_away_with_a_hole_is_in_doubt_until_it_is_heard_again() -
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1))
     feed(seqs, 1, 3)
     seqs.event(T, "b", E, 1, 1, now=1.0)
-    assert seqs.summary().word == "unknown", "nobody asks for what it misses"
+    assert seqs.summary().word == "unknown"
     assert feed(seqs, 2, 3) == [2, 3]
     assert seqs.summary().word == "complete"
 
@@ -77,3 +77,20 @@ def test_forgetting_spares_what_is_open() -> None:
     for number in range(40):
         seqs.event(T, f"b{number}", E, 1, 1, now=1.0 + number)
     assert verdict(seqs).missing == ((2, 2),)
+
+
+def test_the_gaps_of_more_sequences_than_there_are_trackers_are_all_repaired() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=16))
+    seqs.told()
+    publishers = [f"b{number}" for number in range(100)]
+    for publisher in publishers:
+        seqs.listed(T, publisher, E, 1, 1, 0.0, coming=True)
+    assert seqs.next_due() is None, "the hub is still sending"
+    seqs.sent(1.0)
+    asked = []
+    while (now := seqs.next_due()) is not None:
+        for repair in seqs.wanted(now):
+            asked.append(repair.author)
+            assert seqs.event(T, repair.author, E, 1, 1, now) == [1]
+    assert sorted(asked) == sorted(publishers)
+    assert (seqs.summary().received, seqs.summary().forgotten) == (100, 0)

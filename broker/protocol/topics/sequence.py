@@ -68,13 +68,12 @@ class SequenceLimits:
 
 
 class _Place(NamedTuple):
-    """Where a sequence was that has no tracker now: ``sure`` if nothing before it is lost or forgotten, ``open`` if it
-    had holes, ``known`` the newest number heard of. They were asked for ``asks`` times, and are due again at ``due``:
-    to begin anew each time that it is heard of would be to ask for ever."""
+    """Where a sequence was that has no tracker now: ``sure`` if nothing before it is lost or forgotten, ``known`` the
+    newest number heard of. Its gaps were asked for ``asks`` times, and are due again at ``due``: to begin anew each
+    time that it is heard of would be to ask for ever."""
 
     next: int
     sure: bool
-    open: bool
     known: int
     asks: int
     due: float
@@ -108,7 +107,8 @@ class Sequences(Generic[T]):
         self._resumed = self._had_former = isinstance(since, Mapping)
         self._put_away: dict[Key, _Place] = {}
         self._past = Summary(0, 0, 0, 0, 0, 0, 0, 0)
-        self._unfinished = 0
+        self._unfinished: dict[Key, None] = {}
+        """Sequences that were put away with a gap, oldest first. `wanted` tracks them again when there is room."""
         self._names = False
         if since == "start":
             self._base = 0
@@ -231,6 +231,9 @@ class Sequences(Generic[T]):
         """The hub has sent all that it had."""
         for tracker in self._open.values():
             tracker.sent(now)
+        for key in self._unfinished:
+            if self._put_away[key].due == COMING:
+                self._put_away[key] = self._put_away[key]._replace(due=now + PATIENT)
 
     def doubt(self, but: Container[Key]) -> None:
         """The hub cannot say of all sequences how far they are: of those that it has not named now nobody knows."""
@@ -306,8 +309,8 @@ class Sequences(Generic[T]):
             self._base = 0
         for tracker in self._open.values():
             tracker.patient(now + PATIENT, anew=anew)
-        if anew and self._unfinished:
-            self._put_away = {key: place._replace(asks=0) for key, place in self._put_away.items()}
+        for key in self._unfinished if anew else ():
+            self._put_away[key] = self._put_away[key]._replace(asks=0, due=now + PATIENT)
 
     def positions(
         self, max_bytes: float = POSITIONS_BYTES, topics: Container[str] | None = None
@@ -332,7 +335,7 @@ class Sequences(Generic[T]):
         """Positions for a program to keep, which has yet to read some sequences from the ``unread`` numbers on. The
         oldest epoch that it has not finished speaks for its author. Others stand beside it, unless they are finished
         and have been silent since the time ``marked``: for those a mark speaks."""
-        unfinished = {key: place.next for key, place in self._put_away.items() if place.open}
+        unfinished = {key: self._put_away[key].next for key in self._unfinished}
         unfinished |= {key: tracker.next for key, tracker in self._open.items()}
         unfinished |= unread
         following = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
@@ -352,6 +355,8 @@ class Sequences(Generic[T]):
         """The holes to ask for now: a gap when its topic's patience is over (in a stream: at once), an announced one
         after a second, then at growing intervals. ``on``: without an end, where nobody is asked who could know that a
         thing is lost, and `expire` is not called."""
+        while (key := self._next_to_restore()) is not None and self._put_away[key].due <= now:
+            self._restore(key, now)
         repairs: list[Repair] = []
         for key, tracker in self._open.items():
             room = REPAIRS - len(repairs)
@@ -380,9 +385,12 @@ class Sequences(Generic[T]):
 
     def next_due(self) -> float | None:
         """When `wanted` and `expire` have something to do."""
-        if not self._open:  # it is asked after each batch
+        if not (self._open or self._unfinished):  # it is asked after each batch
             return None
-        return min((due for one in self._open.values() if (due := one.due()) is not None), default=None)
+        dues = [one.due() for one in self._open.values()]
+        if (key := self._next_to_restore()) is not None:
+            dues.append(self._put_away[key].due)
+        return min((due for due in dues if due is not None and due != COMING), default=None)
 
     # -- the truth
 
@@ -434,8 +442,8 @@ class Sequences(Generic[T]):
     @property
     def past(self) -> Summary:
         """Of the sequences that were put away: `verdicts` does not speak of them. One with a hole counts as forgotten
-        until it is heard again, since nobody asks for what it misses."""
-        return self._past._replace(forgotten=self._past.forgotten + self._unfinished)
+        until it is tracked again."""
+        return self._past._replace(forgotten=self._past.forgotten + len(self._unfinished))
 
     def summary(self) -> Summary:
         sums = self.past
@@ -456,7 +464,7 @@ class Sequences(Generic[T]):
         sure = True
         if (known := self._put_away.pop(key, None)) is not None:
             start, sure = known.next, known.sure
-            self._unfinished -= known.open
+            self._unfinished.pop(key, None)
         elif self._past.forgotten and heard > 1:
             # It may be one of the forgotten: what came before may be out already, so it is not asked for again.
             start, sure = max(start, heard), False
@@ -469,6 +477,18 @@ class Sequences(Generic[T]):
                 hole.asks = known.asks
         self._changed[key] = tracker
         return tracker
+
+    def _next_to_restore(self) -> Key | None:
+        """Return the oldest sequence that was put away with a gap, if tracking it would evict no other with a gap."""
+        trackers = self._limits.trackers
+        return next(iter(self._unfinished), None) if len(self._open) <= trackers - max(1, trackers // 16) else None
+
+    def _restore(self, key: Key, now: float) -> None:
+        """Track a sequence again that was put away with a gap, and make its repair due."""
+        tracker = self._begin(key, 1, now)
+        for hole in tracker.holes:
+            hole.due = now
+        self._note(key, tracker)
 
     def _make_room(self) -> None:
         """A sixteenth goes at once, so that sorting is rare. Whole ones first, the longest idle first."""
@@ -483,17 +503,13 @@ class Sequences(Generic[T]):
             asks, due = min(((hole.asks, hole.due) for hole in tracker.holes), default=(0, 0.0))
             if tracker.held:
                 asks = min(asks, len(WAITS) - 1)  # that has to come again
-            self._put_away[key] = _Place(
-                tracker.next,
-                not (tracker.lost or tracker.unsure),
-                bool(tracker.holes),
-                max(tracker.top, tracker.beyond),
-                asks,
-                due,
-            )
-            self._unfinished += bool(tracker.holes)
+            sure = not (tracker.lost or tracker.unsure)
+            self._put_away[key] = _Place(tracker.next, sure, max(tracker.top, tracker.beyond), asks, due)
+            if tracker.holes:
+                self._unfinished[key] = None
         while len(self._put_away) > self._limits.remembered:
-            self._unfinished -= self._put_away.pop(next(iter(self._put_away))).open
+            del self._put_away[oldest := next(iter(self._put_away))]
+            self._unfinished.pop(oldest, None)
             self._past = self._past._replace(forgotten=self._past.forgotten + 1)
 
     def _note(self, key: Key, tracker: Tracker) -> None:

@@ -645,7 +645,7 @@ class Subscription:
         waiter = self._waiter
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
-        if self._settling and (self._ended or not (self._open or any(one.missing for one in self.verdicts))):
+        if self._settling and (self._ended or (not self._open and self._sequences.whole)):
             settling, self._settling = self._settling, []
             for settled in settling:
                 if not settled.done():
