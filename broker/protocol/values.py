@@ -9,9 +9,12 @@ from __future__ import annotations
 import json
 import re
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from collections.abc import Iterable, Iterator
+from datetime import date, datetime, time
 from functools import lru_cache
 from math import isfinite
 from typing import Any, Final, TypeVar, cast
+from uuid import UUID
 
 import orjson
 from pydantic import TypeAdapter, ValidationError
@@ -34,7 +37,10 @@ INSTEAD: Final[dict[type, str]] = {
     **dict.fromkeys((set, frozenset), "it has no order; send a list"),
 }
 """What pydantic would write, to anybody's surprise."""
-PLAIN: Final = frozenset({str, int, bool, type(None)})
+NO_FLOATS: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
+"""Types that contain no NaN."""
+AMPLE_BYTES: Final = 2**31
+"""A process that can allocate this much is not short of memory: orjson needs less for a string of 250 MB."""
 
 _null = re.compile(b"null").search
 """Half the price of ``in``, on texts of this size."""
@@ -43,7 +49,14 @@ T = TypeVar("T")
 
 
 def dumps(value: Any) -> bytes:
-    """JSON text that every peer reads as it was. NotJson says where something is that JSON cannot carry."""
+    """Encode a value as JSON that every peer reads back unchanged.
+
+    Raises:
+        NotJson: JSON cannot carry a part of the value; the message has its path.
+        MemoryError: The process has too little memory to encode the value.
+    """
+    if _SHORT_OF_MEMORY and not _can_allocate(needed := _buffer_bytes(value)):
+        raise MemoryError(f"the value is too large to send: encoding it needs {needed >> 20} MiB of memory")
     try:
         text = orjson.dumps([[[[value]]]], _written)  # of 254 levels MAX_NESTING are left, at no price
     except orjson.JSONEncodeError as error:
@@ -126,9 +139,57 @@ def _suspect(value: Any) -> bool:
         elif kind is float:
             if one - one:  # 0 for every other number
                 return True
-        elif kind not in PLAIN:
-            return True
+        elif kind not in NO_FLOATS:
+            try:
+                plain = to_jsonable_python(one)
+            except (PydanticSerializationError, ValueError, TypeError, RecursionError):
+                return True
+            if type(plain) is kind:
+                return True
+            todo.append(plain)
     return False
+
+
+def _can_allocate(size: int) -> bool:
+    """Try to allocate ``size`` bytes. Zeroed pages that are never touched cost no memory and next to no time."""
+    try:
+        bytes(size)
+    except (MemoryError, OverflowError):
+        return False
+    return True
+
+
+_SHORT_OF_MEMORY: Final = not _can_allocate(AMPLE_BYTES)
+"""True under a low ``ulimit`` and on small devices. orjson crashes the process when an allocation fails, so `dumps`
+then measures each value first. Other processes skip that, because it takes longer than the encoding."""
+
+
+def _buffer_bytes(value: Any) -> int:
+    """Estimate orjson's buffer: a power of two, with room for eight times the string that it writes next."""
+    size = peak = 0
+    path: list[Iterator[Any]] = [iter((value,))]
+    while 0 < len(path) <= MAX_NESTING + 4:  # deeper, as in a cycle, orjson stops too
+        for one in path[-1]:
+            size += 8
+            if isinstance(one, str):
+                length = len(one) if one.isascii() else len(one.encode(errors="replace"))
+                size, peak = size + length, max(peak, size + 8 * length)
+            elif type(one) not in NO_FLOATS and (inner := _members(one)):
+                path.append(iter(inner))
+                break
+        else:
+            path.pop()
+    return 1 << max(size, peak).bit_length()
+
+
+def _members(value: Any) -> Iterable[Any]:
+    """Return the keys and values in a container, dataclass or model, and nothing for any other value."""
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, dict):
+        return (*value, *value.values())
+    fields = getattr(type(value), "__dataclass_fields__", None) or getattr(type(value), "__pydantic_fields__", ())
+    return [getattr(value, name, None) for name in fields]
 
 
 def _fault(value: Any) -> str | None:

@@ -29,10 +29,12 @@ ALLOWED = frozenset(
         ),
         *("enum", "functools", "hashlib", "heapq", "hmac", "ipaddress", "itertools", "json", "math", "operator", "re"),
         *("string", "struct", "types", "typing", "typing_extensions", "urllib.parse", "zlib"),
+        *("datetime.date", "datetime.datetime", "datetime.time", "uuid.UUID"),  # as types; see CLOCKS
         *("orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
     }
 )
 CALLS_OUT = frozenset({"open", "print", "input", "exec", "eval", "__import__", "breakpoint"})
+CLOCKS = frozenset({"date.today", "datetime.today", "datetime.now", "datetime.utcnow"})
 
 
 def violations(source: str) -> list[str]:
@@ -48,6 +50,8 @@ def violations(source: str) -> list[str]:
                 found += [full for alias in names if not allowed(full := f"{module}.{alias.name}")]
             case ast.Call(func=ast.Name(id=name)) if name in CALLS_OUT:
                 found.append(f"{name}()")
+            case ast.Attribute(value=ast.Name(id=owner), attr=name) if f"{owner}.{name}" in CLOCKS:
+                found.append(f"{owner}.{name}")
             case ast.AsyncFunctionDef() | ast.Await() | ast.AsyncFor() | ast.AsyncWith():
                 found.append("async")
     return found

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import subprocess
+import sys
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -13,6 +15,7 @@ import pytest
 from hypothesis import given
 from pydantic import BaseModel, ConfigDict, Field
 
+from broker.protocol import values
 from broker.protocol.codec import encode
 from broker.protocol.values import dumps, fit, loads
 from tests.protocol.test_codec import json, nested
@@ -101,3 +104,48 @@ def test_what_could_not_be_part_of_a_message_is_not_read() -> None:
     assert loads(orjson.dumps(nested(249))) == nested(249)
     with pytest.raises(ValueError, match="nested deeper"):
         loads(orjson.dumps(nested(250)))
+
+
+class Reading(BaseModel):
+    value: float
+    note: str | None = None
+
+
+@dataclass
+class Sample:
+    value: float
+
+
+@pytest.mark.parametrize("row", [{"at": datetime(2026, 1, 1, tzinfo=UTC)}, Reading(value=1), Sample(1), Decimal(1)])
+def test_a_none_beside_other_types_does_not_start_the_search_for_a_fault(row, monkeypatch):
+    """That search builds a path for every value, and costs thirty times the encoding."""
+    monkeypatch.setattr(values, "_fault", lambda _: pytest.fail("searched"))
+    assert orjson.loads(dumps({"rows": [row], "next": None}))["next"] is None
+
+
+@pytest.mark.parametrize("row", [Reading(value=math.nan), Sample(math.inf)])
+def test_a_nan_inside_a_model_is_still_found(row):
+    with pytest.raises(ValueError, match=r"rows\[0\].value is"):
+        dumps({"rows": [row], "at": date(2026, 1, 1)})
+
+
+def test_a_value_too_large_for_a_limited_process_raises_memory_error():
+    program = """
+import dataclasses, pydantic
+from broker.protocol.values import dumps
+class Model(pydantic.BaseModel):
+    text: str
+text = "x" * 100_000_000
+cycle = []
+cycle += [cycle, cycle]
+for value in (text, {"a": [{"b": text}]}, Model(text=text), dataclasses.make_dataclass("D", ["t"])(text),
+              ["x" * 10_000] * 100_000, cycle, ["x" * 1_000] * 10_000):
+    try:
+        dumps(value)
+        print("encoded")
+    except (MemoryError, ValueError) as error:
+        print(type(error).__name__)
+"""
+    command = ["bash", "-c", 'ulimit -d 524288; exec "$0" -c "$1"', sys.executable, program]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == [*["MemoryError"] * 5, "NotJson", "encoded"], done
