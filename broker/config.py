@@ -46,6 +46,7 @@ from broker.config_values import (
     split_address,
 )
 from broker.errors import ConfigError
+from broker.files import read_whole
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
@@ -386,7 +387,8 @@ def _read(path: Path | None) -> tuple[str, dict[str, Any]]:
     if path is None:
         return "", {}
     try:
-        text = as_utf8(path.read_bytes()).decode().replace("\r\n", "\n")
+        with path.open("rb") as file:
+            text = as_utf8(read_whole(file)).decode().replace("\r\n", "\n")
     except UnicodeDecodeError as error:
         raise ConfigError(f"not UTF-8 text (byte {error.start})", file=str(path)) from None
     except OSError as error:

@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from broker.errors import ConfigError
+from broker.files import read_whole
 from broker.protocol.ticket import Ticket
 
 __all__ = ["on_this_machine", "read_authorities", "way"]
@@ -21,7 +22,8 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
     if path is None:
         return None
     try:
-        content = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            content = read_whole(file)
     except OSError as error:
         raise ConfigError(
             f"the file of certificate authorities cannot be read: {error.strerror}: {path}", key=key

@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from dataclasses import dataclass
 from typing import Final
 
+from broker import _gossip_ext as ext
 from broker.errors import TicketError
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import as_utf8
@@ -32,6 +34,7 @@ class NotYet(TicketError):
 def read_ticket(argument: str) -> str:
     """A ticket argument's text; of ``@FILE``, the file's."""
     if not argument.startswith("@"):
+        _check_not_a_path(argument)
         return argument
     path = argument[1:]
     try:
@@ -48,6 +51,17 @@ def read_ticket(argument: str) -> str:
     if len(content) > MOST_BYTES:
         raise TicketError(f"{path} is not a ticket file: too long")
     return as_utf8(content).decode("utf-8", "replace").strip()
+
+
+def _check_not_a_path(argument: str) -> None:
+    """Raise TicketError for the name of an existing file that was given without its ``@``."""
+    try:
+        Ticket.read(argument)
+    except TicketError:
+        if os.path.isfile(argument) and not ext.is_node_id(argument):  # a hub also dials by NodeId
+            raise TicketError(
+                f"{argument} is a file, not a ticket: write @{argument} to read the ticket from it"
+            ) from None
 
 
 def is_awaited(argument: str) -> bool:

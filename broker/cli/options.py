@@ -17,6 +17,7 @@ import typer
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
 from broker.errors import UsageError
+from broker.files import read_whole
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
 from broker.ticket_file import is_awaited, read_ticket
@@ -210,7 +211,7 @@ def kept(ticket: str, key: Path | None) -> str:
     """The argument again. When it is an invite and nobody would keep the identity that it admits, who sits there is
     asked for one (UsageError), and who left it to a program is told."""
     # An invite is there before anybody can be told to use it.
-    if key is None and not is_awaited(ticket) and Ticket.read(read_ticket(ticket)).secret is not None:
+    if not is_awaited(ticket) and key is None and Ticket.read(read_ticket(ticket)).secret is not None:
         what = "this ticket is an invite: it admits one identity, once; without --key that is gone with this command"
         if sys.stderr.isatty():
             raise UsageError(f"{what}\n`broker key new me.key` makes one to keep; then give --key me.key, each time")
@@ -224,12 +225,13 @@ def read_json(argument: str | None, what: str) -> Any:
         return None
     try:
         if argument == "-":
-            text: bytes | str = sys.stdin.buffer.read()
-        else:
-            text = Path(argument[1:]).read_bytes() if argument.startswith("@") else argument
-        return loads(text)
+            return loads(read_whole(sys.stdin.buffer))
+        if argument.startswith("@"):
+            with Path(argument[1:]).open("rb") as file:
+                return loads(read_whole(file))
+        return loads(argument)
     except OSError as error:
-        raise UsageError(f"{what} cannot be read from {argument[1:]}: {error.strerror}") from None
+        raise UsageError(f"{what} cannot be read from {argument[1:] or 'stdin'}: {error.strerror}") from None
     except ValueError as error:
         raise UsageError(
             f"{what} is not JSON: {error}\ntext needs its own quotes inside the shell's, as in '\"hello\"'"
