@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.signals import ECHO
 from tests.faults.hub_process import hub_process
 from tests.rig import PATIENCE, a_hub, details, spokes, take
 
@@ -89,11 +89,10 @@ async def test_what_it_published_arrives_though_it_is_told_to_stop(number: signa
 
 
 async def test_the_same_signal_twice_at_once_is_one_and_another_one_ends_it(tmp_path: Path) -> None:
-    """Its hub takes nothing any more."""
-    now = asyncio.get_running_loop().time
+    """Its hub takes nothing any more, and it would wait an hour for that hub: only a signal can end it."""
     text = f"""
 async def main():
-    async with broker.connect(sys.argv[1], timeout={PATIENCE}) as spoke:
+    async with broker.connect(sys.argv[1], timeout={PATIENCE}, leave_timeout=3600) as spoke:
         ready()
         await asyncio.to_thread(sys.stdin.readline)
         await spoke.publish("notes", 1)
@@ -113,11 +112,9 @@ broker.run(main())
         told.tell(signal.SIGTERM)
         assert await told.line() == "ready"
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(told.process.wait(), LEAVE_TIMEOUT / 3)
-        began = now()
+            await asyncio.wait_for(told.process.wait(), 5 * ECHO)
         told.tell(signal.SIGTERM)
         status, errors = await told.end()
-        assert now() - began < LEAVE_TIMEOUT / 2
         assert status == 143
         assert "notes 1 to 1" in errors
         assert "Traceback" not in errors
