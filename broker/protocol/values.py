@@ -188,7 +188,7 @@ def _members(value: Any) -> Iterable[Any]:
         return value
     if isinstance(value, dict):
         return (*value, *value.values())
-    fields = getattr(type(value), "__dataclass_fields__", None) or getattr(type(value), "__pydantic_fields__", ())
+    fields = getattr(type(value), "__dataclass_fields__", ()) or getattr(type(value), "__pydantic_fields__", ())
     return [getattr(value, name, None) for name in fields]
 
 
