@@ -5,7 +5,9 @@ worker                  runs them beside the loop
 kept                    what the hub writes and when; what its parts use
 topic                   one kept topic: its ring as runs and rows
 opening                 the engine of a config
+policies                the retention policies and limits in force
 retention               what goes
+timeline                the time by which events age
 early                   events that have no place yet
 backlog                 subscribers that read what has left the ring
 
@@ -23,7 +25,7 @@ from typing import NamedTuple, Protocol
 
 from broker.errors import StoreError
 
-__all__ = ["Batch", "Run", "Sequence", "State", "Store", "StoreError", "StoreLost", "Topic", "pack", "unpack"]
+__all__ = ["Batch", "Reader", "Run", "Sequence", "State", "Store", "StoreError", "StoreLost", "Topic", "pack", "unpack"]
 
 
 class StoreLost(StoreError):
@@ -118,17 +120,8 @@ class Batch:
     records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
 
 
-class Store(Protocol):
-    """Every failure is a StoreError, and the next call tries anew. tests/store/contract.py holds an engine to this."""
-
-    lasting: bool
-    """Whether it outlives the process."""
-
-    def load(self) -> State:
-        """Opens it."""
-
-    def write(self, batch: Batch) -> None:
-        """All or nothing; when it returns, a power cut takes none of it."""
+class Reader(Protocol):
+    """The queries of a `Store`."""
 
     def read(self, topic: str, place: int, most: int) -> list[Run]:
         """Whole runs that end after a place, in order, until they have ``most`` bytes or are hundreds."""
@@ -139,8 +132,22 @@ class Store(Protocol):
     def oldest(self, topic: str, place: int, count: int) -> list[Run]:
         """The first ``count`` runs that end after a place, without their frames."""
 
-    def room(self) -> int | None:
-        """Bytes that it could still take, if it knows."""
+    def room(self, reserve: int) -> int | None:
+        """Return the free bytes beyond ``reserve``, negative if there are fewer. None if the engine cannot tell, or
+        if deleting events would free nothing for now."""
+
+
+class Store(Reader, Protocol):
+    """Every failure is a StoreError, and the next call tries anew. tests/store/contract.py holds an engine to this."""
+
+    lasting: bool
+    """Whether it outlives the process."""
+
+    def load(self) -> State:
+        """Opens it."""
+
+    def write(self, batch: Batch) -> None:
+        """All or nothing; when it returns, a power cut takes none of it."""
 
     def close(self) -> None: ...
 

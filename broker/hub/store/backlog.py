@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
-from broker.hub.store import Run, Store
+from broker.hub.store import Reader, Run
 from broker.hub.store.kept import Kept, first_place
 from broker.hub.store.topic import RUN_BYTES, KeptTopic
 from broker.hub.topics.channel import Channel, Feed, lost_frame
@@ -176,7 +176,7 @@ class Backlog(Readers):
         start, errands.seeking = errands.starts.pop(channel), channel
         name, end = topic.name, topic.stored
 
-        def place(store: Store) -> int:
+        def place(store: Reader) -> int:
             places = [end]
             if start.mark is not None:
                 mark, low = start.mark

@@ -54,7 +54,7 @@ def place_early(opened: Opened, kept: Kept, mark: int) -> None:
         row, known = state.topics.get(topic, Topic()), state.sequences.get(key, Sequence(seq, seq - 1, seq - 1, 0, 0))
         if seq <= known.newest:
             continue
-        expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + ttl
+        expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + kept.now.previous_correction + ttl
         batch.runs.append(Run(topic, row.next, author, epoch, seq, 1, len(frame), mark, now, expires, [frame]))
         batch.sequences[key] = state.sequences[key] = known._replace(newest=seq, place=row.next, mark=mark)
         row = row._replace(next=row.next + 1, size=row.size + len(frame), expires=expires)

@@ -17,14 +17,16 @@ import orjson
 from broker.clock import Alarm, Clock
 from broker.config import HubConfig
 from broker.hub.metrics.exposition import Histogram
-from broker.hub.store import Batch, Run, State, Store, StoreError, StoreLost, Topic
-from broker.hub.store.retention import Retention, SteadyTime
+from broker.hub.store import Batch, Reader, Run, State, Store, StoreError, StoreLost, Topic
+from broker.hub.store.policies import SETTINGS, Policies
+from broker.hub.store.retention import Retention
+from broker.hub.store.timeline import JUMPS, CorrectedReader, Timeline
 from broker.hub.store.topic import RUN_BYTES, KeptTopic
 from broker.hub.store.worker import Worker
 from broker.protocol.codec import compact
 from broker.protocol.topics.cursor import Source
 from broker.protocol.topics.index import NameIndex
-from broker.protocol.topics.keeping import Keep, keeps_some, rule_of
+from broker.protocol.topics.keeping import Keep, keeps_some
 from broker.protocol.topics.ring import Ring
 
 __all__ = ["LOSS", "Kept", "KeptTopic", "Listener", "Opened", "first_place"]
@@ -37,6 +39,8 @@ GATHER: Final = 0.001
 """Seconds that a commit waits for more, so that it does not take the processor from a lone event's fan-out."""
 GATHERED: Final = 32
 """Events of a topic for which it begins at once."""
+REPLY_TIME: Final = 0.002
+"""An event that arrives within these seconds after a commit probably comes from a publisher that waited for it."""
 RETRY: Final = 1.0
 """Seconds after a failure."""
 ASKED_AT_ONCE: Final = 4
@@ -44,8 +48,6 @@ ASKED_AT_ONCE: Final = 4
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
 LOSS: Final = ("loss", "")
 """The record of `Kept.loss`."""
-OWN: Final = {"hub.>": Keep(), "hub.presence.>": Keep(age=0, events=1)}
-"""The hub's own topics are always kept."""
 
 
 class Opened(NamedTuple):
@@ -100,25 +102,29 @@ class Kept:
         self._touched, self._on_wanted = touched, wanted
         self.commits = Histogram(COMMIT_BUCKETS)
         self.lasting = self._store.lasting
-        self._keeps = {pattern: Keep(**dict(one)) if one else None for pattern, one in config.topics.keep.items()}
-        self.rules = {pattern: one is not None for pattern, one in self._keeps.items()}
-        self._default = Keep() if self.lasting else Keep(bytes=config.topics.ring_bytes)
+        self._policies = Policies(config, state, persistent=self.lasting)
+        self.rules, self.limits = self._policies.stored_patterns, self._policies.limits
         self._wants, self._wanted = Counter[str](), NameIndex()
         self.topics: dict[str, KeptTopic] = {}
         self._records = state.records
         self.loss = float(state.records.get(LOSS, 0))
         """When the store was last found to have lost events that nobody can name; 0 for never."""
         self._listeners: list[Listener] = []
-        self.now = SteadyTime(clock)
+        self.now: Timeline = Timeline(
+            clock, state, save=lambda jumps: self.put(*JUMPS, jumps), on_trusted=lambda: self.retention.review_all()
+        )
         """The time by which runs age and expire."""
-        most = config.store.bytes if self.lasting else min(config.store.bytes, config.topics.log_bytes_total)
-        self.retention = Retention(self, config.store, most, clock)
+        self._reader = CorrectedReader(self._store, self.now)
+        most = self.limits.bytes if self.lasting else min(self.limits.bytes, config.topics.log_bytes_total)
+        self.retention: Retention = Retention(self, most, self._policies.shortened, clock)
         self._next, self._writing = _Changes(), _Changes()
         self._alarm = Alarm(clock, self._commit)
         self._due: float | None = None
         self.began: float | None = None
         """When the commit under way did."""
-        self._questions: deque[tuple[Callable[[Store], Any], Callable[[Any], object]]] = deque()
+        self._idle_since: float | None = 0.0
+        """When the last commit ended; None if events were already waiting for the next."""
+        self._questions: deque[tuple[Callable[[Reader], Any], Callable[[Any], object]]] = deque()
         """Who asks does so once at a time for each reader: they are as bounded as those."""
         self._asked, self._unreadable = 0, ""
         self._stopped = False
@@ -129,18 +135,23 @@ class Kept:
         """So much waits that no more is taken."""
         self.failure = ""
         """Why the last commit failed, if it did."""
+        if self.lasting:
+            self._begin(state)
+
+    def _begin(self, state: State) -> None:
+        """Record this start's settings, and move the expiry of last values to this process's timeline. Blocks."""
+        self.put(*SETTINGS, self._policies.record())
+        self.now.begin()
+        for name, row in state.topics.items() if self.now.has_jumps else ():
+            if row.expires and (newest := self._reader.oldest(name, row.next - 1, 1)):
+                state.topics[name] = row._replace(expires=newest[0].expires)
 
     # -- which topics
 
     def keep_of(self, topic: str, *, wanted: bool = False) -> Keep | None:
         """How a topic is kept, if it is. Without a disk that takes a rule, or somebody who wants it."""
-        rule = rule_of(self._keeps, topic) if self._keeps else None
-        if topic.startswith("hub."):
-            given = self._keeps[rule] if rule is not None and rule.startswith("hub.") else None
-            return given or OWN[rule_of(OWN, topic) or ""]
-        if rule is not None:
-            return self._keeps[rule]
-        return self._default if self.lasting or wanted or self.is_wanted(topic) else None
+        needed = self.lasting or wanted or self._policies.has_rule(topic) or self.is_wanted(topic)
+        return self._policies.of(topic) if needed else None
 
     def want(self, pattern: str) -> bool:
         """Somebody relies on its topics being kept, until `unwant`. False: the config keeps none of them."""
@@ -193,12 +204,20 @@ class Kept:
     def listen(self, listener: Listener) -> None:
         self._listeners.append(listener)
 
-    def grew(self, topic: KeptTopic) -> None:
-        """Its ring has new events."""
-        ring = topic.ring
+    def grew(self, topic: KeptTopic, *, fanned_out: bool = True) -> None:
+        """Schedule a commit of a topic's new events. ``fanned_out``: subscribers are being sent them.
+
+        An idle store does not wait for more events, unless that lets a fan-out go first and no publisher seems to
+        wait. A store that got events during its last commit is under load, and gathers them."""
+        ring, idle_since = topic.ring, self._idle_since
         self._next.topics[topic] = None
         self._count_waiting(topic, ring.bytes_from(ring.stored))
-        self.soon(GATHER if ring.next_index - ring.stored < GATHERED else 0.0)
+        immediately = ring.next_index - ring.stored >= GATHERED or (
+            self.began is None
+            and idle_since is not None
+            and (not fanned_out or self._clock.monotonic() - idle_since < REPLY_TIME)
+        )
+        self.soon(0.0 if immediately else GATHER)
 
     def _count_waiting(self, topic: KeptTopic, waiting: int) -> None:
         self.waiting += waiting - topic.waiting
@@ -264,11 +283,11 @@ class Kept:
     def _gather(self) -> Batch:
         for listener in reversed(self._listeners):  # the first is the hub's topics, to which the others may publish
             listener.writing()
+        now, mark = self.now(), self._mark()  # a jump of the clock is recorded in this commit
         self._alarm.cancel()
         changes = self._writing = self._next
         self._next, self._due = _Changes(), None
         batch = Batch(ended=changes.ended, records={key: self._records.get(key) for key in changes.records})
-        now, mark = self.now(), self._mark()
         for topic in self._living(changes.topics):
             topic.take(now, mark)
             topic.write(batch)
@@ -282,6 +301,7 @@ class Kept:
             return
         self.commits.add(self._clock.monotonic() - (self.began or 0.0))
         changes, self._writing, self.began = self._writing, _Changes(), None
+        self._idle_since = None if self._next.topics else self._clock.monotonic()
         if error is None:
             self._alarm.set(self._due)
             self._written(changes)
@@ -358,11 +378,13 @@ class Kept:
         return runs
 
     def place_at(self, topic: str, time: float, then: Callable[[int], object]) -> None:
-        """The place of the first stored event that came at a time or later."""
+        """The place of the first stored event that came at a time or later, by the system clock."""
+        self.now()
+        time -= self.now.jump
         first, end = (one.first, one.stored) if (one := self.topics.get(topic)) else (0, 0)
         self.ask(lambda store: first_place(store, topic, first, end, lambda run: run.at >= time), then)
 
-    def ask(self, question: Callable[[Store], T], then: Callable[[T], object]) -> None:
+    def ask(self, question: Callable[[Reader], T], then: Callable[[T], object]) -> None:
         """``question`` runs beside the loop, and again until it does not fail."""
         self._questions.append((question, then))
         self._ask_on()
@@ -371,7 +393,7 @@ class Kept:
         while self._questions and self._asked < ASKED_AT_ONCE and not self._stopped:
             self._submit(*self._questions.popleft())
 
-    def _submit(self, question: Callable[[Store], T], then: Callable[[T], object]) -> None:
+    def _submit(self, question: Callable[[Reader], T], then: Callable[[T], object]) -> None:
         def answered(answer: T | StoreError) -> None:
             self._asked -= 1
             if self._stopped:
@@ -388,13 +410,14 @@ class Kept:
             self._clock.call_later(RETRY, self.ask, question, then)
 
         self._asked += 1
-        self._worker.submit(lambda: question(self._store), answered)
+        self._worker.submit(lambda: question(self._reader), answered)
 
     def stop(self) -> None:
         """What is not written by now never is."""
         self._stopped = True
         self._alarm.cancel()
         self.retention.alarm.cancel()
+        self.retention.report()
 
 
 class _Changes:
@@ -417,7 +440,7 @@ class _Changes:
         self.freed += earlier.freed
 
 
-def first_place(store: Store, topic: str, low: int, high: int, reached: Callable[[Run], bool]) -> int:
+def first_place(store: Reader, topic: str, low: int, high: int, reached: Callable[[Run], bool]) -> int:
     """Between two places, where the runs begin of which something holds that then holds of all later ones."""
     probe = low
     while low < high:

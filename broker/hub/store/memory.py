@@ -71,7 +71,7 @@ class MemoryStore:
         runs = self._runs.get(topic, [])
         return (runs[at] for at in range(bisect_right(runs, place, key=_END), len(runs)))
 
-    def room(self) -> None:
+    def room(self, reserve: int) -> None:
         return None
 
     def close(self) -> None:

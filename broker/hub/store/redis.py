@@ -24,6 +24,7 @@ import orjson
 
 from broker.hub.store import Batch, Run, Sequence, State, StoreError, StoreLost, Topic, pack, unpack
 from broker.hub.store.kept import LOSS
+from broker.hub.store.timeline import JUMPS, Corrections
 from broker.hub.store.witness import Witness
 from broker.hub.topics.marks import LIFE
 from broker.redis.server import Command, RedisFails, Server, script
@@ -141,6 +142,11 @@ class History:
         """See `Kept.loss`."""
         return float(await self._server.ask(("HGET", self.key("records"), orjson.dumps(LOSS))) or 0)
 
+    async def corrections(self, today: float) -> Corrections:
+        """Return what translates this hub's stamps to dates."""
+        record = await self._server.ask(("HGET", self.key("records"), orjson.dumps(JUMPS)))
+        return Corrections(orjson.loads(record or b"[]"), today)
+
     async def read(self, topic: str, place: int, most: int | None, count: int = MOST_RUNS) -> list[Run]:
         """Without ``most``, without frames."""
         return await self._runs(topic, str(place + 1), b"", most, count)
@@ -194,7 +200,7 @@ class RedisStore:
     def oldest(self, topic: str, place: int, count: int) -> list[Run]:
         return self._do(self._history.read(topic, place, None, count))
 
-    def room(self) -> None:
+    def room(self, reserve: int) -> None:
         """Its memory is others' too: nothing is removed early for their sake."""
 
     def close(self) -> None:

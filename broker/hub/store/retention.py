@@ -7,18 +7,19 @@ import heapq
 import logging
 import math
 from collections import Counter
+from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from broker.clock import Alarm, Clock
-from broker.config import StoreConfig
-from broker.hub.store import Run, Store
+from broker.hub.store import Reader, Run
 from broker.hub.store.topic import KeptTopic
+from broker.protocol.wire import DEAD
 
 if TYPE_CHECKING:
     from broker.hub.store.kept import Kept
 
-__all__ = ["Retention", "SteadyTime"]
+__all__ = ["Retention"]
 
 log = logging.getLogger("broker.hub")
 
@@ -28,35 +29,25 @@ TOPICS, RUNS = 16, 200
 """Of one step, so that commits do not wait long."""
 LEAST_BYTES: Final = 64 << 20
 """What stays however full the disk is: giving this up would not save it."""
-JUMP, BELIEVED_AFTER = 3_600.0, 86_400.0
-
-
-class SteadyTime:
-    """Seconds since 1970. When the clock jumps by more than an hour it counts on as before, until the clock is back or
-    a day has passed: a wrong date is not to empty the store."""
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._offset = clock.time() - clock.monotonic()
-        self.jumped_at: float | None = None
-
-    def __call__(self) -> float:
-        said, passed = self._clock.time(), self._clock.monotonic()
-        if abs(jump := said - passed - self._offset) > JUMP:
-            if self.jumped_at is None:
-                self.jumped_at = passed
-                log.warning("the clock has jumped by %+.0f s; for a day, kept events age as if it had not", jump)
-            if passed - self.jumped_at < BELIEVED_AFTER:
-                return passed + self._offset
-        self._offset, self.jumped_at = said - passed, None
-        return said
+MAX_SLEEP: Final = 10.0
+"""Seconds between steps while any event is stored, so that an idle hub records a jump of the clock."""
+REPORT_EVERY: Final = 60.0
+"""Seconds between log lines about deleted events."""
+MAX_REPORTED: Final = 5
+"""Topics that such a line names."""
 
 
 class Retention:
-    """``most``: bytes of all topics. ``removed``: events, by why."""
+    """``most``: bytes of all topics. ``shortened``: topics whose policy may be stricter than at the last start.
+    ``removed``: events, by why."""
 
-    def __init__(self, kept: Kept, config: StoreConfig, most: int, clock: Clock) -> None:
-        self._kept, self._free_bytes, self._most, self._clock = kept, config.free_bytes, most, clock
+    def __init__(self, kept: Kept, most: int, shortened: Iterable[str], clock: Clock) -> None:
+        self._kept, self._most, self._clock = kept, most, clock
+        self._shortened = set(shortened)
+        """Until each is within its policy."""
+        self._unreported = Counter[tuple[str, str]]()
+        """Deleted events that the operator may not expect, by topic and reason."""
+        self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)
         self._soon: dict[str, None] = {}
         self._later: list[tuple[float, str]] = []
@@ -78,6 +69,11 @@ class Retention:
         self._due.pop(topic.name, None)
         self._soon.pop(topic.name, None)
 
+    def review_all(self) -> None:
+        """Check every topic again, because the age of its events has changed."""
+        self._soon |= dict.fromkeys(self._kept.topics)
+        self.wake()
+
     def wake(self, after: float | None = None) -> None:
         self.alarm.set(self._clock.monotonic() + (EVERY if after is None else after))
 
@@ -95,8 +91,8 @@ class Retention:
             some = heapq.nlargest(TOPICS, topics.values(), key=lambda topic: topic.size)
         places = [(topic.name, topic.first) for topic in some]
 
-        def look(store: Store) -> tuple[list[list[Run]], int | None]:
-            return [store.oldest(*place, RUNS) for place in places], store.room()
+        def look(store: Reader) -> tuple[list[list[Run]], int | None]:
+            return [store.oldest(*place, RUNS) for place in places], store.room(self._kept.limits.free_bytes)
 
         self._looking = True
         self._kept.ask(look, lambda found: self._looked(some, *found))
@@ -108,6 +104,8 @@ class Retention:
             if kept.topics.get(topic.name) is topic:
                 self.ended(topic)
                 self._trim(topic, [run for run in runs if run.end <= topic.stored], least)
+                if topic.name not in self._soon:
+                    self._shortened.discard(topic.name)
         if over:
             # Room is measured again when the disk has heard of all this.
             self._over = self._over if 0 < self._over < over else 0
@@ -115,12 +113,24 @@ class Retention:
             return
         most = self._most
         if room is not None:
-            most = min(most, max(LEAST_BYTES, kept.size + kept.freeing + room - self._free_bytes))
+            most = min(most, max(LEAST_BYTES, kept.size + kept.freeing + room))
         self._over = max(0, kept.size - most)
         if self._soon or self._over:
             self.wake(0)
-        elif self._later:
-            self.wake(min(max(self._later[0][0] - kept.now(), EVERY), JUMP))
+        elif self._later or self._unreported:
+            due = self._later[0][0] if self._later else math.inf
+            self.wake(min(max(due - kept.now(), EVERY), MAX_SLEEP))
+        if self._clock.monotonic() >= self._report_at and not (self._over or (self._shortened and self._soon)):
+            self.report()
+
+    def report(self) -> None:
+        """Log the deletions that no unchanged policy asked for, and those of dead letters."""
+        deleted, self._unreported = self._unreported, Counter()
+        if deleted:
+            self._report_at = self._clock.monotonic() + REPORT_EVERY
+            parts = [f"{count} of {topic} ({why})" for (topic, why), count in deleted.most_common(MAX_REPORTED)]
+            more = ", and others" if len(deleted) > MAX_REPORTED else ""
+            log.warning("retention deleted %d events: %s%s", deleted.total(), ", ".join(parts), more)
 
     def _trim(self, topic: KeptTopic, runs: list[Run], least: int) -> None:
         """``least``: bytes below which it is the turn of larger topics to make room."""
@@ -140,6 +150,8 @@ class Retention:
                 why, end = "size", min(end, topic.stored - keep.events) if keep.events else 0
             if (count := end - max(topic.first, run.place)) > 0:
                 self.removed[why] += count
+                if why == "room" or topic.name.startswith(DEAD) or (why != "expired" and topic.name in self._shortened):
+                    self._unreported[topic.name, why] += count
                 topic.remove(run, end, why)
             if end < run.end:
                 self._look_at(min(old, run.expires or math.inf), topic.name)

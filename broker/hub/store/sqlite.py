@@ -147,9 +147,10 @@ class SqliteStore:
                 packed = {end: bytes.fromhex(text) for end, text in found}
             return [unpack(run, packed.get(run.end, b"")) for run in runs]
 
-    def room(self) -> int:
+    def room(self, reserve: int) -> int:
         with self._opened() as db:
-            return shutil.disk_usage(self.path.parent).free + _pragma(db, "freelist_count") * _pragma(db, "page_size")
+            unused = _pragma(db, "freelist_count") * _pragma(db, "page_size")
+            return shutil.disk_usage(self.path.parent).free + unused - reserve
 
     def close(self) -> None:
         db, self._db = self._db, None

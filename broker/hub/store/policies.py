@@ -1,0 +1,144 @@
+"""The retention policies and limits in force: those of the config, and those that it has lost since the last start.
+
+A hub that is started without its config must not delete what that config kept. So the store records the settings, and
+one that is missing stays in force until the config replaces it. Not here: the deleting (retention.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from broker.config import HubConfig
+from broker.hub.store import State
+from broker.protocol.topics.keeping import Keep, rule_of
+from broker.protocol.wire import DEAD, PRESENCE
+
+__all__ = ["SETTINGS", "Limits", "Policies"]
+
+log = logging.getLogger("broker.hub")
+
+SETTINGS: Final = ("retention", "settings")
+"""The record of `Policies.record`."""
+
+Rules = Mapping[str, Keep | None]
+
+
+class Limits(NamedTuple):
+    """The limits of the whole store, named as in the config."""
+
+    bytes: int
+    free_bytes: int
+    most_topics: int
+
+
+class Policies:
+    """Decides how long each topic is retained. ``persistent``: the store outlives the process."""
+
+    def __init__(self, config: HubConfig, state: State, *, persistent: bool) -> None:
+        self._default = Keep() if persistent else Keep(bytes=config.topics.ring_bytes)
+        self._configured: Rules = {
+            pattern: Keep(**dict(one)) if one else None for pattern, one in config.topics.keep.items()
+        }
+        self._rules = self._configured
+        """With the missing rules that stay in force."""
+        self.shortened: Iterable[str] = ()
+        """Stored topics whose policy is, or may be, stricter than at the last start."""
+        last = orjson.loads(state.records.get(SETTINGS, b"{}"))
+        self.limits = _limits(config, last)
+        if "keep" in last:
+            self._compare({pattern: one and Keep(*one) for pattern, one in last["keep"].items()}, state.topics)
+        else:
+            self.shortened = list(state.topics)
+        self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
+        """For each rule, whether its topics are stored."""
+
+    def record(self) -> dict[str, Any]:
+        """Return the settings in force, as JSON for the next start."""
+        return {"keep": {pattern: one and list(one) for pattern, one in self._rules.items()}, **self.limits._asdict()}
+
+    def has_rule(self, topic: str) -> bool:
+        """Return whether a topic's policy is fixed, rather than a default for those who need the topic stored."""
+        return topic.startswith("hub.") or _effective_rule(self._rules, topic) is not None
+
+    def of(self, topic: str) -> Keep | None:
+        """Return a topic's policy, or None if a rule says not to store it. The hub's own topics are always stored."""
+        rule = _effective_rule(self._rules, topic)
+        if rule is None or rule in self._configured:
+            return self._policy(self._configured, rule, topic)
+        configured = self._policy(self._configured, _effective_rule(self._configured, topic), topic)
+        return _loosest(*filter(None, (self._rules[rule], configured)))
+
+    def _policy(self, rules: Rules, rule: str | None, topic: str) -> Keep | None:
+        if rule is not None:
+            return rules[rule]
+        if topic.startswith(DEAD):  # a dead letter must outlast its source, which may be any topic
+            return _loosest(Keep(), *filter(None, self._rules.values()))
+        if topic.startswith(PRESENCE):
+            return Keep(age=0, events=1)
+        return Keep() if topic.startswith("hub.") else self._default
+
+    def _compare(self, last: Rules, topics: Iterable[str]) -> None:
+        """Find the stored topics for which the config is stricter than the ``last`` rules, and why."""
+        configured, missing, changed = self._configured, Counter[str](), Counter[str]()
+        shortened = []
+        for topic in topics if last != configured else ():
+            old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
+            old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
+            if old is None or (new is not None and _loosest(old, new) == new):
+                continue
+            is_explicit = new_rule is not None and (new_rule not in last or last[new_rule] != new)
+            if old_rule is not None and old_rule not in configured and not is_explicit:
+                missing[old_rule] += 1
+            elif new_rule is not None:
+                changed[new_rule] += 1
+                shortened.append(topic)
+        self._rules, self.shortened = {**{rule: last[rule] for rule in missing}, **configured}, shortened
+        for rule, count in missing.items():
+            log.warning(
+                'topics.keep no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics lose '
+                'no events. Restore the rule, or set "%s" = true for the default retention',
+                *(rule, _describe(last[rule]), count, rule),
+            )
+        for rule, count in changed.items():
+            log.warning(
+                'the rule "%s" = %s of topics.keep shortens the retention of %d stored topics',
+                *(rule, _describe(configured[rule]), count),
+            )
+
+
+def _effective_rule(rules: Rules, topic: str) -> str | None:
+    """Return the rule that applies to a topic. The hub's own topics need a rule that names and stores them."""
+    rule = rule_of(rules, topic) if rules else None
+    return None if rule and topic.startswith("hub.") and not (rule.startswith("hub.") and rules[rule]) else rule
+
+
+def _limits(config: HubConfig, last: Mapping[str, Any]) -> Limits:
+    """Return the config's limits. One that it does not set is no stricter than at the ``last`` start."""
+    values = []
+    for section, key, looser in (("store", "bytes", max), ("store", "free_bytes", min), ("topics", "most_topics", max)):
+        table = getattr(config, section)
+        value = default = getattr(table, key)
+        if key not in table.model_fields_set and (value := looser(default, last.get(key, default))) != default:
+            log.warning(
+                "%s.%s is no longer set. It stays at %d, because the default of %d could delete events. Set it to "
+                "either value",
+                *(section, key, value, default),
+            )
+        values.append(value)
+    return Limits(*values)
+
+
+def _loosest(*policies: Keep) -> Keep:
+    """Return the strictest policy that retains all that any of these does."""
+    return Keep._make(max(bounds) if all(bounds) else 0 for bounds in zip(*policies, strict=True))
+
+
+def _describe(policy: Keep | None) -> str:
+    if policy is None:
+        return "false"
+    return f"{{age = {policy.age:.15g}, bytes = {policy.bytes}, events = {policy.events}}}"

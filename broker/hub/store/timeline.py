@@ -1,0 +1,140 @@
+"""The time by which stored events age and expire, and how it survives jumps of the system clock.
+
+A process stamps its events on a timeline of its own, which starts at the system date and ignores jumps. Stored stamps
+never change. Instead the process records each jump, and later processes correct its stamps when they read them. A run's
+watermark tells which process wrote it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import orjson
+
+from broker.clock import Clock
+from broker.hub.store import Run, State, Store
+
+__all__ = ["JUMPS", "CorrectedReader", "Corrections", "Timeline"]
+
+log = logging.getLogger("broker.hub")
+
+JUMPS: Final = ("clock", "jumps")
+"""The record of jumps: rows of `Process`, oldest first."""
+MAX_STEP: Final = 3_600.0
+"""Seconds by which the clock may be set without counting as a jump."""
+TRUSTED_AFTER: Final = 86_400.0
+"""Seconds after which a jump is taken to be right."""
+MAX_DATES: Final = 8
+"""Jumps that are recorded of one process."""
+
+Process = tuple[int, Sequence[tuple[float, float]]]
+"""The watermark after which a process's runs begin, and the dates that its clock showed before its first jump and after
+each, with their distance from its timeline. Processes without a jump share one row, without dates."""
+
+
+class Corrections:
+    """Translates stored stamps to dates, as judged at the date ``today``. Immutable, so any thread may use it."""
+
+    def __init__(self, processes: Sequence[Process], today: float) -> None:
+        self._starts = [start for start, _ in processes]
+        self._seconds = [0.0, *(_correction(dates, today) for _, dates in processes)]
+
+    def seconds(self, mark: float) -> float:
+        """Return what to add to the stamps of a run with this watermark."""
+        return self._seconds[bisect_left(self._starts, mark)]
+
+
+def _correction(dates: Sequence[tuple[float, float]], today: float) -> float:
+    """Choose the clock that makes a process's events youngest, among those that were not ahead of today."""
+    earliest = min((jump for _, jump in dates), default=0.0)
+    return max((jump for date, jump in dates if date <= today + MAX_STEP), default=earliest)
+
+
+class Timeline:
+    """Called, it returns this process's time in seconds since 1970.
+
+    ``save`` stores the record `JUMPS`. ``on_trusted`` is called when the stamps of earlier processes have moved."""
+
+    def __init__(
+        self, clock: Clock, state: State, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
+    ) -> None:
+        self._clock, self._save, self._on_trusted = clock, save, on_trusted
+        self._offset = clock.time() - clock.monotonic()
+        self.jump = 0.0
+        """Seconds by which the system clock is ahead of this timeline."""
+        self.jumped_at: float | None = None
+        """Monotonic time of a jump that is not trusted yet."""
+        self._trusted = 0.0
+        self._dates: list[tuple[float, float]] = []
+        self._start = max((one.mark for one in state.sequences.values()), default=-1)
+        self._recorded: list[Process] = orjson.loads(state.records.get(JUMPS, b"[]"))
+        self._earlier = [process for process in self._recorded if process[0] < self._start]
+        self._corrections = Corrections(self._recorded, clock.time())
+        self.previous_correction = self._corrections.seconds(math.inf)
+        """Seconds to add to a stamp in a record of the previous process."""
+
+    @property
+    def has_jumps(self) -> bool:
+        """Whether the stamps of any earlier process may need correcting."""
+        return bool(self._earlier)
+
+    def begin(self) -> None:
+        """Record where this process's runs begin, if earlier ones have corrections."""
+        if self._recorded:
+            self._record()
+
+    def __call__(self) -> float:
+        date, monotonic = self._clock.time(), self._clock.monotonic()
+        step, self._offset = date - monotonic - self._offset, date - monotonic
+        if abs(step) > MAX_STEP:
+            self._on_jump(step, date, monotonic)
+        elif self.jumped_at is not None and monotonic - self.jumped_at >= TRUSTED_AFTER:
+            self._trusted, self.jumped_at = self.jump, None
+            self._corrections = Corrections(self._earlier, date)
+            self._on_trusted()
+        return date - self.jump
+
+    def _on_jump(self, step: float, date: float, monotonic: float) -> None:
+        log.warning("the clock has jumped by %+.0f s; stored events keep their age", step)
+        before = self._dates[:1] or [(date - step, 0.0)]
+        self.jump = self.jump + step if abs(self.jump + step) > MAX_STEP else 0.0
+        self._dates = [*before, *self._dates[1:][1 - MAX_DATES :], (date, self.jump)] if self.jump else []
+        if abs(self.jump - self._trusted) <= MAX_STEP:
+            self.jumped_at = None
+        elif self.jumped_at is None:
+            self.jumped_at = monotonic
+        self._record()
+
+    def _record(self) -> None:
+        needs_row = self._dates or (self._earlier and self._earlier[-1][1])
+        self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
+
+    def correct(self, run: Run) -> Run:
+        """Return a stored run with its stamps on this timeline. May be called from the store's thread."""
+        if run.mark > self._start or not (seconds := self._corrections.seconds(run.mark) - self._trusted):
+            return run
+        # A timeline may begin in 1970, and an expiry that is not positive would mean "never".
+        return run._replace(at=run.at + seconds, expires=run.expires and max(run.expires + seconds, math.ulp(0.0)))
+
+
+class CorrectedReader:
+    """Reads an engine, and moves the stamps of its runs to a timeline. See `broker.hub.store.Reader`."""
+
+    def __init__(self, store: Store, timeline: Timeline) -> None:
+        self._store, self._correct = store, timeline.correct
+
+    def read(self, topic: str, place: int, most: int) -> list[Run]:
+        return list(map(self._correct, self._store.read(topic, place, most)))
+
+    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
+        return list(map(self._correct, self._store.find(topic, author, epoch, first, most)))
+
+    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
+        return list(map(self._correct, self._store.oldest(topic, place, count)))
+
+    def room(self, reserve: int) -> int | None:
+        return self._store.room(reserve)
