@@ -43,6 +43,7 @@ __all__ = [
     "read_state",
     "save",
     "secret_of",
+    "sync_directory",
     "write_atomically",
     "write_state",
 ]
@@ -140,7 +141,7 @@ def write_atomically(path: Path, content: bytes, *, mode: int = 0o644, overwrite
             temporary.replace(path)
         else:
             path.hardlink_to(temporary)
-        _sync_directory(path.parent)
+        sync_directory(path.parent)
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink()
@@ -154,7 +155,7 @@ def check_node_ids(node_ids: Iterable[str]) -> None:
             raise ValueError(f"{node_id} is not a NodeId: no key has these digits")
 
 
-def _sync_directory(directory: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """A name that was changed is on the disk only after this, where the file system knows of it: shares and some disks
     answer EINVAL, and have written."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

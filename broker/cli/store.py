@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import tempfile
 from collections.abc import Iterator
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import orjson
 import typer
 from rich.console import Console
 
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
-from broker.errors import UsageError
+from broker.errors import StoreError, UsageError
+from broker.keys import sync_directory
 
 if TYPE_CHECKING:
-    from broker.hub.store import State
+    from broker.hub.store import State, Topic
     from broker.hub.store.sqlite import SqliteStore
 
 __all__ = ["store"]
@@ -51,7 +54,7 @@ def store(
             events = sum(one.next - one.first for one in state.topics.values())
             say(f"{path} is sound: {events} events", event="sound", events=events)
         if copy is not None:
-            _copy(opened, copy)
+            _copy(opened, state, copy)
             say(f"copied to {copy}", event="copied", file=str(copy))
     if not check and copy is None:
         _list(state, json)
@@ -72,18 +75,43 @@ def _list(state: State, json: bool) -> None:
 def _faults(opened: SqliteStore, state: State) -> Iterator[str]:
     yield from opened.faults()
     for name, topic in state.topics.items():
-        place, missing = topic.first, topic.next - topic.first
-        while (runs := opened.read(name, place, READ_BYTES)) and runs[-1].end > place:
-            for run in runs:
-                missing -= run.since(topic.first).events
-                if not run.frames:
-                    yield f"{name}: events {run.first} to {run.last} of {run.author[:10]} are damaged"
-            place = runs[-1].end
-        if missing > 0:
-            yield f"{name}: {missing} events are missing"
+        try:
+            yield from _topic_faults(opened, name, topic)
+        except StoreError as error:
+            yield f"{name}: its events cannot be read ({error})"
 
 
-def _copy(opened: SqliteStore, target: Path) -> None:
+def _topic_faults(opened: SqliteStore, name: str, topic: Topic) -> Iterator[str]:
+    place, missing = topic.first, topic.next - topic.first
+    while (runs := opened.read(name, place, READ_BYTES)) and runs[-1].end > place:
+        for run in runs:
+            missing -= run.since(topic.first).events
+            if not run.frames:
+                yield f"{name}: events {run.first} to {run.last} of {run.author[:10]} are damaged"
+        place = runs[-1].end
+    if missing > 0:
+        yield f"{name}: {missing} events are missing"
+
+
+def _check_space(source: Path, state: State, target: Path) -> None:
+    """Raise UsageError if a copy on the hub's own disk would make the hub delete events."""
+    from broker.config import StoreConfig
+    from broker.hub.store.policies import SETTINGS
+    from broker.hub.store.retention import LEAST_BYTES
+
+    reserve = orjson.loads(state.records.get(SETTINGS, b"{}")).get("free_bytes", StoreConfig().free_bytes)
+    if (
+        sum(topic.size for topic in state.topics.values()) > LEAST_BYTES
+        and source.stat().st_dev == target.parent.stat().st_dev
+        and shutil.disk_usage(target.parent).free - source.stat().st_size < reserve
+    ):
+        raise UsageError(
+            f"a copy at {target} would leave the hub's disk less than store.free_bytes ({reserve}), and the hub would "
+            "delete events to make room\ngive a file on another disk"
+        )
+
+
+def _copy(opened: SqliteStore, state: State, target: Path) -> None:
     """The copy lacks the hub's life: a hub that starts from it says that it may have forgotten something."""
     from broker.hub.names.names import STORE
     from broker.hub.store import Batch
@@ -93,6 +121,7 @@ def _copy(opened: SqliteStore, target: Path) -> None:
     if target.exists():
         raise UsageError(f"{target} exists and is kept\ngive a new file")
     try:
+        _check_space(opened.path, state, target)
         with tempfile.TemporaryDirectory(dir=target.parent, prefix=".copy-") as beside:
             part = Path(beside, target.name)
             part.touch(0o600)
@@ -100,5 +129,6 @@ def _copy(opened: SqliteStore, target: Path) -> None:
             with contextlib.closing(SqliteStore(part)) as other:
                 other.write(Batch(records={LIFE: None, STORE: None}))
             part.rename(target)
+        sync_directory(target.parent)
     except OSError as error:
         raise UsageError(f"{target} cannot be written: {error.strerror}") from None

@@ -30,7 +30,9 @@ class StoreMetrics(Collector):
         ):
             yield GaugeMetricFamily(f"broker_store_{name}", text, value=float(value))
         yield CounterMetricFamily("broker_store_errors", "Commits and reads that failed.", value=kept.errors)
-        yield CounterMetricFamily("broker_store_damaged", "Reads of runs with a wrong checksum.", value=kept.damaged)
+        yield CounterMetricFamily(
+            "broker_store_damaged", "Reads that met damaged or missing events.", value=kept.damaged
+        )
         removed = [((why,), kept.retention.removed[why]) for why in ("age", "size", "expired", "room")]
         yield CounterTable("broker_store_removed", "Events that were removed.", ("why",), removed)
         yield HistogramMetricFamily(

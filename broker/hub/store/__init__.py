@@ -1,6 +1,7 @@
 """Where kept topics lie: the seam between the hub and an engine.
 
 memory, sqlite, redis   the engines: they block, decide nothing, and are used by one thread at a time
+damage                  reads what is intact in a damaged SQLite file
 worker                  runs them beside the loop
 kept                    what the hub writes and when; what its parts use
 topic                   one kept topic: its ring as runs and rows

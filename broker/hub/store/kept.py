@@ -356,7 +356,7 @@ class Kept:
         """Some stored runs from a place on, or from the topic's ``first`` if that is later. Places that they jump over
         are lost, and without any run so is all that was stored when this was asked."""
         one = self.topics.get(topic)
-        begin = place if one is None else max(place, one.first)
+        begin, end = (place, place) if one is None else (max(place, one.first), one.stored)
 
         def found(runs: list[Run]) -> None:
             if one is None or self.topics.get(topic) is not one:
@@ -365,9 +365,17 @@ class Kept:
                 self.read(topic, place, then)
             else:
                 first = max(place, one.first)
+                self._report_missing(topic, first, end, runs)
                 then([run.since(first) for run in self.checked(runs) if first < run.end <= one.stored])
 
         self.ask(lambda store: store.read(topic, begin, RUN_BYTES), found)
+
+    def _report_missing(self, topic: str, begin: int, end: int, runs: list[Run]) -> None:
+        """Log the events from index ``begin`` on that a read has passed over; up to ``end`` if it found nothing."""
+        found = sum(run.since(begin).events for run in runs if run.end > begin)
+        if (missing := (runs[-1].end if runs else end) - begin - found) > 0:
+            self.damaged += 1
+            log.error("%s: %d stored events are missing or unreadable, and are reported as lost", topic, missing)
 
     def checked(self, runs: list[Run]) -> list[Run]:
         """Tells the operator of those that are damaged."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Final
 
 from broker.clock import Clock
@@ -14,7 +15,6 @@ from broker.hub.store import State, Store, StoreError
 from broker.hub.store.kept import Kept, Opened
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import RedisStore
-from broker.hub.store.sqlite import FILE, SqliteStore
 from broker.hub.store.witness import Witness
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 
@@ -55,13 +55,22 @@ def _engine(config: HubConfig, node_id: str) -> Store | None:
     if engine == "memory":
         return None
     if engine == "sqlite":
-        return None if config.data is None else SqliteStore(config.data / FILE)
+        return None if config.data is None else _sqlite(config.data)
     if config.data is None and config.key is None:
         raise ConfigError(
             "a hub finds its topics in Redis by its identity: give it --data or --key", key="store.engine"
         )
     witness = None if config.data is None else Witness(config.data)
     return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, witness=witness)
+
+
+def _sqlite(directory: Path) -> Store:
+    try:  # some builds of Python lack sqlite3, and the other engines do not need it
+        from broker.hub.store.sqlite import FILE, SqliteStore
+    except ImportError as error:
+        advice = 'install one that has it, or set store.engine to "memory" or a Redis URL'
+        raise ConfigError(f"this Python has no working sqlite3 ({error})\n{advice}", key="store.engine") from None
+    return SqliteStore(directory / FILE)
 
 
 async def all_stored(kept: Kept) -> None:

@@ -7,19 +7,27 @@ many rows are written by one statement, and read as one JSON text.
 from __future__ import annotations
 
 import contextlib
+import logging
+import os
 import shutil
 import sqlite3
-from collections.abc import Iterator
-from itertools import chain
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import orjson
 
 from broker.hub.store import Batch, Run, Sequence, State, StoreError, Topic, pack, unpack
+from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt
 from broker.hub.store.memory import up_to
+from broker.keys import sync_directory
 
 __all__ = ["FILE", "FORMAT", "SqliteStore"]
+
+log = logging.getLogger("broker.hub")
+
+T = TypeVar("T")
 
 FILE: Final = "topics.db"
 """In the data directory."""
@@ -55,9 +63,15 @@ FEW_RUNS, MAX_RUNS = 8, 512
 """Looked at for one read: first, and if those were small."""
 SPARE_PAGES: Final = 4_096
 """Free pages that stay in the file, and the most that are given back at a time: 16 MiB."""
+LARGE_WAL: Final = 8 << 20
+"""Bytes of the write-ahead log beyond which a reader may be blocking checkpoints, which begin at half of that."""
 
 BY_PLACE: Final = "topic = ? AND next > ? ORDER BY next"
 BY_NUMBER: Final = "topic = ? AND author = ? AND epoch = ? AND last >= ? ORDER BY last"
+BY_EPOCH: Final = "topic = ? AND epoch = ? AND last >= ? ORDER BY last"
+CUT: Final = "run WHERE topic = ? AND next > ? AND next <= ?"
+
+Query = Callable[[sqlite3.Connection], list[Run]]
 
 
 class SqliteStore:
@@ -69,6 +83,13 @@ class SqliteStore:
         self.path, self._read_only = path, read_only
         self._db: sqlite3.Connection | None = None
         self._mode = "ro" if read_only else "rwc"
+        self._wal, self._damaged = Path(f"{path.resolve()}-wal"), Path(f"{path.resolve()}.damaged")
+        self._inodes: tuple[int | None, int | None] = None, None
+        """Of the open database and its write-ahead log."""
+        self._refusing = False
+        """The last `_check_files` failed."""
+        self._undeletable: dict[str, int] = {}
+        """By topic, the index up to which runs stay in the file because a page among them is damaged."""
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[sqlite3.Connection]:
@@ -76,8 +97,21 @@ class SqliteStore:
         try:
             yield self._db or self._open()
         except (sqlite3.Error, OSError, ValueError, TypeError) as error:  # the last two: a damaged row
-            self.close()
+            if self._inodes[0] in (None, _stat(self.path)[0]):  # else only this connection still has the file
+                self.close()
             raise StoreError(f"{self.path.name}: {getattr(error, 'strerror', error)}") from None
+
+    def _repairing(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        """Do some work. If a damaged page stops it, rebuild the file and do it again."""
+        with self._opened() as db:
+            try:
+                return work(db)
+            except sqlite3.DatabaseError as error:
+                if self._read_only or not is_corrupt(error):
+                    raise
+            db.rollback()
+            self._rebuild(db)
+            return work(self._open())
 
     def _open(self) -> sqlite3.Connection:
         if self._mode == "rwc" and not self.path.exists():
@@ -96,6 +130,8 @@ class SqliteStore:
         if found < FORMAT:
             done = f"PRAGMA application_id = {APPLICATION}; PRAGMA user_version = {FORMAT}"
             db.executescript(f"BEGIN IMMEDIATE; {''.join(STEPS[found:])} {done}; COMMIT")
+        _pragma(db, "user_version")  # any read opens the write-ahead log
+        self._inodes = _stat(self.path)[0], _stat(self._wal)[0]
         self._mode = "rw"  # a file that vanishes is a failure, and no new beginning
         return db
 
@@ -108,52 +144,140 @@ class SqliteStore:
             )
 
     def write(self, batch: Batch) -> None:
-        sequences, records = batch.sequences.items(), batch.records.items()
-        with self._opened() as db:
-            db.execute("BEGIN IMMEDIATE")
-            for table in ("run", "sequence", "topic"):
-                _delete(db, f"{table} WHERE topic = ?", [(topic,) for topic in batch.ended])
-            _delete(db, "run WHERE topic = ? AND next <= ?", list(batch.cuts.items()))
-            _replace(db, "topic", [(name, *topic) for name, topic in batch.topics.items()])
-            _replace(db, "run", [_row(run) for run in batch.runs])
-            _replace(db, "sequence", [(*key, *one) for key, one in sequences if one])
-            _delete(db, "sequence WHERE (topic, author, epoch) = (?, ?, ?)", [key for key, one in sequences if not one])
-            _replace(db, "record", [(*key, one) for key, one in records if one is not None])
-            _delete(db, "record WHERE (kind, key) = (?, ?)", [key for key, one in records if one is None])
-            db.execute("COMMIT")
-            if (batch.cuts or batch.ended) and _pragma(db, "freelist_count") >= 2 * SPARE_PAGES:
-                db.executescript(f"PRAGMA incremental_vacuum({SPARE_PAGES})")  # `execute` frees one page
+        self._repairing(lambda db: self._write(db, batch))
+
+    def _write(self, db: sqlite3.Connection, batch: Batch) -> None:
+        if self._refusing:
+            self._check_files(db)
+        cuts = [(topic, self._undeletable.get(topic, 0), end) for topic, end in batch.cuts.items()]
+        try:
+            _commit(db, batch, cuts)
+        except sqlite3.DatabaseError as error:
+            if not (cuts and is_corrupt(error)):
+                raise
+            db.rollback()
+            _commit(db, batch, [])  # a topic's `first` hides the runs before it
+            for topic, begin, end in cuts:
+                self._cut_unless_damaged(db, topic, begin, end)
+        for topic in batch.ended:
+            self._undeletable.pop(topic, None)
+        self._check_files(db)
+        if (batch.cuts or batch.ended) and _pragma(db, "freelist_count") >= 2 * SPARE_PAGES:
+            db.executescript(f"PRAGMA incremental_vacuum({SPARE_PAGES})")  # `execute` frees one page
+
+    def _cut_unless_damaged(self, db: sqlite3.Connection, topic: str, begin: int, end: int) -> None:
+        try:
+            _delete(db, CUT, [(topic, begin, end)])
+        except sqlite3.DatabaseError as error:
+            if not is_corrupt(error):
+                raise
+            log.error("%s is damaged: some deleted events of %s still take space in it", self.path.name, topic)
+            self._undeletable[topic] = end
+
+    def _check_files(self, db: sqlite3.Connection) -> None:
+        """Raise StoreError if a restart would not find what was committed, or a reader is about to fill the disk."""
+        self._refusing = True
+        self._check_inode()
+        wal_inode, wal_bytes = _stat(self._wal)
+        if wal_inode != self._inodes[1]:
+            if _empty_wal(db):  # into the database, which is still there
+                self.close()
+            raise StoreError(f"{self._wal.name} was removed or replaced while the hub was running")
+        # A checkpoint may need as much space as the log has. Without it the log could never be emptied.
+        if wal_bytes > LARGE_WAL and wal_bytes > self._free_bytes() and not _empty_wal(db):
+            raise StoreError(
+                f"{self._wal.name} is filling the disk because another program, such as a backup, is reading "
+                f"{self.path.name}: let it finish, or stop it"
+            )
+        self._refusing = False
+
+    def _check_inode(self) -> None:
+        if _stat(self.path)[0] != self._inodes[0]:
+            raise StoreError(
+                f"{self.path.name} was removed or replaced while the hub was running: move it back, or restart the hub"
+            )
+
+    def _free_bytes(self) -> int:
+        return shutil.disk_usage(self._wal.parent).free
+
+    def _rebuild(self, db: sqlite3.Connection) -> None:
+        """Replace the file by one with all its intact rows, and close it. The damaged one stays beside it."""
+        self._check_inode()
+        path = self.path.resolve()
+        new = Path(f"{path}.new")
+        new.unlink(missing_ok=True)
+        if not _empty_wal(db):
+            raise StoreError(f"{path.name} is damaged, and cannot be rebuilt while another program is reading it")
+        if self._free_bytes() < (size := _stat(path)[1]):
+            raise StoreError(f"{path.name} is damaged, and rebuilding it needs {size} free bytes on its disk")
+        try:
+            with contextlib.closing(SqliteStore(new)) as store:
+                other = store._open()
+                other.executescript("PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF")
+                copy_intact_rows(path, other)
+            with new.open("r+b") as file:
+                os.fsync(file.fileno())
+            self.close()
+            with contextlib.suppress(OSError):  # some file systems have no hard links
+                self._damaged.unlink(missing_ok=True)
+                self._damaged.hardlink_to(path)
+            for suffix in ("-wal", "-shm"):
+                Path(f"{path}{suffix}").unlink(missing_ok=True)
+            new.replace(path)
+            sync_directory(path.parent)
+        finally:
+            new.unlink(missing_ok=True)
+        self._undeletable.clear()
+        log.error("%s was damaged, and is rebuilt without the unreadable events; see %s", path.name, self._damaged.name)
 
     def read(self, topic: str, place: int, most: int) -> list[Run]:
-        return self._whole(BY_PLACE, (topic, place), most)
+        return self._select(
+            lambda db: _whole(db, BY_PLACE, (topic, place), most),
+            lambda db: up_to(most, islice(intact_runs(db, BY_PLACE, (topic, place), frames=True), MAX_RUNS)),
+        )
 
     def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
-        return sorted(self._whole(BY_NUMBER, (topic, author, epoch, first), most), key=lambda run: run.first)
+        def row_by_row(db: sqlite3.Connection) -> list[Run]:
+            runs = intact_runs(db, BY_EPOCH, (topic, epoch, first), frames=True)
+            return up_to(most, islice((run for run in runs if run.author == author), MAX_RUNS))
+
+        runs = self._select(lambda db: _whole(db, BY_NUMBER, (topic, author, epoch, first), most), row_by_row)
+        return sorted(runs, key=lambda run: run.first)
 
     def oldest(self, topic: str, place: int, count: int) -> list[Run]:
-        with self._opened() as db:
-            return _heads(db, BY_PLACE, (topic, place), count)
+        return self._select(
+            lambda db: _heads(db, BY_PLACE, (topic, place), count),
+            lambda db: list(islice(intact_runs(db, BY_PLACE, (topic, place), frames=False), count)),
+        )
 
-    def _whole(self, where: str, values: tuple[Any, ...], most: int) -> list[Run]:
-        with self._opened() as db:
-            runs = up_to(most, _heads(db, where, values, FEW_RUNS))
-            if len(runs) == FEW_RUNS:
-                runs = up_to(most, _heads(db, where, values, MAX_RUNS))
-            rows = f"SELECT next, frames FROM run WHERE {where} LIMIT ?"
-            if len(runs) <= 2:
-                packed = dict(db.execute(rows, (*values, len(runs))))
-            else:
-                found = _json(db, "next, hex(frames)", rows, (*values, len(runs)))
-                packed = {end: bytes.fromhex(text) for end, text in found}
-            return [unpack(run, packed.get(run.end, b"")) for run in runs]
+    def _select(self, in_bulk: Query, row_by_row: Query) -> list[Run]:
+        """Read runs in bulk, or row by row if one of them is damaged."""
 
-    def room(self, reserve: int) -> int:
+        def select(db: sqlite3.Connection) -> list[Run]:
+            try:
+                return in_bulk(db)
+            except (sqlite3.DatabaseError, ValueError, TypeError):
+                return row_by_row(db)  # it raises any error that is not damage
+
+        return self._repairing(select)
+
+    def room(self, reserve: int) -> int | None:
         with self._opened() as db:
-            unused = _pragma(db, "freelist_count") * _pragma(db, "page_size")
-            return shutil.disk_usage(self.path.parent).free + unused - reserve
+
+            def measure() -> int:
+                return self._free_bytes() + _pragma(db, "freelist_count") * _pragma(db, "page_size") - reserve
+
+            if (room := measure()) >= 0:
+                return room
+            if not _empty_wal(db):  # while a reader blocks that, deleting only makes the log longer
+                return None
+            if measure() < 0 and self._damaged.exists():
+                log.warning("%s is deleted, because the disk has less free than store.free_bytes", self._damaged.name)
+                self._damaged.unlink()
+            return measure()
 
     def close(self) -> None:
-        db, self._db = self._db, None
+        db, self._db, self._inodes = self._db, None, (None, None)
         if db is not None:
             db.close()
 
@@ -162,12 +286,64 @@ class SqliteStore:
     def faults(self) -> list[str]:
         """What SQLite finds wrong with the file's structure."""
         with self._opened() as db:
-            return [text for (text,) in db.execute("PRAGMA integrity_check") if text != "ok"]
+            try:
+                return [text for (text,) in db.execute("PRAGMA integrity_check") if text != "ok"]
+            except sqlite3.DatabaseError as error:
+                if not is_corrupt(error):
+                    raise
+                return [f"{self.path.name}: {error}"]
 
     def copy(self, path: Path) -> None:
         """Writes it to an empty file."""
         with self._opened() as db, contextlib.closing(sqlite3.connect(path)) as other:
             db.backup(other)
+
+
+def _stat(path: Path) -> tuple[int | None, int]:
+    """Return a file's inode and size; None and 0 if it is not there."""
+    try:
+        found = path.stat()
+    except OSError:
+        return None, 0
+    return found.st_ino, found.st_size
+
+
+def _empty_wal(db: sqlite3.Connection) -> bool:
+    """Move the write-ahead log into the database and truncate it. Return False if a reader prevents that."""
+    timeout = _pragma(db, "busy_timeout")
+    _pragma(db, "busy_timeout = 0")
+    try:
+        return not _pragma(db, "wal_checkpoint(TRUNCATE)")
+    finally:
+        _pragma(db, f"busy_timeout = {timeout}")
+
+
+def _commit(db: sqlite3.Connection, batch: Batch, cuts: list[tuple[Any, ...]]) -> None:
+    sequences, records = batch.sequences.items(), batch.records.items()
+    db.execute("BEGIN IMMEDIATE")
+    for table in ("run", "sequence", "topic"):
+        _delete(db, f"{table} WHERE topic = ?", [(topic,) for topic in batch.ended])
+    _delete(db, CUT, cuts)
+    _replace(db, "topic", [(name, *topic) for name, topic in batch.topics.items()])
+    _replace(db, "run", [_row(run) for run in batch.runs])
+    _replace(db, "sequence", [(*key, *one) for key, one in sequences if one])
+    _delete(db, "sequence WHERE (topic, author, epoch) = (?, ?, ?)", [key for key, one in sequences if not one])
+    _replace(db, "record", [(*key, one) for key, one in records if one is not None])
+    _delete(db, "record WHERE (kind, key) = (?, ?)", [key for key, one in records if one is None])
+    db.execute("COMMIT")
+
+
+def _whole(db: sqlite3.Connection, where: str, values: tuple[Any, ...], most: int) -> list[Run]:
+    runs = up_to(most, _heads(db, where, values, FEW_RUNS))
+    if len(runs) == FEW_RUNS:
+        runs = up_to(most, _heads(db, where, values, MAX_RUNS))
+    rows = f"SELECT next, frames FROM run WHERE {where} LIMIT ?"
+    if len(runs) <= 2:
+        packed = dict(db.execute(rows, (*values, len(runs))))
+    else:
+        found = _json(db, "next, hex(frames)", rows, (*values, len(runs)))
+        packed = {end: bytes.fromhex(text) for end, text in found}
+    return [unpack(run, packed.get(run.end, b"")) for run in runs]
 
 
 def _row(run: Run) -> tuple[Any, ...]:
