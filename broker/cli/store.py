@@ -17,7 +17,7 @@ from rich.console import Console
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
 from broker.errors import StoreError, UsageError
-from broker.keys import sync_directory
+from broker.keys import claim_data_dir, sync_directory
 
 if TYPE_CHECKING:
     from broker.hub.store import State, Topic
@@ -32,6 +32,10 @@ def store(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory.", show_default=False)],
     check: Annotated[bool, typer.Option("--check", help="Reads every event; status 1 if any is damaged.")] = False,
     copy: Annotated[Path | None, typer.Option(metavar="FILE", help="Writes a backup to a new file.")] = None,
+    restored: Annotated[
+        bool,
+        typer.Option("--restored", help="Marks the store as restored from a copy that --copy did not make."),
+    ] = False,
     json: Json = False,
 ) -> None:
     """Lists, checks or copies the topics that a data directory keeps."""
@@ -43,6 +47,10 @@ def store(
     path = directory / FILE
     if not path.is_file():
         raise UsageError(f"there is no {path}\ngive the directory of `broker hub --data DIR`")
+    if restored:
+        with claim_data_dir(directory):
+            _mark_restored(path)
+        say(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
         if check:
@@ -56,7 +64,7 @@ def store(
         if copy is not None:
             _copy(opened, state, copy)
             say(f"copied to {copy}", event="copied", file=str(copy))
-    if not check and copy is None:
+    if not check and not restored and copy is None:
         _list(state, json)
 
 
@@ -111,13 +119,18 @@ def _check_space(source: Path, state: State, target: Path) -> None:
         )
 
 
-def _copy(opened: SqliteStore, state: State, target: Path) -> None:
-    """The copy lacks the hub's life: a hub that starts from it says that it may have forgotten something."""
+def _mark_restored(path: Path) -> None:
+    """Remove the store's incarnation ids, so that a hub that starts from it knows that newer events may be missing."""
     from broker.hub.names.names import STORE
     from broker.hub.store import Batch
     from broker.hub.store.sqlite import SqliteStore
     from broker.hub.topics.marks import LIFE
 
+    with contextlib.closing(SqliteStore(path)) as opened:
+        opened.write(Batch(records={LIFE: None, STORE: None}))
+
+
+def _copy(opened: SqliteStore, state: State, target: Path) -> None:
     if target.exists():
         raise UsageError(f"{target} exists and is kept\ngive a new file")
     try:
@@ -126,8 +139,7 @@ def _copy(opened: SqliteStore, state: State, target: Path) -> None:
             part = Path(beside, target.name)
             part.touch(0o600)
             opened.copy(part)
-            with contextlib.closing(SqliteStore(part)) as other:
-                other.write(Batch(records={LIFE: None, STORE: None}))
+            _mark_restored(part)
             part.rename(target)
         sync_directory(target.parent)
     except OSError as error:
