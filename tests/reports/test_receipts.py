@@ -217,6 +217,18 @@ async def test_a_subscriber_that_unsubscribes_and_then_disconnects_is_saved_befo
         await until(lambda: node_id in file.read_text())
 
 
+async def test_a_failed_save_of_the_subscribers_is_retried(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("broker.hub.reports.receipts.SAVE_INTERVAL", 0.01)
+    monkeypatch.setattr("broker.hub.reports.receipts.EXPIRY_INTERVAL", 0.05)
+    file = tmp_path / "subscribers.json"
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as device, AsyncExitStack() as stack:
+        file.mkdir()
+        await subscribed(stack, device)
+        await until(lambda: "receipts may omit subscribers" in caplog.text)
+        file.rmdir()
+        await until(lambda: file.exists() and device.node_id in file.read_text())
+
+
 async def test_only_administrators_and_publishers_of_the_topic_read_receipts():
     keys = {name: ext.generate_secret() for name in ("admin", "writer", "reader")}
     ids = {name: ext.node_id(key) for name, key in keys.items()}

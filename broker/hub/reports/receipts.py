@@ -136,6 +136,7 @@ class Receipts(Part):
             self._expire_at = now + EXPIRY_INTERVAL
             self._positions.expire(now)
             self._departures.expire(now)
+            self._changed |= self._file is not None and self._file.failing
         if self._file is not None and self._changed and now >= self._save_at:
             self._save_at = now + SAVE_INTERVAL
             if not self._file.busy:

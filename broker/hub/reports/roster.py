@@ -52,7 +52,8 @@ class RosterFile:
         self._path = path
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="broker-roster")
         self._writing: Future[None] | None = None
-        self._failing = False
+        self.failing = False
+        """Whether the last write failed, so that the file is out of date."""
 
     @property
     def busy(self) -> bool:
@@ -85,8 +86,8 @@ class RosterFile:
         try:
             write_atomically(self._path, orjson.dumps(roster, option=orjson.OPT_APPEND_NEWLINE), mode=0o600)
         except OSError as error:
-            if not self._failing:
+            if not self.failing:
                 log.error("receipts may omit subscribers after a restart: %s: %s", self._path, error.strerror)
-            self._failing = True
+            self.failing = True
         else:
-            self._failing = False
+            self.failing = False
