@@ -1,14 +1,16 @@
 """What a typed function takes and gives as JSON: its schemas, and what is said when something does not fit.
 
-Not here: running it (handlers.py).
+Not here: running it (handlers.py), and filtering its results (outputs.py).
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, Final, NotRequired, cast, get_args, get_type_hints
+from types import UnionType
+from typing import Annotated, Any, Final, NotRequired, Union, cast, get_args, get_origin, get_type_hints
 
 from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
@@ -17,18 +19,29 @@ from typing_extensions import TypedDict
 from broker.errors import ValidationFailed
 from broker.protocol.values import misfit, validated
 from broker.spoke.calls.handlers import Function
+from broker.spoke.calls.outputs import OutputWriter
 
 __all__ = ["Arguments", "output_of"]
 
+log = logging.getLogger("broker.spoke")
+
 CALL: Final = "call"
-"""The parameter that gets what is known of the call."""
+"""A parameter of this name receives the ``Call``, whatever its annotation."""
 HIDDEN: Final = "name each parameter (a decorator that hides them needs functools.wraps)"
+UNRESOLVED: Final = (
+    "%s: Depends is not supported, so nothing is passed for the parameter %s, and callers cannot set it; "
+    "bind a value with functools.partial, or get it inside the function"
+)
 
 
 class Arguments:
-    """Of one function: all its parameters but ``call`` and those that a partial has fixed."""
+    """Maps a caller's input to the parameters of one function.
 
-    def __init__(self, function: Function, id: str) -> None:
+    A caller cannot set a parameter that a partial has fixed, one that is marked with ``Depends``, or one that receives
+    the call: it is named ``call`` or annotated with ``call_type``.
+    """
+
+    def __init__(self, function: Function, id: str, call_type: type) -> None:
         hints, fixed = _hints(function), _fixed(function.call)
         try:
             parameters = inspect.signature(function.call).parameters
@@ -39,8 +52,20 @@ class Arguments:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 shown = str(parameter).partition(":")[0]
                 raise TypeError(f"{function.name}: {shown} cannot be a key of a JSON object; {HIDDEN}")
-        self._wants_call = taken.pop(CALL, None) is not None
-        fields = {name: _field(hints.get(name, Any), parameter.default) for name, parameter in taken.items()}
+        self._call_names = [name for name in taken if name == CALL or _is_call(hints.get(name), call_type)]
+        fields = {}
+        for name, parameter in taken.items():
+            hint = hints.get(name, Any)
+            if name in self._call_names:
+                continue
+            if any(map(_is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
+                _usable(function, f"its parameter {name} is", hint)
+                log.warning(UNRESOLVED, id, name)
+            else:
+                fields[name] = _field(hint, parameter.default)
+        self._ignored = taken.keys() - fields.keys() - {CALL}
+        """Keys that earlier releases took as input. A caller that still sends them is not refused."""
+        self._warned = False
         # Of a dict any name can be a key; a model keeps some to itself.
         keys = cast("Any", TypedDict)(f"{id} input", fields)
         keys.__pydantic_config__ = ConfigDict(extra="forbid")
@@ -55,13 +80,18 @@ class Arguments:
 
     def read(self, input: Any, call: Any) -> dict[str, Any]:
         """As keyword arguments. ValidationFailed says where it does not fit."""
+        if self._ignored and isinstance(input, dict) and (sent := self._ignored.intersection(input)):
+            input = {key: value for key, value in input.items() if key not in sent}
+            if not self._warned:
+                self._warned = True
+                log.warning("%s: ignoring %s, which callers cannot set (logged once)", call.operation, min(sent))
         try:
             arguments: dict[str, Any] = validated(self._adapter, {} if input is None else input)
         except ValidationError as error:
             details = error.errors(include_url=False, include_context=False, include_input=False)
             raise ValidationFailed(f"{call.operation}: {self._complaint(error, input)}", details=details) from None
-        if self._wants_call:
-            arguments[CALL] = call
+        for name in self._call_names:
+            arguments[name] = call
         return arguments
 
     def _complaint(self, error: ValidationError, input: Any) -> str:
@@ -76,7 +106,7 @@ class Arguments:
         return misfit(error)
 
 
-def output_of(function: Function, *, streams: bool) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
+def output_of(function: Function, id: str, *, streams: bool) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
     """What writes a result, or an item of a stream, and its schema, if the function tells."""
     hint = _hints(function).get("return", inspect.Parameter.empty)
     told = hint is not inspect.Parameter.empty
@@ -95,7 +125,7 @@ def output_of(function: Function, *, streams: bool) -> tuple[Callable[[Any], Any
     except PydanticUserError:
         _usable(function, "it returns", hint)
         raise
-    return partial(adapter.dump_python, mode="json", by_alias=True), schema
+    return OutputWriter(adapter, id).write, schema
 
 
 def _hints(function: Function) -> dict[str, Any]:
@@ -109,6 +139,23 @@ def _hints(function: Function) -> dict[str, Any]:
 
 def _fixed(function: Any) -> set[str]:
     return set(function.keywords) if isinstance(function, partial) else set()
+
+
+def _is_call(hint: Any, call_type: type) -> bool:
+    """Whether ``hint`` is ``call_type`` or a subclass: alone, annotated, aliased, or in a union such as with None."""
+    if get_origin(hint) is Annotated:
+        return _is_call(get_args(hint)[0], call_type)
+    if get_origin(hint) in (Union, UnionType):
+        return any(_is_call(member, call_type) for member in get_args(hint))
+    if (aliased := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)) is not None:
+        return _is_call(aliased, call_type)  # NewType, or the `type` statement
+    return call_type in getattr(hint, "__mro__", ())
+
+
+def _is_dependency(marker: Any) -> bool:
+    """Whether this is the ``Depends(...)`` of FastAPI or of a library like it. None of them is imported here."""
+    named = any(kind.__name__.endswith("Depends") for kind in type(marker).__mro__)
+    return named or callable(getattr(marker, "dependency", None))
 
 
 def _field(hint: Any, default: Any) -> Any:

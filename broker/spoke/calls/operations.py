@@ -151,16 +151,17 @@ def typed(
     description: str | None = None,
     quick: bool = False,
 ) -> Offer:
-    """An offer from a function's signature. A parameter named ``call`` gets the :class:`Call`; every other one is a key
-    of the input object, but for those that a partial has fixed. TypeError says what cannot be an operation."""
+    """Build an offer from a function's signature. A parameter named ``call`` or annotated :class:`Call` receives the
+    call; the others are keys of the input object (see ``Arguments``). Results are limited to the fields of the return
+    type. Raises TypeError if the function cannot be an operation."""
     written = Function(function, quick=quick)
     streams = written.makes_items and (kind == "subscription" or inspect.isasyncgenfunction(written.inner))
     kind = kind or ("subscription" if streams else "mutation")
     if streams != (kind == "subscription"):
         what = "yields, so its kind is subscription" if streams else "is no subscription: that yields its items"
         raise TypeError(f"{id}: {written.name} {what}")
-    arguments = Arguments(written, id)
-    write, schema = output_of(written, streams=streams)
+    arguments = Arguments(written, id, Call)
+    write, schema = output_of(written, id, streams=streams)
     operation = Operation(
         id=id,
         kind=kind,

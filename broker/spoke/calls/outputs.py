@@ -1,0 +1,331 @@
+"""The result of a typed operation as JSON, limited to the fields that its return type declares.
+
+Pydantic leaves undeclared fields out only while a value matches its type; a dict in place of a model is written whole.
+So the written JSON is filtered, by a tree of nodes built from pydantic's core schema. It is not validated: that would
+convert values, fill in defaults and run validators, and would give no result at all when one field is invalid.
+
+Not here: parameters and schemas (arguments.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Flag
+from typing import Any, Final, NamedTuple
+
+from pydantic import TypeAdapter
+from pydantic_core import to_jsonable_python
+
+__all__ = ["OutputWriter"]
+
+log = logging.getLogger("broker.spoke")
+
+MAX_LOGGED: Final = 32
+"""Distinct problems that are logged for one operation, each once."""
+NULL: Final = type(None)
+JSON_NAMES: Final[dict[type, str]] = {
+    dict: "an object", list: "an array", str: "a string", int: "an integer", float: "a number", bool: "a boolean",
+    NULL: "null",
+}  # fmt: skip
+SCALARS: Final[dict[str, tuple[type, ...]]] = {
+    "none": (NULL,),
+    "bool": (bool,),
+    "int": (int,),
+    "float": (float, int),
+    "timedelta": (str, float, int),
+    **dict.fromkeys(("date", "time", "datetime"), (str, float, int)),  # numbers with ser_json_temporal
+    **dict.fromkeys(("str", "bytes", "decimal", "fraction", "complex", "uuid", "url", "multi-host-url"), (str,)),
+    "missing-sentinel": (),
+}
+"""The Python types of the JSON that is written for each type of core schema."""
+ARRAYS: Final = ("list", "set", "frozenset", "deque", "generator")
+MAPS: Final = ("dict", "frozendict", "ordered-dict")
+INNER: Final = {"json-or-python": "json_schema", "lax-or-strict": "lax_schema"}
+"""The key of the schema that a wrapping schema serializes by, where that is not ``schema``."""
+
+Schema = Mapping[str, Any]
+
+
+class OutputWriter:
+    """Converts the results of one operation to JSON, and logs where they differ from the declared type."""
+
+    def __init__(self, adapter: TypeAdapter[Any], operation: str) -> None:
+        self._dump, self._operation = adapter.serializer.to_python, operation
+        self._root = _Builder().build(adapter.core_schema)
+        self._logged: set[str] = set()
+
+    def write(self, result: Any) -> Any:
+        """Return ``result`` as JSON without undeclared fields. Any other mismatch is logged and left as it is."""
+        value = self._dump(result, mode="json", by_alias=True, warnings=False)
+        if type(value) in self._root.accepts:
+            return value
+        findings = _Findings({})
+        value = self._root.filter(value, "the result", findings)
+        for problem in findings.problems:
+            if problem not in self._logged and len(self._logged) < MAX_LOGGED:
+                self._logged.add(problem)
+                log.warning("%s does not return its declared type: %s (logged once)", self._operation, problem)
+        return value
+
+
+@dataclass(slots=True)
+class _Findings:
+    """What filtering a value has found. Problems name fields and types, never values, which may be secret."""
+
+    unions: dict[tuple[int, int], tuple[Any, _Findings]]
+    """The outcome for each union and container, by id. Without it a recursive union takes exponential time."""
+    problems: dict[str, None] = field(default_factory=dict)
+    misplaced: int = 0
+    """Objects and arrays where the type declares something else."""
+    wrong_tags: int = 0
+    mismatches: int = 0
+    removed: int = 0
+
+    def rank(self) -> tuple[int, ...]:
+        """Return a key that is lowest for the member of a union that fits best."""
+        return self.misplaced, self.wrong_tags, self.mismatches, self.removed
+
+    def add(self, other: _Findings) -> None:
+        self.problems |= other.problems
+        self.misplaced += other.misplaced
+        self.wrong_tags += other.wrong_tags
+        self.mismatches += other.mismatches
+        self.removed += other.removed
+
+    def mismatch(self, where: str, expected: str, value: Any) -> None:
+        self.problems[f"{where} must be {expected}, but is {JSON_NAMES.get(type(value))}"] = None
+        self.mismatches += 1
+        self.misplaced += type(value) in (dict, list)
+
+
+class _Node:
+    """A declared type. This base class is a scalar type, or ``Any`` if it accepts everything."""
+
+    def __init__(self, *accepts: type) -> None:
+        self.accepts = accepts
+        """Values of these types need no filtering. Callers test this first, which spares a call for most values."""
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        """Return ``value`` without undeclared fields. The argument is not changed."""
+        if type(value) not in self.accepts:
+            findings.mismatch(where, JSON_NAMES[self.accepts[0]] if self.accepts else "absent", value)
+        return value
+
+
+ANY: Final = _Node(*JSON_NAMES)
+
+
+class _Literal(_Node):
+    def __init__(self, values: list[Any]) -> None:
+        super().__init__()
+        self._values = to_jsonable_python(values, serialize_unknown=True)
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        if value not in self._values:
+            findings.mismatch(where, f"one of {self._values!r:.80}", value)
+            findings.wrong_tags += 1
+        return value
+
+
+class _Array(_Node):
+    """``first`` are the types of the leading items of a tuple, ``rest`` is the type of all others."""
+
+    def __init__(self, rest: _Node, first: tuple[_Node, ...] = ()) -> None:
+        super().__init__(*([list] if rest is ANY and not first else []))
+        self._first, self._rest = first, rest
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        first, rest = self._first, self._rest
+        if type(value) is not list:
+            findings.mismatch(where, "an array", value)
+            return rest.filter(value, where, findings) if type(value) is dict else value  # one row in place of many
+        where, accepts = "an item of " + where.removeprefix("an item of "), rest.accepts
+        if not first and set(map(type, value)).issubset(accepts):
+            return value
+        items = []
+        for index, item in enumerate(value):
+            items.append((first[index] if index < len(first) else rest).filter(item, where, findings))
+        return items
+
+
+class _Field(NamedTuple):
+    node: _Node
+    label: str
+
+
+class _Object(_Node):
+    """A model, dataclass or TypedDict; or a dict, which has no fields but ``extra`` ones."""
+
+    def __init__(self, name: str, extra: _Node | None = None) -> None:
+        super().__init__()
+        self.name, self.extra = name, extra
+        self.fields: dict[str, _Field | None] = {}
+        """By name and by alias. None: the field is excluded from serialization."""
+        self.required: dict[str, set[str]] = {}
+        """The key under which each required field is written, with all the keys that may stand for it."""
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        if type(value) is not dict:
+            findings.mismatch(where, "an object", value)
+            if type(value) is list:  # many rows in place of one
+                return [self.filter(item, where, findings) for item in value]
+            return value
+        fields, kept = self.fields, {}
+        extra = None if self.extra is None else _Field(self.extra, "a value of " + where.removeprefix("a value of "))
+        for key, item in value.items():
+            if (declared := fields.get(key, extra)) is None:
+                findings.problems[f"{self.name} does not declare the field {key!r:.60}, which is not sent"] = None
+                findings.removed += 1
+            elif type(item) in declared.node.accepts:
+                kept[key] = item
+            else:
+                kept[key] = declared.node.filter(item, declared.label, findings)
+        if not self.required.keys() <= kept.keys():
+            for key, keys in self.required.items():
+                if keys.isdisjoint(kept):
+                    findings.problems[f"{self.name}.{key} is missing"] = None
+                    findings.mismatches += 1
+        return kept
+
+
+class _Optional(_Node):
+    def __init__(self, inner: _Node) -> None:
+        super().__init__(*inner.accepts, NULL)
+        self._inner = inner
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        return None if value is None else self._inner.filter(value, where, findings)
+
+
+class _Union(_Node):
+    """Filters a value by the member that fits it best."""
+
+    def __init__(self, members: list[_Node]) -> None:
+        super().__init__(*(kind for member in members for kind in member.accepts))
+        self._members = members
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        key = id(self), id(value)
+        if (best := findings.unions.get(key)) is None:
+            for member in self._members:
+                found = _Findings(findings.unions)
+                filtered = member.filter(value, where, found)
+                if best is None or found.rank() < best[1].rank():
+                    best = filtered, found
+                if not found.problems:
+                    break
+            assert best is not None
+            findings.unions[key] = best
+        findings.add(best[1])
+        return best[0]
+
+
+class _Recursion(_Node):
+    """A reference to a type that contains itself. ``filter`` is replaced by that type's once it is built."""
+
+
+class _Builder:
+    """Builds the nodes for a core schema. What it does not know is treated as ``Any``."""
+
+    def __init__(self) -> None:
+        self._definitions: dict[str, Schema] = {}
+        self._built: dict[str, _Node] = {}
+
+    def build(self, schema: Schema | None) -> _Node:
+        if schema is None:
+            return ANY
+        kind, serializer = schema["type"], schema.get("serialization")
+        if serializer is not None and not _is_transparent(serializer):
+            return _Optional(self.build(serializer.get("return_schema")))  # the serializer decides what is written
+        if kind in SCALARS:
+            return _Node(*SCALARS[kind])
+        if kind in ARRAYS:
+            return _Array(self.build(schema.get("items_schema")))
+        if kind in MAPS:
+            values = self.build(schema.get("values_schema"))
+            return _Node(dict) if values is ANY else _Object("dict", values)
+        match kind:
+            case "definitions":
+                self._definitions |= {one["ref"]: one for one in schema["definitions"]}
+            case "definition-ref":
+                return self._definition(schema["schema_ref"])
+            case "nullable":
+                return _Optional(self.build(schema["schema"]))
+            case "union":
+                return _Union([self.build(one[0] if isinstance(one, tuple) else one) for one in schema["choices"]])
+            case "tagged-union":
+                return _Union([self.build(one) for one in schema["choices"].values()])
+            case "literal" | "enum" if not issubclass(schema.get("cls", object), Flag):  # flags can be combined
+                return _Literal(schema.get("expected") or schema["members"])
+            case "tuple":
+                items, variadic = tuple(map(self.build, schema["items_schema"])), schema.get("variadic_item_index")
+                if variadic is None:
+                    return _Array(_Union([*items, _Node()]), items)  # surplus items are filtered like the others
+                return _Array(_Union([*items[variadic:]]) if items[variadic + 1 :] else items[-1], items[:variadic])
+            case "named-tuple":
+                items = tuple(self.build(one["schema"]) for one in schema["fields"])
+                return _Array(_Union([*items, _Node()]), items)
+            case "model" | "dataclass" if not schema.get("root_model"):
+                fields = schema["schema"]
+                while "fields" not in fields and "schema" in fields:  # validators wrap it
+                    fields = fields["schema"]
+                return self._object(schema, fields) if "fields" in fields else ANY
+            case "typed-dict":
+                return self._object(schema, schema)
+            case "chain":
+                return self.build(schema["steps"][-1])
+            case "any" | "function-plain" if serializer is not None:  # SkipValidation, PlainValidator
+                return self.build(serializer.get("schema"))
+        return self.build(schema.get(INNER.get(kind, "schema")))
+
+    def _definition(self, ref: str) -> _Node:
+        if ref not in self._built:
+            recursion = self._built[ref] = _Recursion()
+            node = self._built[ref] = self.build(self._definitions[ref])
+            recursion.filter = node.filter  # type: ignore[method-assign]
+        return self._built[ref]
+
+    def _object(self, schema: Schema, inner: Schema) -> _Node:
+        config = schema.get("config", {})
+        allows_extra = (inner.get("extra_behavior") or config.get("extra_fields_behavior")) == "allow"
+        is_open = allows_extra or config.get("polymorphic_serialization")
+        name = getattr(schema.get("cls"), "__name__", "the return type")
+        node = _Object(name, self.build(inner.get("extras_schema")) if is_open else None)
+        fields = inner["fields"]
+        named = list(fields.items()) if isinstance(fields, dict) else [(one["name"], one) for one in fields]
+        named += [(one["property_name"], one) for one in inner.get("computed_fields") or ()]
+        written: dict[str, _Field | None] = {}
+        for key, one in named:
+            written_key = one.get("serialization_alias") or one.get("alias") or key
+            keys = {key, written_key, *_alias_keys(one.get("validation_alias"))}
+            if one.get("serialization_exclude") or one.get("init_only"):
+                node.fields |= dict.fromkeys(keys)
+                continue
+            written[written_key] = _Field(self.build(one.get("schema") or one["return_schema"]), f"{name}.{key}")
+            node.fields |= dict.fromkeys(keys, written[written_key])
+            if _is_required(one):
+                node.required[written_key] = keys
+        node.fields |= written  # where one field's alias is another's name
+        return node
+
+
+def _is_transparent(serializer: Schema) -> bool:
+    """Whether this is one of pydantic's own wrapping serializers, which write what the schema itself describes."""
+    module = getattr(serializer.get("function"), "__module__", None) or ""
+    return serializer["type"] == "function-wrap" and module.startswith("pydantic.")
+
+
+def _is_required(field: Schema) -> bool:
+    """Whether every value of the type is written with this field. A computed field is absent from a dict."""
+    if "schema" not in field or field.get("serialization_exclude_if"):
+        return False
+    return bool(field.get("required", True)) and field["schema"]["type"] != "default"
+
+
+def _alias_keys(alias: Any) -> list[str]:
+    """Return the keys that a validation alias names: it is a key, a path or a list of paths."""
+    if not isinstance(alias, list):
+        return [] if alias is None else [alias]
+    return [path[0] for path in (alias if isinstance(alias[0], list) else [alias]) if len(path) == 1]
