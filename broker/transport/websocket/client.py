@@ -75,7 +75,7 @@ class _Dialled(WebSocketConnection):
                 self.ws.send(TEXT, frame)
 
     def ended(self, code: int | None, reason: str, remote: bool) -> None:
-        self.reason = reason
+        self.reason = reason or ("an internal error" if code == CloseCode.INTERNAL else self.reason)
         self.answered.set()
         super().ended(code, reason, remote)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
+from contextlib import suppress
 from typing import Final
 
 from picows import WSFrame, WSTransport
@@ -23,6 +25,8 @@ FIRST_NUMBER: Final = 1 << 62
 """Of connections: iroh's never get so far."""
 UNSENT_BYTES: Final = 131_072
 """What the kernel holds beyond what is on its way. Left alone it is megabytes, all of them ahead of the next answer."""
+TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+"""A Python that was built against old system headers, such as conda-forge's, lacks the name."""
 DATAGRAM: Final = b'{"type":"hub.datagram","detail":'
 DATAGRAM_BYTES: Final = 4_096
 """More than a QUIC datagram holds, so all of those can be passed on."""
@@ -53,8 +57,10 @@ class WebSocketConnection(Socket, Connection):
     def on_ws_connected(self, transport: WSTransport) -> None:
         super().on_ws_connected(transport)
         self._sockets.add(self)
-        tcp = transport.underlying_transport.get_extra_info("socket")
-        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+        if TCP_NOTSENT_LOWAT is not None:
+            tcp = transport.underlying_transport.get_extra_info("socket")
+            with suppress(OSError):  # the option only lowers latency, and not every kernel has it
+                tcp.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
     def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
         """A lone message is handled at once: a turn of the loop costs more than it does."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import struct
+import sys
 from collections.abc import Sequence
 from typing import Any, Final, cast
 
@@ -28,8 +29,21 @@ NEVER_SENT: Final = (0, 1006)
 """Close codes that picows lets through."""
 TEXT: Final = WSMsgType.TEXT
 
-QUIET: Final = logging.LoggerAdapter(logging.Logger("picows", logging.CRITICAL))
-"""picows logs each connection and each fault of a stranger. We tell and count them."""
+log = logging.getLogger("broker.transport")
+
+
+class _CallbackErrors(logging.Logger):
+    """A logger for picows that passes on only the exceptions raised by our callbacks, which picows catches.
+
+    picows also logs each connection and each protocol error of a peer. We report and count those ourselves.
+    """
+
+    def handle(self, record: logging.LogRecord) -> None:
+        if "WSListener." in record.msg:
+            log.error("a WebSocket callback failed; its connection is closed", exc_info=sys.exception())
+
+
+QUIET: Final = logging.LoggerAdapter(_CallbackErrors("picows", logging.WARNING))
 
 
 def _header(size: int, mask: int) -> bytes:
