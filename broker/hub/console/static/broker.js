@@ -20,7 +20,7 @@ function check(name, form, code) {
   if (typeof name !== "string" || name.length > 255 || !form.test(name)) throw failure(code, `not a valid name: ${name}`);
 }
 
-/** @param {{name?: string, invite?: string, token?: string}} options @returns {Promise<Hub>} */
+/** @param {{name?: string, invite?: string, token?: string, parse?: (text: string) => any}} options @returns {Promise<Hub>} */
 export async function connect(url = new URL("ws", import.meta.url), options = {}) {
   url = new URL(new URL(url, import.meta.url).href.replace(/^http/, "ws"));
   const hub = new Hub(url, options, options.token ? null : await identity());
@@ -374,7 +374,9 @@ class Hub extends EventTarget {
   addEventListener(type, listener, options) {
     if (type.startsWith("__")) return super.addEventListener(type, listener, options);
     if (!listener || options?.signal?.aborted) return;
-    const { all } = this.#listeners.get(type) ?? this.#listen(type);
+    const entry = this.#listeners.get(type) ?? { all: new Map() }, { all } = entry;
+    if (!entry.events) this.#listen(type, entry);
+    clearTimeout(entry.timer);
     if (all.has(listener)) return;
     const remove = () => this.removeEventListener(type, listener);
     all.set(listener, event => {
@@ -385,16 +387,23 @@ class Hub extends EventTarget {
     super.addEventListener(type, all.get(listener));
   }
   removeEventListener(type, listener) {
-    const { all, events } = this.#listeners.get(type) ?? {};
-    super.removeEventListener(type, all?.get(listener) ?? listener);
-    if (all?.delete(listener) && !all.size && this.#listeners.delete(type)) events.close();
+    const entry = this.#listeners.get(type);
+    super.removeEventListener(type, entry?.all.get(listener) ?? listener);
+    if (!entry?.all.delete(listener) || entry.all.size) return;
+    // Unsubscribe in a later task, so that a listener added in this one takes over without a gap.
+    entry.timer = setTimeout(() => {
+      this.#listeners.delete(type);
+      entry.events?.close();
+    });
   }
-  #listen(type) {
-    const events = this.subscribe(type), all = new Map();
+  #listen(type, entry) {
+    const events = (entry.events = this.subscribe(type));
+    this.#listeners.set(type, entry);
     (async () => {
       for await (const { type: topic, detail, meta } of events) this.#emit(type, detail, { topic, meta });
-    })().catch(() => {}); // told as __error or __state
-    return this.#listeners.set(type, { events, all }).get(type);
+    })().catch(() => { // reported as __error or __state
+      if (this.state !== "closed") entry.events = null; // refused: the next listener subscribes again
+    });
   }
   #emit(type, detail, more) {
     super.dispatchEvent(Object.assign(new CustomEvent(type, { detail }), more));
@@ -430,7 +439,7 @@ class Hub extends EventTarget {
     this.#hangUp();
     this.#asked = Date.now();
     this.#socket = Object.assign(new WebSocket(this.#url, "alkhub.1"), {
-      onmessage: ({ data }) => this.#receive(JSON.parse(data)),
+      onmessage: ({ data }) => this.#receive((this.#options.parse ?? JSON.parse)(data)),
       onclose: ({ code, reason }) => this.#down(reason || `no connection to ${this.#url}`, code),
     });
   }
