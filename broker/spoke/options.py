@@ -87,8 +87,8 @@ def own_frame_limit(options: SpokeOptions) -> int | None:
 
 
 def transport_frame_limit(options: SpokeOptions) -> int:
-    """Return the frame limit for a spoke's transport.
+    """Return the frame limit of a spoke's connection to its hub.
 
-    A transport closes the connection at a larger frame, and the hub would send that frame again on the next one. So it
-    accepts whatever a hub can send, and the spoke applies lower limits itself."""
+    A transport closes the connection at a larger frame, and the hub would send that frame again on the next one. So
+    this connection accepts whatever a hub can send, and the spoke applies lower limits itself."""
     return max(options.max_frame_bytes, MAX_HUB_FRAME_BYTES)

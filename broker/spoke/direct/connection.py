@@ -204,6 +204,7 @@ class DirectLink:
     def tell(self) -> None:
         """``hub.register``: who this is, our own grant, and what the other side's lets it ask."""
         self._told = self.granted()
+        self._hub.set_receive_limit(self.conn, self._home.max_frame_bytes)
         registration = Registration(
             operations=self._told,
             name=self._home.name(),

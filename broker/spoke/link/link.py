@@ -34,7 +34,7 @@ from broker.spoke.link.connections import Connections
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import Hubs, Incoming, Take
 from broker.spoke.link.network import Bound, Network
-from broker.spoke.options import SpokeOptions, own_frame_limit
+from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.spoke.part import Control, Welcome
 from broker.ticket_file import TicketFile
 from broker.transport import CALLS, TOPICS, Stats, Transport
@@ -309,6 +309,11 @@ class Link:
             self._failure = ConnectionLost(f"the connection to the hub was left: {reason}")
             self._forget()
 
+    def set_receive_limit(self, conn: int, limit: int) -> None:
+        """Accept frames of up to ``limit`` bytes on one connection."""
+        if self._bound is not None:
+            self._bound.set_receive_limit(conn, limit)
+
     def stats(self) -> Stats | None:
         return self.transport.stats(self._conn) if self.transport is not None and self._conn is not None else None
 
@@ -339,6 +344,7 @@ class Link:
     def _take(self, conn: int, node_id: str, incoming: bool) -> None:
         """This is the hub now."""
         self._conn, self.hub_node_id = conn, node_id
+        self.set_receive_limit(conn, transport_frame_limit(self.options))
         registration = self._parts.registration()
         if (invite := self.hubs.invite_for(node_id)) is not None:
             registration["invite"] = invite  # each time: the answer to the first may have been lost

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.border import Handler, SwarmHandler, attach
@@ -31,6 +32,9 @@ class Bound(NamedTuple):
     """Ends it, with so many seconds for goodbyes. It may be called twice."""
     endpoint: ext.Endpoint | None = None
     """Without one there is no gossip, no direct connection and no relay."""
+    set_receive_limit: Callable[[int, int], None] = lambda _conn, _limit: None
+    """Sets the largest frame that one connection accepts. Only for a transport that also connects to others than the
+    hub: its connections begin with ``options.max_frame_bytes``."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], Bound]
@@ -52,6 +56,9 @@ def by_ticket(
 def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler) -> Bound:
     """Raises BindError, ConfigError."""
     address, relays = way(ticket, options.relays)
+    # An extension that was built before it had limits per connection.
+    set_limit = getattr(ext.Endpoint, "set_receive_limit", lambda *_: None)
+    limit: Any = {"receive_limit": options.max_frame_bytes} if hasattr(ext.Endpoint, "set_receive_limit") else {}
     endpoint = ext.Endpoint.bind(
         secret,
         bind=options.bind or address,
@@ -61,8 +68,9 @@ def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: H
         open=options.accept,
         lookup=options.lookup or "",
         max_frame_bytes=transport_frame_limit(options),
+        **limit,
         inbox_bytes=INBOX_BYTES,
         idle_timeout=options.idle_timeout,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
-    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint)
+    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, partial(set_limit, endpoint))
