@@ -90,6 +90,9 @@ class Marks:
         """Keep rules, the present ones last, each with the mark up to which what it did not keep is forgotten."""
         self._ended: dict[str, int] = {}
         """The last mark before the newest event of topics that were ended for room."""
+        self._evicting: dict[Channel, list[Beginning]] = {}
+        """Evicted topics whose deletion is not committed yet, with where their sequences end. A crash would bring their
+        events back, so a new subscriber is told that it begins after them."""
         self.owed: dict[int, dict[str, None]] = {}
         """By peer, the tags of what it is told when it has read everything."""
         self._told_at = self._clock.monotonic()
@@ -166,6 +169,9 @@ class Marks:
         """A topic is ended for room; maybe once more, and with nothing new in it."""
         self.now()
         self._forget(channel.topic, channel.ring.spoke - 1)
+        if channel.kept:
+            self._evicting[channel] = channel.beginnings(None)
+            self._kept.when_stored(lambda: self._evicting.pop(channel, None))
 
     def missed(self, topic: str) -> None:
         """Another hub had events of it that this one will never know."""
@@ -230,6 +236,9 @@ class Marks:
         rows: list[list[Any]] = []
         for channel in channels:
             rows += [[channel.topic, *one] for one in self.start(channel, since).beginnings(channel, moved=again)]
+        for channel, ends in self._evicting.items() if since is None else ():
+            if peer in self._subscriptions.match(channel.topic):
+                rows += [[channel.topic, *one] for one in ends]
         # Who asks about some topics again hears others by gossip, and keeps the mark that it has.
         detail: dict[str, Any] = {"at": rows, "mark": [self.life, marked if again else number]}
         if tag is not None:
