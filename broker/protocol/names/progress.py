@@ -17,6 +17,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from broker.protocol.codec import decode
+from broker.protocol.topics.keeping import ttl_of
+
 __all__ = ["Loss", "Places", "Progress", "Stored", "Track", "Tried", "Wanted"]
 
 READ_AHEAD: Final = 8 * 1024 * 1024
@@ -142,6 +145,8 @@ class Progress:
         """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
         before, track.end = track.end, max(end, track.end)
         self.waiting += track.settled.lacks(before, end)
+        if sum(self._settle_clears(track, run) for run in runs):
+            runs = ()  # or a group without members would look behind
         following = track.runs[-1].place + len(track.runs[-1].frames) if track.runs else track.read
         if runs and runs[0].place == following:
             self._keep(track, runs, attended=attended)
@@ -201,6 +206,19 @@ class Progress:
             count += self.losses.pop().events
         self.losses.append(Loss(track.topic, why, count))
 
+    def _settle_clears(self, track: Track, run: Stored) -> int:
+        """Settle the events that only clear a last value (``ttl=0`` and an empty detail), and return their number.
+
+        They are never delivered and carry nothing, so their expiry is no loss."""
+        if not 0 < run.expires <= run.at:
+            return 0
+        waiting = self.waiting
+        for place, frame in zip(range(run.place, track.end), run.frames, strict=False):
+            _, detail, meta = decode(frame)
+            if ttl_of(meta or {}) == 0 and detail in (None, "", [], {}):
+                self.settle(track, place)
+        return waiting - self.waiting
+
     def _forget_tries(self, track: Track, place: int) -> None:
         if track.tried.pop(place, None) is not None:
             self.failed -= 1
@@ -235,6 +253,7 @@ class Progress:
         run = track.runs.popleft()
         self._count(track, -sum(map(len, run.frames)))
         track.read = min(run.place + len(run.frames), track.end)
+        self._settle_clears(track, run)
         self._line_up(track)
         return track, run._replace(frames=run.frames[: track.read - run.place])
 
