@@ -135,7 +135,7 @@ class HubRouter(Router):
             config, transport, sessions, subscriptions, realm, metrics, agenda, clock, chance,
             store=store, send=limits.send,
             on_open=lambda channel: swarms.topic_opened(channel), on_close=lambda channel: swarms.topic_closed(channel),
-            make_ring=machines.ring, make_marks=machines.marks,
+            on_events=lambda channel: swarms.on_events(channel), make_ring=machines.ring, make_marks=machines.marks,
         )  # fmt: skip
         swarms: Swarms = Swarms(
             config, transport, endpoint, sessions, topics, realm, admission, limits, metrics, agenda, clock, chance,
@@ -214,6 +214,7 @@ class HubRouter(Router):
             savings,
             swarms,
             swarms.members,
+            swarms.unshared,
             swarm_messages,
             self.links,
             self.introductions,

@@ -7,5 +7,6 @@ members     who may be in it, and is invited
 messages    what spokes say about it
 peers       who can gossip at all, and where each is
 repairs     what the hub lacks, and whom it asks
+unshared    topics without a swarm, which other hubs do not get
 forwards    what the hub says there for authors that are not in it
 """

@@ -242,7 +242,9 @@ class SwarmMessages(Part):
             return
         if swarm is None or swarm.handle is None:
             self._sessions.complain(session.peer, "NO_SWARM", "this hub has too many swarms, or does not gossip", topic)
+            swarms.cannot_join(session.node_id, topic)
             return
+        swarms.topics.missing.discard(session.node_id, topic)
         swarm.handle.join_peers(known)
         swarms.members.authors_elsewhere(swarm, said.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm)

@@ -23,6 +23,7 @@ from broker.hub.access.limits import Limits
 from broker.hub.gossip.members import SwarmMembers
 from broker.hub.gossip.peers import Peers
 from broker.hub.gossip.swarm import TopicSwarm
+from broker.hub.gossip.unshared import UnsharedTopics
 from broker.hub.metrics.gossip import SwarmTotals
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part, earliest
@@ -111,6 +112,9 @@ class Swarms(Part):
         self.totals = SwarmTotals()
         peers = Peers(transport, endpoint, realm.hubs, sessions.queue, most=sessions.max_frame_bytes)
         self.members = SwarmMembers(self, peers, sessions, admission, clock, chance, config.limits.idle_timeout)
+        self.unshared = UnsharedTopics(sessions, topics.missing, agenda, clock)
+        self._sharing = False
+        """Another hub that can gossip has connected since the start."""
         self._budget = Budget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -163,6 +167,20 @@ class Swarms(Part):
     def topic_closed(self, channel: Channel) -> None:
         if (swarm := self.by_topic.get(channel.topic)) is not None:
             swarm.close()
+        self.unshared.discard(channel.topic)
+
+    def on_events(self, channel: Channel) -> None:
+        """Have a topic reported to the other hubs if neither a swarm nor Redis takes its events there."""
+        if not self._sharing or channel.topic.startswith(HUB_TOPICS):
+            return
+        swarm = self.by_topic.get(channel.topic)
+        if (swarm is None or not swarm.carrier.gossip) and not (self.realm.one_store and channel.kept):
+            self.unshared.add(channel.topic)
+
+    def cannot_join(self, hub: str, topic: str) -> None:
+        """Record that this hub is not in the swarm by which another hub shares a topic."""
+        if not (topic.startswith(HUB_TOPICS) or (self.realm.one_store and self.topics.kept.keep_of(topic))):
+            self.topics.missing.add(hub, [topic], "no_swarm")
 
     def open(self, channel: Channel, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
         """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
@@ -177,7 +195,8 @@ class Swarms(Part):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
             self._metrics.limited("swarms")
-            log.warning("%s goes by stream: %d topics have a swarm, which is the limit", channel.topic, MAX_SWARMS)
+            if not shared:  # in a cluster the warning is about the events that do not cross
+                log.warning("%s goes by stream: %d topics have a swarm, which is the limit", channel.topic, MAX_SWARMS)
             return None
         authors = self.members.authors_of(channel)
         if authors is not None and len(authors) > self.members.most_authors:
@@ -208,6 +227,8 @@ class Swarms(Part):
         self._keep_to_stream(swarm.topic, why)
         swarm.carrier.give_up()
         swarm.end(now)
+        for hub in self.realm.others:
+            self.cannot_join(hub, swarm.topic)
 
     def _keep_to_stream(self, topic: str, why: str) -> None:
         log.warning("%s goes by stream: %s", topic, why)
@@ -403,13 +424,22 @@ class Swarms(Part):
 
     def share(self, hub: Session) -> None:
         """Another hub has come: every topic here becomes one of the realm's, and it a member of its swarm."""
+        if self.members.gossips(hub.peer):
+            self._sharing = True
+            self.topics.missing.discard_hub(hub.node_id)
+        elif not hub.closing:
+            self.topics.missing.add_hub(hub.node_id, "no_gossip")
         for known in self.by_topic.values():
             known.hub_came(self._clock.monotonic())
         for channel in list(self.topics.channels.values()):
             if (swarm := self.open(channel, shared=True)) is not None:
                 self.invite_hub(hub, swarm)
+            elif channel.ring.next_index:
+                self.on_events(channel)
+        self.unshared.on_hub_connected(hub)
 
     def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
+        self.unshared.discard(swarm.topic)
         swarm.carrier.share(hub.peer)
         swarm.follow_carrier(self._clock.monotonic())
         self.members.admit(swarm, hub.peer, reads=True, now=self._clock.monotonic())

@@ -37,6 +37,8 @@ LISTS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans")
 """Of ``hub.realm``: what may come in parts."""
 MAX_TOLD: Final = MAX_KEPT + 6 * MAX_ENTRIES
 """Entries of another hub's ``hub.realm`` that are held until its last part is there."""
+HUB_CAPABILITY: Final = "call.all"
+"""Every hub announces this, and no spoke does. A hub announces ``realm/1`` only if gossip is enabled."""
 
 
 class RealmLinks(Part):
@@ -84,6 +86,10 @@ class RealmLinks(Part):
             return False
         registration = parse(detail, from_hub=True)
         if REALM not in registration.capabilities:
+            if session.node_id in self._realm.others and HUB_CAPABILITY in registration.capabilities:
+                self._swarms.topics.missing.add_hub(session.node_id, "no_gossip")
+                why = "hubs of a cluster connect to each other only if both have gossip.enabled = true"
+                raise FrameError(why, close_code=CloseCode.BAD_REGISTRATION)
             return False  # a program that has the hub's key
         if session.node_id not in self._realm.others and (why := self._alone()):
             raise FrameError(why, close_code=CloseCode.NOT_ADMITTED)
@@ -125,6 +131,8 @@ class RealmLinks(Part):
     def _mind(self) -> None:
         """There is a connection to every other hub, or one is on its way."""
         for node_id, place in self._realm.others.items():
+            if not self._swarms.enabled:
+                self._swarms.topics.missing.add_hub(node_id, "no_gossip")
             if node_id not in self._dialled and node_id not in self._sessions.by_node:
                 self._dialled.add(node_id)
                 self._dialling.keep(place)

@@ -31,9 +31,11 @@ from broker.hub.store.topic import any_expires
 from broker.hub.topics.channel import Channel, Intake, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import ACK_DELAY, FanOut
 from broker.hub.topics.marks import Marks, Start
+from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.reservations import Reservations
 from broker.keys import HubState
 from broker.protocol.calls.table import HUB
+from broker.protocol.codec import encode
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
@@ -65,7 +67,7 @@ class Topics(Part, Listener):
     """All topics of a hub. Whoever uses it from outside calls :meth:`touch` too.
 
     ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun, ``on_close`` of each
-    that is about to end."""
+    that is about to end, ``on_events`` of each that has received events in a batch."""
 
     def __init__(
         self,
@@ -83,12 +85,14 @@ class Topics(Part, Listener):
         send: Callable[[int, str, Any], None],
         on_open: Callable[[Channel], None],
         on_close: Callable[[Channel], None],
+        on_events: Callable[[Channel], None],
         make_ring: Callable[..., Ring],
         make_marks: Callable[..., Marks],
     ) -> None:
         self._transport, self.subscriptions, self._realm, self._metrics = transport, subscriptions, realm, metrics
         self._agenda, self._clock = agenda, clock
         self._send, self._on_open, self._on_close, self._make_ring = send, on_open, on_close, make_ring
+        self._on_events = on_events
         self._config = topics = config.topics
         self._pauses = Subscriptions()
         """Patterns that peers have paused, of those that they subscribe to."""
@@ -134,6 +138,7 @@ class Topics(Part, Listener):
             clock,
             chance,
         )
+        self.missing = MissingTopics(self.readers, subscriptions, realm, self.kept, clock, frame_bytes // 2)
         self.reservations = Reservations(self._fan_out, self.readers, subscriptions, agenda, clock, self)
         self.channels = self._fan_out.channels
         self._names = NameIndex()
@@ -316,6 +321,8 @@ class Topics(Part, Listener):
     def _close(self, victim: Channel) -> None:
         """Its readers are told how far it had come, so that what they did not get is a hole and not the end."""
         members = set(victim.by_gossip)
+        if victim.ring.next_index:  # it may have begun in this batch
+            self._on_events(victim)
         self._on_close(victim)
         self._fan_out.flush(victim)
         self._fan_out.ack_due.pop(victim.topic, None)
@@ -436,6 +443,7 @@ class Topics(Part, Listener):
             for channel in dirty:
                 if self.channels.get(channel.topic) is not channel:
                     continue  # ended since, by topics that came later in the batch; what it had has been sent
+                self._on_events(channel)
                 self._fan_out.flush(channel)
                 self.channels[channel.topic] = self.channels.pop(channel.topic)  # in the order of the last event
                 if channel in self.readers.channels:
@@ -488,6 +496,10 @@ class Topics(Part, Listener):
         for channel in covered:
             self._fan_out.flush(channel)
         if begins:
+            if gap := self.missing.reason(taken):  # as the first part of the answer
+                self._fan_out.answers.setdefault(peer, []).append(
+                    encode("topic.begin", {"gap": gap, "tag": tag or "", "more": True})
+                )
             self.marks.answer(peer, covered, since, tag, again=again, patterns=taken, refused=denied or bool(refused))
         for channel in covered:
             start = self.marks.start(channel, since)

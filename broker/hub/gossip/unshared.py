@@ -1,0 +1,100 @@
+"""Topics that have events at this hub and no swarm, so that the other hubs of the cluster do not get them.
+
+The other hubs are sent ``hub.unshared``, since they may never hear of such a topic otherwise. Not here: what their
+subscribers are told (topics/missing.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+from pydantic import FailFast
+
+from broker.clock import Clock
+from broker.errors import FrameError, TopicError
+from broker.hub.part import Agenda, Part
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.hub.topics.missing import LOG_INTERVAL, MissingTopics
+from broker.protocol.chunks import chunks
+from broker.protocol.messages import Flag, Shape
+from broker.protocol.topics.names import check_topic
+from broker.protocol.wire import CloseCode
+
+__all__ = ["UnsharedTopics"]
+
+log = logging.getLogger("broker.hub")
+
+
+@dataclass(frozen=True)
+class _Unshared(Shape):
+    """``all``: there are more topics than the connection takes."""
+
+    TYPE = "hub.unshared"
+    topics: Annotated[list[str], FailFast()]
+    all: Flag = False
+
+
+class UnsharedTopics(Part):
+    """Reports this hub's unshared topics, and receives the reports of other hubs."""
+
+    def __init__(self, sessions: Sessions, missing: MissingTopics, agenda: Agenda, clock: Clock) -> None:
+        self._sessions, self._missing, self._agenda, self._clock = sessions, missing, agenda, clock
+        self._topics: set[str] = set()
+        """Open topics only, so topics.most_topics bounds the set."""
+        self._unreported: list[str] = []
+        self._log_after = clock.monotonic()
+        self.controls = {_Unshared.TYPE: self._on_report}
+
+    def add(self, topic: str) -> None:
+        """Record that a topic has events and no swarm."""
+        if topic not in self._topics:
+            self._topics.add(topic)
+            self._unreported.append(topic)
+            self._agenda.touch(self)
+
+    def discard(self, topic: str) -> None:
+        """Record that a topic has a swarm now, or has ended."""
+        self._topics.discard(topic)
+
+    def on_hub_connected(self, hub: Session) -> None:
+        """Report all unshared topics to a hub."""
+        self._report(hub, sorted(self._topics.difference(self._unreported)))
+
+    def settle(self, now: float) -> None:
+        topics, self._unreported = self._unreported, []
+        for hub in self._sessions.hubs() if topics else ():
+            self._report(hub, topics)
+
+    def _report(self, hub: Session, topics: list[str]) -> None:
+        if not topics:
+            return
+        if (now := self._clock.monotonic()) >= self._log_after:
+            self._log_after = now + LOG_INTERVAL
+            log.warning(
+                "events of %s do not reach the other hubs: it has no swarm (too many topics have one, or it has too "
+                "many publishers). Subscribers there get the verdict unknown (%d such topics so far)",
+                *(topics[0], len(self._topics)),
+            )
+        max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536, 65_536)
+        for frame in chunks(_Unshared.TYPE, {"topics": topics}, max_bytes, cut=("topics",)):
+            if self._sessions.crowded(hub.peer, len(frame)):
+                self._sessions.queue(hub.peer, _Unshared([], all=True).frame())
+                return
+            self._sessions.queue(hub.peer, frame)
+
+    def _on_report(self, session: Session, detail: Any) -> None:
+        if not session.hub:
+            self._sessions.complain(session.peer, "ACCESS_DENIED", "only hubs may send hub.unshared", None)
+            return
+        report = _Unshared.read(detail)
+        try:
+            for topic in report.topics:
+                check_topic(topic)
+        except TopicError as error:
+            raise FrameError(f"hub.unshared: {error}", close_code=CloseCode.BAD_MESSAGE) from None
+        self._missing.add(session.node_id, report.topics, "no_swarm")
+        if report.all:
+            self._missing.add_hub(session.node_id, "no_swarm")

@@ -1,0 +1,131 @@
+"""Topics whose events exist at another hub of the cluster and do not reach this one.
+
+A subscription that matches such a topic cannot be complete, so its spoke is sent a ``gap`` and the verdict becomes
+``unknown``. Not here: how the hub finds out (gossip/unshared.py, realm/links.py, sharing/copying.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal
+
+from broker.clock import Clock
+from broker.hub.realm.realm import Realm
+from broker.hub.store.kept import Kept
+from broker.hub.topics.readers import Readers
+from broker.protocol.chunks import chunks
+from broker.protocol.topics.index import NameIndex
+from broker.protocol.topics.keeping import keeps_all
+from broker.protocol.topics.names import Subscriptions
+from broker.protocol.wire import HUB_TOPICS
+
+__all__ = ["LOG_INTERVAL", "REASONS", "MissingTopics", "Reason"]
+
+log = logging.getLogger("broker.hub")
+
+Reason = Literal["no_gossip", "no_swarm", "not_copied"]
+"""Sent to subscribers as the ``gap`` of ``topic.begin``."""
+
+REASONS: Final[dict[Reason, str]] = {
+    "no_gossip": "one of the two hubs has gossip.enabled = false, or their gossip.message_bytes differ",
+    "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
+    "not_copied": "it is not copied from Redis (topics.most_topics is reached here, or topics.keep leaves it out)",
+}
+MAX_MISSING: Final = 50_000
+"""Topics remembered by name, 13 MB of names at most. Beyond it, all topics of the reporting hub count as missing."""
+LOG_INTERVAL: Final = 60.0
+"""Seconds between warnings about single topics."""
+
+
+class MissingTopics:
+    """The missing topics of one hub. ``max_frame_bytes`` limits a message to a subscriber."""
+
+    def __init__(
+        self,
+        readers: Readers,
+        subscriptions: Subscriptions,
+        realm: Realm,
+        kept: Kept,
+        clock: Clock,
+        max_frame_bytes: int,
+    ) -> None:
+        self._readers, self._subscriptions, self._realm, self._kept = readers, subscriptions, realm, kept
+        self._clock, self._max_frame_bytes = clock, max_frame_bytes
+        self._topics: dict[str, dict[str, Reason]] = {}
+        """By topic, the hubs whose events are missing."""
+        self._index = NameIndex()
+        self._hubs: dict[str, Reason] = {}
+        """Hubs of which any topic may be missing."""
+        self._log_after = clock.monotonic()
+
+    def reason(self, patterns: Iterable[str]) -> Reason | None:
+        """Return why events that match valid patterns may be missing, or None if none are known to be."""
+        for pattern in patterns if self._topics or self._hubs else ():
+            for reason in self._hubs.values():
+                if self._affects(reason, pattern):
+                    return reason
+            for topic in self._index.covered_by(pattern):
+                return next(iter(self._topics[topic].values()))
+        return None
+
+    def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
+        """Record that a hub's events on valid topics do not arrive, and notify their subscribers."""
+        new = [topic for topic in dict.fromkeys(topics) if topic not in self._topics]
+        if len(self._topics) + len(new) > MAX_MISSING:
+            self.add_hub(hub, reason)
+            return
+        for topic in topics:
+            self._topics.setdefault(topic, {})[hub] = reason
+        affected: dict[int, list[str]] = {}
+        for topic in new:
+            self._index.add(topic)
+            for peer in self._subscriptions.match(topic):
+                affected.setdefault(peer, []).append(topic)
+        for peer, matched in affected.items():
+            self._notify(peer, matched, reason)
+        if new and (now := self._clock.monotonic()) >= self._log_after:
+            self._log_after = now + LOG_INTERVAL
+            log.warning(
+                "events of %s at hub %s do not reach this hub: %s. Subscribers here get the verdict unknown "
+                "(%d such topics so far)",
+                *(new[0], hub[:10], REASONS[reason], len(self._topics)),
+            )
+
+    def discard(self, hub: str, topic: str) -> None:
+        """Record that a hub's events on a topic arrive again."""
+        if (hubs := self._topics.get(topic)) is not None and hubs.pop(hub, None) and not hubs:
+            del self._topics[topic]
+            self._index.remove(topic)
+
+    def add_hub(self, hub: str, reason: Reason) -> None:
+        """Record that a hub's events on any topic may not arrive, and notify the subscribers."""
+        if self._hubs.get(hub) in (reason, "not_copied"):
+            return
+        self._hubs[hub] = reason
+        which = "topics" if self._affects(reason, None) else "topics that are not stored in Redis"
+        log.warning(
+            "events at hub %s do not reach this hub: %s. Subscribers of %s get the verdict unknown here",
+            *(hub[:10], REASONS[reason], "all " + which),
+        )
+        for peer in list(self._readers.marked):
+            if patterns := [one for one in self._subscriptions.patterns(peer) if self._affects(reason, one)]:
+                self._notify(peer, patterns, reason)
+
+    def discard_hub(self, hub: str) -> None:
+        """Record that a hub has connected with gossip. It will report again which topics it cannot share."""
+        if self._hubs.get(hub) != "not_copied":
+            self._hubs.pop(hub, None)
+
+    def _affects(self, reason: Reason, pattern: str | None) -> bool:
+        """Return whether a fault of a whole hub concerns a pattern; None stands for a stored topic."""
+        if pattern is not None and pattern.startswith(HUB_TOPICS):
+            return False
+        copied = self._realm.one_store and reason != "not_copied"
+        return not (copied and (pattern is None or keeps_all(self._kept.rules, pattern)))
+
+    def _notify(self, peer: int, topics: list[str], reason: Reason) -> None:
+        """Send a gap for some topics or patterns. A released spoke applies it to all its subscriptions."""
+        if peer in self._readers.marked:  # older spokes have no message for it
+            detail = {"gap": reason, "topics": topics}
+            self._readers.tell_ahead(peer, chunks("topic.begin", detail, self._max_frame_bytes, cut=("topics",)))
