@@ -336,7 +336,7 @@ class Topics(Part, Listener):
         for peer in members.union(victim.leftover):
             self.readers.tell_heads(victim, peer)
         self.marks.ended(victim)
-        self._fan_out.bytes -= victim.accounted
+        self._fan_out.remove(victim)
         del self.channels[victim.topic]
         self._names.remove(victim.topic)
         self.readers.closed(victim)
