@@ -94,9 +94,11 @@ class MissingTopics:
 
     def discard(self, hub: str, topic: str) -> None:
         """Record that a hub's events on a topic arrive again."""
-        if (hubs := self._topics.get(topic)) is not None and hubs.pop(hub, None) and not hubs:
-            del self._topics[topic]
-            self._index.remove(topic)
+        if hub in (hubs := self._topics.get(topic, {})):
+            del hubs[hub]
+            if not hubs:
+                del self._topics[topic]
+                self._index.remove(topic)
 
     def add_hub(self, hub: str, reason: Reason) -> None:
         """Record that a hub's events on any topic may not arrive, and notify the subscribers."""
