@@ -110,3 +110,16 @@ async def test_a_first_store_is_no_loss(tmp_path, caplog):
             assert await verdict(admin) == "complete"
             assert (await admin.call("hub.name", {"acceptLoss": True}))["accepted"] is False
     assert "may be missing" not in caplog.text
+
+
+async def test_a_plain_copy_of_the_data_directory_can_be_marked_as_restored(tmp_path):
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    async with stage(data=data) as (_, admin):
+        assert await verdict(admin) == "complete"
+        await publish(admin, ["copied"])
+        assert "in use" in await command("store", data, "--restored", status=2)
+    shutil.copytree(data, copy)
+    await command("store", copy, "--restored")
+    async with stage(data=copy) as (_, admin), admin.subscribe("jobs", since="start") as history:
+        assert details(await handle(admin, 1)) == ["copied"]
+        assert [await verdict(admin), await history.settle(PATIENCE)] == ["unknown", "unknown"]
