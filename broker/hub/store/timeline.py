@@ -113,6 +113,11 @@ class Timeline:
         needs_row = self._dates or (self._earlier and self._earlier[-1][1])
         self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
 
+    def from_date(self, date: float) -> float:
+        """Return a past date on this timeline. After a jump either clock may be right: take the younger result."""
+        candidates, latest = (date, date - self.jump), self() + MAX_STEP
+        return max((one for one in candidates if one <= latest), default=min(candidates))
+
     def correct(self, run: Run) -> Run:
         """Return a stored run with its stamps on this timeline. May be called from the store's thread."""
         if run.mark > self._start or not (seconds := self._corrections.seconds(run.mark) - self._trusted):
