@@ -231,8 +231,9 @@ class Backlog(Readers):
                 frames.append(lost_frame(topic.name, run.author, run.epoch, first, run.last, why))
                 lost += run.last - first + 1
             else:
-                frames += run.frames[first - run.first :]
-                events += run.last - first + 1
+                some, too_large = _sendable(topic, run, first, run.last, self._kept.max_frame_bytes)
+                frames += some
+                events, lost = events + len(some) - too_large, lost + too_large
         self._count_lost(channel, peer, lost)
         return Feed(frames, events)
 
@@ -243,7 +244,8 @@ class Backlog(Readers):
 
         def found(runs: list[Run]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            frames, events = _span(topic, source, first, until, self._kept.checked(runs), self._kept.now())
+            kept = self._kept
+            frames, events = _span(topic, source, first, until, kept.checked(runs), kept.now(), kept.max_frame_bytes)
             if not self.tell(peer, [*self._begins(channel, source.author, source.epoch, first), *frames]):
                 errands.refused = True
                 return
@@ -260,8 +262,20 @@ class Backlog(Readers):
         self._dropped(peer, count)
 
 
+def _sendable(topic: KeptTopic, run: Run, first: int, last: int, max_bytes: int) -> tuple[list[bytes], int]:
+    """Return a range of a run's frames, with a ``topic.lost`` for each above ``max_bytes``, and the number of those."""
+    frames = run.frames[first - run.first : last - run.first + 1]
+    if max(map(len, frames), default=0) <= max_bytes:
+        return frames, 0
+    sendable = [
+        frame if len(frame) <= max_bytes else lost_frame(topic.name, run.author, run.epoch, seq, seq, "frame_limit")
+        for seq, frame in enumerate(frames, first)
+    ]
+    return sendable, sum(len(frame) > max_bytes for frame in frames)
+
+
 def _span(
-    topic: KeptTopic, source: Source, first: int, last: int, runs: list[Run], now: float
+    topic: KeptTopic, source: Source, first: int, last: int, runs: list[Run], now: float, max_bytes: int
 ) -> tuple[list[bytes], int]:
     """Each number of a range as its event or named lost, in order; and how many are events."""
     frames: list[bytes] = []
@@ -279,8 +293,8 @@ def _span(
         if why := run.why(now):
             lose(run.last, why)
         elif first <= last:
-            some = run.frames[first - run.first : last - run.first + 1]
+            some, too_large = _sendable(topic, run, first, last, max_bytes)
             frames += some
-            first, events = first + len(some), events + len(some)
+            first, events = first + len(some), events + len(some) - too_large
     lose(last, "")
     return frames, events

@@ -129,6 +129,8 @@ class Kept:
         self._asked, self._unreadable = 0, ""
         self._stopped = False
         self._most_waiting = config.store.waiting_bytes
+        self.max_frame_bytes = config.limits.max_frame_bytes
+        """Stored events can be larger, if the limit was higher when they were published."""
         self.size = self.waiting = self.errors = self.damaged = 0
         """Bytes that are stored, and that are not yet; failures; damaged runs that were read."""
         self.full = False
