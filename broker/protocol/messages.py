@@ -141,6 +141,8 @@ class Begin(Shape):
     mark: tuple[str, StrictInt] | None = None
     tag: str = ""
     gap: str | None = None
+    topics: Annotated[list[str], Field(fail_fast=True)] | None = None
+    """With a ``gap`` and no ``tag``: the topics or patterns that the gap concerns. None: all."""
     asked: Flag = False
     more: Flag = False
 
