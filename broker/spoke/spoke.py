@@ -365,7 +365,7 @@ class Spoke(Offering):
         *patterns: str,
         since: Since = None,
         policy: Policy = "block",
-        patience: float = 2.0,
+        patience: float | None = None,
         carrier: str = "auto",
     ) -> Subscription: ...
     @overload
@@ -382,7 +382,7 @@ class Spoke(Offering):
         *patterns: str,
         since: Any = None,
         policy: Policy = "block",
-        patience: float = 2.0,
+        patience: float | None = None,
         carrier: str = "auto",
         name: str | None = None,
         at_once: int = 1,
@@ -390,6 +390,9 @@ class Spoke(Offering):
     ) -> Subscription | NamedSubscription:
         """Events whose topic matches, from now on, from ``"start"``, from each topic's ``"last"``, from a seq, or
         from `Subscription.positions`.
+
+        ``patience``: seconds for which this subscriber may delay publishers under the policy ``block``. None: the
+        hub's ``topics.patience``.
 
         ``carrier``: ``auto`` is the hub's choice. ``gossip`` asks for a swarm of each topic and begins when it is
         heard; it takes names, no patterns. ``stream`` keeps this spoke out of them for as long as it lives.
@@ -421,6 +424,7 @@ class Spoke(Offering):
             policy=policy,
             patience=patience,
             bound=self.options.subscription_events,
+            max_bytes=self.options.subscription_bytes,
             owner=self._subscriptions,
             gap_patience=self._subscriptions.gap_patience,
             gossip=carrier == "gossip",
