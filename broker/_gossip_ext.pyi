@@ -159,6 +159,7 @@ class Endpoint:
         lookup: str = "",
         advertise: Sequence[str] = ...,
         relay_quic_port: int = 0,
+        receive_limit: int | None = None,
     ) -> Endpoint:
         """Binds ``bind`` (``ip:port``, ``[v6]:port``; port 0 is a free one; default 127.0.0.1:0) and contacts nobody,
         unless relays are given. Of several addresses, one a family, the first has to be there. Relays are asked by QUIC
@@ -178,7 +179,8 @@ class Endpoint:
         endpoint does not gossip). With it ``/iroh-gossip/1`` is accepted, from the peers of :meth:`admit_peers` alone.
         ``lookup``: URL of a pkarr service, where peers of unknown address are asked for and, with ``accept``, this
         endpoint says where it is; empty: none. ``advertise``: ``ip:port`` that others reach it at and it cannot find
-        out, as behind a port mapping; told before all else. Raises broker.errors.BindError, ValueError."""
+        out, as behind a port mapping; told before all else. ``receive_limit``: the largest frame that a new connection
+        accepts; None: ``max_frame_bytes``. Raises broker.errors.BindError, ValueError."""
 
     @property
     def node_id(self) -> str: ...
@@ -280,6 +282,9 @@ class Endpoint:
     def write_at_once(self, conn: int) -> None:
         """The peer takes any number of small writes unread: they are not gathered for 5 ms when it sends nothing."""
 
+    def set_receive_limit(self, conn: int, limit: int) -> None:
+        """Set the largest frame that one connection accepts from now on. A larger one closes it with code 17."""
+
     def stats(self, conn: int) -> ConnectionStats | None:
         """None when the connection is gone."""
 
@@ -295,6 +300,10 @@ class Endpoint:
         connection for every ALPN, at no cost to Python: a refused one is closed with code 32 (``not admitted``;
         ``draining``: 1, ``going away``) or 33 (``banned``). Returns the live connections that the new sets no longer
         admit, and closes them."""
+
+    def take_refused(self) -> list[tuple[str, int]]:
+        """Returns (NodeId, close code) of the peers refused on ``alkhub/1`` since the last call: the first 64 distinct
+        pairs, oldest first. :meth:`counters` counts all refusals."""
 
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = ..., *, full: bool = False, framed: bool = False
