@@ -7,7 +7,7 @@ A subscription that matches such a topic cannot be complete, so its spoke is sen
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, Literal
 
 from broker.clock import Clock
@@ -52,34 +52,34 @@ class MissingTopics:
     ) -> None:
         self._readers, self._subscriptions, self._realm, self._kept = readers, subscriptions, realm, kept
         self._clock, self._max_frame_bytes = clock, max_frame_bytes
-        self._topics: dict[str, dict[str, Reason]] = {}
-        """By topic, the hubs whose events are missing."""
-        self._index = NameIndex()
+        self._topics: dict[tuple[Reason, str], set[str]] = {}
+        """By reason and topic, the hubs whose events are missing."""
+        self._indexes = {reason: NameIndex() for reason in REASONS}
         self._hubs: dict[str, Reason] = {}
         """Hubs of which any topic may be missing."""
         self._log_after = clock.monotonic()
 
-    def reason(self, patterns: Iterable[str]) -> Reason | None:
+    def reason(self, patterns: Sequence[str]) -> Reason | None:
         """Return why events that match valid patterns may be missing, or None if none are known to be."""
-        for pattern in patterns if self._topics or self._hubs else ():
-            for reason in self._hubs.values():
-                if self._affects(reason, pattern):
-                    return reason
-            for topic in self._index.covered_by(pattern):
-                return next(iter(self._topics[topic].values()))
-        return None
+        return next((reason for reason in REASONS if self.lacks(patterns, reason)), None)
+
+    def lacks(self, patterns: Sequence[str], reason: Reason) -> bool:
+        """Return whether events that match valid patterns may be missing for one reason."""
+        if reason in self._hubs.values() and any(self._affects(reason, pattern) for pattern in patterns):
+            return True
+        return bool(self._topics) and any(map(self._indexes[reason].covered_by, patterns))
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
         """Record that a hub's events on valid topics do not arrive, and notify their subscribers."""
-        new = [topic for topic in dict.fromkeys(topics) if topic not in self._topics]
+        new = [topic for topic in dict.fromkeys(topics) if (reason, topic) not in self._topics]
         if len(self._topics) + len(new) > MAX_MISSING:
             self.add_hub(hub, reason)
             return
         for topic in topics:
-            self._topics.setdefault(topic, {})[hub] = reason
+            self._topics.setdefault((reason, topic), set()).add(hub)
         affected: dict[int, list[str]] = {}
         for topic in new:
-            self._index.add(topic)
+            self._indexes[reason].add(topic)
             for peer in self._subscriptions.match(topic):
                 affected.setdefault(peer, []).append(topic)
         for peer, matched in affected.items():
@@ -94,11 +94,12 @@ class MissingTopics:
 
     def discard(self, hub: str, topic: str) -> None:
         """Record that a hub's events on a topic arrive again."""
-        if hub in (hubs := self._topics.get(topic, {})):
-            del hubs[hub]
-            if not hubs:
-                del self._topics[topic]
-                self._index.remove(topic)
+        for reason, index in self._indexes.items():
+            if hub in (hubs := self._topics.get((reason, topic), set())):
+                hubs.remove(hub)
+                if not hubs:
+                    del self._topics[reason, topic]
+                    index.remove(topic)
 
     def add_hub(self, hub: str, reason: Reason) -> None:
         """Record that a hub's events on any topic may not arrive, and notify the subscribers."""
