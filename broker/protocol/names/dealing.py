@@ -5,7 +5,10 @@ Rules:
    other. An event without a key is a line by itself; with ``in_order`` all are one, and the oldest member has it.
 2. A member gets ``at_once`` lines, and as many events beyond that as it says it takes. It keeps them while it is heard.
 3. Of a member that is lost, the first event of its ``at_once`` oldest lines has failed: the others had not begun.
-4. After its last try an event is a dead letter, and settled.
+   These events are *suspects*: one of them may have crashed the member. A member holds one suspect at a time. From its
+   third attempt on, and for its last, a suspect is *isolated*: its member holds nothing else.
+4. After its last try an event is a dead letter, and settled. A lost member uses up an event's last try only if it held
+   no other event.
 5. A restarted hub deals nothing until the members that it had have said what they hold, or their grace is over.
    While one may still be reconnecting, the keys that it may hold stay reserved: see `Dealer.expect`.
 
@@ -34,6 +37,10 @@ MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
 in the store."""
 BACKOFF: Final = 5
 MAX_DELAY: Final = 3_600.0
+MEMBER_LOST: Final = "its member was lost"
+"""The failure reason that marks a suspect. It is stored with the attempt, so the mark survives a restart."""
+ISOLATE_AFTER: Final = 2
+"""Failed attempts after which a suspect is isolated. Isolation idles a member, which one crash does not justify."""
 
 _UNTRIED: Final = Tried()
 
@@ -74,6 +81,8 @@ class Seat:
     """Its lines in which more wait."""
     named: set[Id] = field(default_factory=set)
     """What it holds, by the parts of a report so far."""
+    suspects: dict[Id, bool] = field(default_factory=dict)
+    """The suspects in ``out``, and whether each is isolated."""
 
     @property
     def spare(self) -> bool:
@@ -109,6 +118,10 @@ class _Item:
     def tried(self) -> Tried:
         return self.track.tried.get(self.id[2], _UNTRIED)
 
+    @property
+    def suspect(self) -> bool:
+        return self.tried.why == MEMBER_LOST
+
     def __lt__(self, other: _Item) -> bool:
         return self.order < other.order
 
@@ -136,6 +149,10 @@ class Dealer:
         self._free: list[tuple[int, _Item]] = []
         self._delayed: list[tuple[float, _Item]] = []
         """The first events of lines that no member has, by their order and by their next try. Checked when taken."""
+        self._suspects: list[tuple[int, _Item]] = []
+        """Like ``_free``, for suspects that are due: they wait for a suitable member without blocking other events."""
+        self._emptying = False
+        """In this call of `deal`, one member already gets nothing so that it becomes free for an isolated suspect."""
 
     # Members.
 
@@ -209,7 +226,8 @@ class Dealer:
             for item in seat.out.values():
                 firsts.setdefault(item.line, item)
             for item in islice(firsts.values(), seat.at_once):
-                self._fail(item.track, item.id, "its member was lost", None, now)
+                counts = len(seat.out) == 1 or item.tried.tries + 1 < self._rules.tries
+                self._fail(item.track, item.id, MEMBER_LOST, None, now, counts=counts)
             self._unseat(seat)
         return lost
 
@@ -225,7 +243,8 @@ class Dealer:
         del self.seats[seat.id]
         self._stop_expecting(seat)
         if not self.seats:  # a name that nobody attends holds no events in memory
-            self._open, self._lines, self._free, self._delayed, self._bytes = {}, {}, [], [], 0
+            self._open, self._lines, self._bytes = {}, {}, 0
+            self._free, self._delayed, self._suspects = [], [], []
             self.progress.unload()
 
     def _track(self, id: Id) -> Track | None:
@@ -248,11 +267,11 @@ class Dealer:
             self._close(item)
             self._offer(item.line)
 
-    def _fail(self, track: Track, id: Id, why: str, after: float | None, now: float) -> None:
+    def _fail(self, track: Track, id: Id, why: str, after: float | None, now: float, *, counts: bool = True) -> None:
         if id[2] not in track.settled:
             tries = track.tried.get(id[2], _UNTRIED).tries
             delay = min(self._rules.delay * BACKOFF ** min(tries, 20), MAX_DELAY) if after is None else after
-            self.progress.fail(track, id[2], Tried(tries + 1, now + delay, delay, why))
+            self.progress.fail(track, id[2], Tried(tries + counts, now + delay, delay, why))
 
     def _claim(self, seat: Seat, id: Id, key: str | None) -> None:
         """It has begun this one, perhaps before a restart or before it was taken for lost."""
@@ -277,7 +296,7 @@ class Dealer:
         while self._delayed and self._delayed[0][0] <= now:
             item = heapq.heappop(self._delayed)[1]
             heapq.heappush(self._free, (item.order, item))
-        self.hungry = False
+        self.hungry = self._emptying = False
         dealt: dict[Seat, list[Dealt]] = {}
         if self._paused_until is not None and self._paused_until <= now:
             self._paused_until = None
@@ -313,10 +332,18 @@ class Dealer:
 
     def _next_line(self, seat: Seat, now: float, wall: float) -> _Line | None:
         """The one with the oldest event that this member may have."""
+        if any(seat.suspects.values()):
+            return None
         spare = seat.spare
         while spare or seat.lines < seat.at_once:
             own = next(iter(seat.longer), None) if spare else None
-            free = self._first_free(now)
+            free = self._first_due(self._free, now)
+            if not seat.suspects and (suspect := self._first_due(self._suspects, now)) is not None:
+                if not seat.out or not self._isolated(suspect.waiting[0]):
+                    return suspect
+                if not self._emptying:
+                    self._emptying = True
+                    return None
             if free is not None and (own is None or free.waiting[0] < own.waiting[0]):
                 return free
             if own is not None:
@@ -325,15 +352,22 @@ class Dealer:
                 break
         return None
 
-    def _first_free(self, now: float) -> _Line | None:
-        while self._free:
-            item = self._free[0][1]
+    def _first_due(self, heap: list[tuple[int, _Item]], now: float) -> _Line | None:
+        """Return the first line of ``_free`` or ``_suspects``, after moving entries that belong in another heap."""
+        while heap:
+            item = heap[0][1]
             if item.line.seat is None and item.line.waiting and item.line.waiting[0] is item:
-                if (due := self._due(item)) <= now:
+                if (due := self._due(item)) > now:
+                    heapq.heappush(self._delayed, (due, item))
+                elif (proper := self._suspects if item.suspect else self._free) is heap:
                     return item.line
-                heapq.heappush(self._delayed, (due, item))
-            heapq.heappop(self._free)
+                else:
+                    heapq.heappush(proper, heap[0])
+            heapq.heappop(heap)
         return None
+
+    def _isolated(self, suspect: _Item) -> bool:
+        return suspect.tried.tries >= min(ISOLATE_AFTER, self._rules.tries - 1)
 
     def _look_further(self, wall: float) -> bool:
         if len(self._open) >= MAX_OPEN or self._bytes >= MAX_OPEN_BYTES:
@@ -374,6 +408,8 @@ class Dealer:
         line.out += 1
         line.alone = place in track.tried
         seat.out[item.id] = item
+        if line.alone and item.suspect:
+            seat.suspects[item.id] = self._isolated(item)
         self._counter = seat.turn = self._counter + 1
         track.out.add(place)
         if place >= track.dealt:
@@ -386,6 +422,7 @@ class Dealer:
             seat, line = item.seat, item.line
             assert seat is not None
             del seat.out[item.id]
+            seat.suspects.pop(item.id, None)
             item.seat = None
             item.track.out.discard(item.id[2])
             line.out -= 1
@@ -425,14 +462,15 @@ class Dealer:
             self._follow(line, line.seat)
         elif line.waiting:
             heapq.heappush(self._free, (line.waiting[0].order, line.waiting[0]))
-            if len(self._free) + len(self._delayed) > 4 * MAX_OPEN:
-                self._free, self._delayed = sorted((item.order, item) for item in self._open.values()), []
+            if len(self._free) + len(self._delayed) + len(self._suspects) > 4 * MAX_OPEN:
+                self._free = sorted((item.order, item) for item in self._open.values())
+                self._delayed, self._suspects = [], []
         elif line.key is not None:
             del self._lines[line.key]
 
     def _follow(self, line: _Line, seat: Seat) -> None:
         seat.longer.pop(line, None)
-        if line.waiting and not line.alone and not line.waiting[0].tried.tries:
+        if line.waiting and not line.alone and line.waiting[0].tried is _UNTRIED:
             seat.longer[line] = None
 
 
