@@ -56,7 +56,15 @@ class Event(Message):
         return 0
 
     async def done(self, timeout: float | None = 30.0) -> None:
-        """It is handled. Returns when the hub has stored that; CallTimeout if it has not in time, though it may yet."""
+        """Acknowledge this event and wait until the hub has stored that. Does nothing outside a consumer group.
+
+        The event's key is free from then on. A handler still counts towards ``at_once``, and a drain waits for it,
+        until it returns.
+
+        Raises:
+            CallTimeout: No confirmation within ``timeout`` seconds. The acknowledgement may still be stored.
+            Closed: The subscription ended first.
+        """
 
     def retry(self, after: float | None = None) -> None:
         """This try has failed, as if :class:`Retry` were raised."""

@@ -1,8 +1,9 @@
 """One member of a name in its spoke: which event may begin, and what the hub is told.
 
 Rules:
-1. At most ``at_once`` events are begun, one of a key, the oldest first.
-2. An outcome is reported until the hub says that it is stored.
+1. At most ``at_once`` events are begun, one of a key, the oldest first. A handler that reports its outcome early
+   frees the key, and occupies its slot until it returns.
+2. An outcome is reported until the hub says that it is stored. Acknowledgements of quick jobs share a report.
 3. It takes as many events ahead as it has handled in the last moment, so that a slow member hoards none.
 4. It gives back all that it has not begun in one way, whatever the reason (an event with a key has failed, it has
    become slow, the connection is another): it tells the hub what it still holds, and ignores what was dealt before the
@@ -44,6 +45,12 @@ MOMENT: Final = 0.05
 """Seconds of work that it takes ahead."""
 STALE: Final = 1.0
 """Seconds after which it gives back what it took ahead."""
+MAX_ACK_DELAY: Final = 0.005
+"""Seconds for which an acknowledgement may wait for others. Only jobs that end at shorter intervals are batched."""
+LATE_BATCH: Final = 0.1
+BATCHING_PAUSE: Final = 60.0
+"""A batch that is ``LATE_BATCH`` seconds overdue shows that a handler blocks the event loop, and with it the timer.
+Acknowledgements are then sent one by one for ``BATCHING_PAUSE`` seconds."""
 MAX_UNSTORED: Final = 16_384
 """Outcomes that the hub has not stored; beyond it nothing begins."""
 MAX_UNANSWERED: Final = 1_024
@@ -70,6 +77,12 @@ class Member:
         self.unsure = False
         """A hub did not know what an earlier one had stored."""
         self.running: dict[int, Job] = {}
+        self.finishing: dict[int, Job] = {}
+        """Jobs that have an outcome, but whose handler has not returned."""
+        self._paused = False
+        """The hub counts the slots in ``finishing`` as free, so it was told to send nothing until one is."""
+        self._batch_due, self._batch_from = math.inf, -math.inf
+        """When the batched acknowledgements are due, and from when on batching is allowed."""
         self._ref = self._since = self._order = 0
         self._free: list[Job] = []
         self._lines: dict[str, deque[Job]] = {}
@@ -146,7 +159,11 @@ class Member:
         if (due := self.next_due()) is None or due > now:
             return None
         if self._stale() <= now:
+            self._paused = bool(self.finishing) and self._full() and not self._join.in_order
             self._give_back()
+        if now > self._batch_due + LATE_BATCH:
+            self._batch_from = now + BATCHING_PAUSE
+        self._batch_due = math.inf
         self._ref += 1
         self._sent.append((self._ref, now))
         self._due = now + (self.standing or Standing("")).silence / 3
@@ -164,17 +181,17 @@ class Member:
             only=only,
             # One alone may have taken any time.
             ahead=max(len(self._handled) - 1, 0),
-            drains=self.drains,
+            drains=self.drains or self._paused,
             leaves=self._leaves,
         )
 
     def next_due(self) -> float | None:
-        return min(self._due, self._stale()) if self.connected else None
+        return min(self._due, self._batch_due, self._stale()) if self.connected else None
 
     # The program.
 
     def begin(self, now: float) -> Job | None:
-        if not self._free or len(self.running) >= self._join.at_once:
+        if not self._free or self._full():
             return None
         if now >= self._lease or len(self._unstored) >= MAX_UNSTORED:
             return None
@@ -185,13 +202,30 @@ class Member:
 
     def done(self, job: Job, now: float) -> None:
         """The first word about a job counts."""
-        if self._end(job, job.id):
-            self._handled.append(now)
+        if not self._end(job, job.id):
+            return
+        quick = bool(self._handled) and now - self._handled[-1] < MAX_ACK_DELAY
+        self._handled.append(now)
+        if quick and now >= self._batch_from and len(self._came) > len(self._fresh):  # enough is left to work on
+            self._batch_due = min(self._batch_due, now + MAX_ACK_DELAY)
+        else:
+            self.ask()
 
     def failed(self, job: Job, why: str, after: float | None = None) -> None:
         why = why[:MAX_WHY].encode(errors="replace").decode()
-        if self._end(job, Failure(job.id, job.tries, why, after and min(after, MAX_AFTER))) and job.key is not None:
-            self._give_back()
+        if self._end(job, Failure(job.id, job.tries, why, after and min(after, MAX_AFTER))):
+            self.ask()
+            if job.key is not None:
+                self._give_back()
+
+    def retain_slot(self, job: Job) -> None:
+        """Keep a job's slot occupied after its outcome, until `release_slot`. Call it just before the outcome."""
+        if job.order in self.running:
+            self.finishing[job.order] = job
+
+    def release_slot(self, job: Job) -> None:
+        if self.finishing.pop(job.order, None) is not None:
+            self._resume()
 
     def drain(self) -> None:
         """It finishes what is running, and takes no more."""
@@ -227,17 +261,26 @@ class Member:
         if self.running.pop(job.order, None) is None:
             return False
         self._fresh.append(outcome)
-        self.ask()
         if job.key is not None:
             if line := self._lines[job.key]:
                 heapq.heappush(self._free, line.popleft())
             else:
                 del self._lines[job.key]
+        self._resume()
         return True
+
+    def _full(self) -> bool:
+        return len(self.running) + len(self.finishing) >= self._join.at_once
+
+    def _resume(self) -> None:
+        if self._paused and not self._full():
+            self._paused = False
+            self._give_back()
 
     def _stale(self) -> float:
         """What it could begin at once it keeps: the hub would deal as much again."""
-        ahead = len(self._came) + len(self.running) > self._join.at_once
+        finishing = 0 if self._join.in_order else len(self.finishing)  # no other member may take over
+        ahead = len(self._came) + len(self.running) + finishing > self._join.at_once
         return next(iter(self._came.values())) + STALE if ahead else math.inf
 
     def _give_back(self) -> None:

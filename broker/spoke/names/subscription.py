@@ -9,8 +9,9 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Protocol, Self
 
@@ -19,6 +20,8 @@ from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
 from broker.protocol.names.member import Job, Member
 from broker.protocol.names.messages import Join, Report, Standing, describe_skipped
+from broker.signals import Stopped
+from broker.spoke.names.executor_work import ExecutorWork
 
 __all__ = ["NamedSubscription", "check_handler"]
 
@@ -32,6 +35,12 @@ BREATH: Final = 0.005
 ASK_AGAIN: Final = 0.1
 TELL_AGAIN: Final = 60.0
 """Seconds between two lines in the log about losses."""
+THREAD_WAIT_ON_FAILURE: Final = 30.0
+THREAD_WAIT_ON_LEAVE: Final = 600.0
+"""Seconds for which a key stays held for a thread that outlives its cancellation. The first is short because a handler
+may use a timeout to get past a thread that hangs."""
+
+_handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
 
 
 def check_handler(function: Callable[..., object]) -> None:
@@ -45,6 +54,13 @@ def check_handler(function: Callable[..., object]) -> None:
 
 def _no_handler(function: object) -> TypeError:
     return TypeError(f"a name needs an async function that takes an event; {function!r:.80} is none")
+
+
+def _is_failure(error: BaseException | None) -> bool:
+    """Return whether an exception is the job's own failure, as opposed to a request to stop."""
+    return error is not None and not isinstance(
+        error, asyncio.CancelledError | GeneratorExit | KeyboardInterrupt | Stopped
+    )
 
 
 class Owner(Protocol):
@@ -68,18 +84,32 @@ class _Dealt(Event):
         return self._job.tries
 
     async def done(self, timeout: float | None = 30.0) -> None:
-        self._of.ended(self._job, None)
+        self._of._end_early(self._job, None)
         await self._of.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        self._of.ended(self._job, Retry(after=after))
+        self._of._end_early(self._job, Retry(after=after))
+
+
+class _Loop:
+    """The iterator of one ``async for``. It lets the subscription tell a loop's next turn from a new loop."""
+
+    def __init__(self, subscription: NamedSubscription, source: object) -> None:
+        self._subscription, self._source = subscription, source
+
+    def __aiter__(self) -> _Loop:
+        return _Loop(self._subscription, self)
+
+    def __anext__(self) -> Awaitable[Event]:
+        return self._subscription._advance(self, self._source)
 
 
 class NamedSubscription:
     """``async with spoke.subscribe(..., name=...) as events``, and then ``async for`` or :meth:`handle`.
 
-    In a loop, asking for the next event says that the last is handled. An exception that leaves the block is a failed
-    try; after ``break`` the event comes again."""
+    The next turn of a loop acknowledges the previous event, and so does the next call of ``anext(events)``. An event at
+    which a loop ends is acknowledged only by :meth:`Event.done`. Without that it is delivered again, and counts a
+    failed attempt if an exception leaves the ``async with`` block or if the subscription is read again."""
 
     def __init__(self, join: Join, owner: Owner, clock: Clock) -> None:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
@@ -88,7 +118,13 @@ class NamedSubscription:
         self._alarm = Alarm(clock, self._report)
         self._change = asyncio.Event()
         self._current: Job | None = None
+        self._current_reader: object = None
+        """The iterator that returned ``_current``: a `_Loop`, or this object for ``anext(events)``."""
         self._tasks: set[asyncio.Task[None]] = set()
+        self._executor_work: dict[int, ExecutorWork] = {}
+        """The executor calls of the running jobs that have a key, by `Job.order`."""
+        self._dispatcher: asyncio.Task[object] | None = None
+        """The task that runs `handle`."""
         self._entered = self._reading = False
         self._last_verdict = ""
         """Empty until it has ended."""
@@ -130,28 +166,27 @@ class NamedSubscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._current is not None and isinstance(error, Exception):
-            self.ended(self._current, error)
-        await self.leave()
+        try:
+            if self._current is not None and error is not None and _is_failure(error):
+                await self._fail(self._current, error)
+        finally:
+            await self.leave()
 
-    def __aiter__(self) -> Self:
+    def __aiter__(self) -> AsyncIterator[Event]:
         if self._at_once > 1:
             raise ValueError("a loop handles one event at a time; with at_once use `await events.handle(function)`")
-        return self
+        return _Loop(self, self)
 
     async def __anext__(self) -> Event:
-        if self._current is not None:
-            self.ended(self._current, None)
-        self._current = await self._next()
-        if self._current is None:
-            raise StopAsyncIteration
-        return self._event(self._current)
+        return await self._advance(self, self)
 
     async def handle(self, function: Callable[[Event], Awaitable[object]]) -> None:
         """Gives events to a coroutine function, ``at_once`` at a time, until the spoke ends. What it returns from is
         handled; what it raises for is tried again. Who cancels this cancels those that run, and leaves the name."""
         try:
             check_handler(function)
+            self._dispatcher = asyncio.current_task()
+            await self._end_current(self, self)
             while (job := await self._next()) is not None:
                 task = asyncio.create_task(self._run(function, job), name=f"broker-name-{self.name}")
                 self._tasks.add(task)
@@ -188,9 +223,9 @@ class NamedSubscription:
         self.moved()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self.member.running and not self._last_verdict:
+                while self._unfinished() and not self._last_verdict:
                     await self._change.wait()
-        return len(self.member.running)
+        return self._unfinished()
 
     def spare(self, task: asyncio.Task[object] | None) -> None:
         """A function that itself ends its spoke goes on."""
@@ -200,6 +235,7 @@ class NamedSubscription:
         try:
             self.member.drain()
             await self._cancel()  # before others get their keys
+            await self._wait_for_threads(list(self._executor_work.values()), THREAD_WAIT_ON_LEAVE)
             self.member.leave()
             self.moved()
             async with asyncio.timeout(LEAVE_TIMEOUT):
@@ -211,8 +247,10 @@ class NamedSubscription:
             self._go()
 
     def _go(self) -> None:
-        """Who cannot wait still says that it leaves, or its events would count a try."""
-        self.member.leave()
+        """Leave without waiting, so that the events count no attempt. If a thread still works on a key, do not tell
+        the hub: it then holds the key until it takes this member for lost."""
+        if not any(work.abandoned() for work in self._executor_work.values()):
+            self.member.leave()
         self._report()
         self.finish(None)
 
@@ -225,6 +263,7 @@ class NamedSubscription:
             self.moved()
 
     def ended(self, job: Job, error: BaseException | None) -> None:
+        self._executor_work.pop(job.order, None)
         if error is None:
             self.member.done(job, self._clock.monotonic())
         elif isinstance(error, Retry):
@@ -290,27 +329,112 @@ class NamedSubscription:
             self._reading = False
         return job
 
-    def _event(self, job: Job) -> Event:
+    def _unfinished(self) -> int:
+        """Count the jobs that a drain waits for. A handler may acknowledge its event and then drain its own spoke."""
+        caller = _handler_job.get()
+        return len(self.member.running) + sum(job is not caller for job in self.member.finishing.values())
+
+    async def _advance(self, reader: object, source: object) -> Event:
+        """End the previous event and return the next one to ``reader``, an iterator that was made from ``source``."""
+        await self._end_current(reader, source)
+        if (job := await self._next()) is None:
+            raise StopAsyncIteration
+        self._current, self._current_reader = job, reader
+        return self._start(job)
+
+    def _end_early(self, job: Job, error: BaseException | None) -> None:
+        """Record an outcome that the program states itself. A handler keeps its slot until it returns."""
+        if self._dispatcher is not None:
+            self.member.retain_slot(job)
+        self.ended(job, error)
+
+    async def _end_current(self, reader: object, source: object) -> None:
+        """Acknowledge the previous event if its iterator continues; otherwise fail it.
+
+        An iterator cannot see whether its loop ended by ``break`` or by an exception. Both count an attempt, or an
+        event that always raises would come back without delay and for ever."""
+        if (job := self._current) is None:
+            return
+        if self._current_reader is reader or self._current_reader is source:
+            self.ended(job, None)
+        elif job.order in self.member.running:
+            log.warning(
+                "consumer group %s: a loop ended at an event of %s without acknowledging it, so attempt %d has failed. "
+                "If the event was finished, call `await event.done()` before leaving the loop",
+                self.name, job.event.type, job.tries + 1,
+            )  # fmt: skip
+            await self._fail(job, Retry("the loop ended without acknowledging the event"))
+        self._current = None
+
+    async def _fail(self, job: Job, error: BaseException) -> None:
+        """Count a failed attempt, once the job's cancelled threads can no longer overlap with the next attempt."""
+        if (work := self._executor_work.get(job.order)) is not None:
+            await self._wait_for_threads([work], THREAD_WAIT_ON_FAILURE)
+        self.ended(job, error)
+
+    async def _wait_for_threads(self, works: list[ExecutorWork], timeout: float) -> None:
+        if not (count := sum(len(work.abandoned()) for work in works)):
+            return
+        log.warning(
+            "consumer group %s: %d cancelled executor calls still run; holding their keys for up to %.0f s",
+            self.name, count, timeout,
+        )  # fmt: skip
+        try:
+            async with asyncio.timeout(timeout):
+                for work in works:
+                    await work.wait()
+        except TimeoutError:
+            log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
+
+    def _start(self, job: Job) -> Event:
+        """Return the job's event. Call it in the task that will process the event."""
+        if job.key is not None:
+            work = self._executor_work[job.order] = ExecutorWork()
+            work.track()
         event = _Dealt(*job.event)
         event._job, event._of = job, self
         return event
 
     async def _run(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
+        _handler_job.set(job)
         try:
-            work: object = function(self._event(job))
+            work: object = function(self._start(job))
             if not inspect.isawaitable(work):
                 self._error = _no_handler(function)
                 await self.drain(0)
                 return
             await work
-        except (Exception, asyncio.CancelledError) as error:
-            if self.member.drains and (task := asyncio.current_task()) is not None and task.cancelling():
-                return  # in doubt: it comes again when this member has left
+        except (KeyboardInterrupt, Stopped, GeneratorExit):
+            raise  # the program is being stopped; the event comes again and counts no attempt
+        except SystemExit as error:
+            log.warning("consumer group %s: the handler of an event of %s raised %r", self.name, job.event.type, error)
+            self.ended(job, error)
+            self._report()
+            raise
+        except BaseException as error:
+            if self._stopping():
+                if job.order in self.member.finishing:
+                    log.warning(
+                        "consumer group %s: cancelled a handler that had already reported its event of %s",
+                        self.name, job.event.type,
+                    )  # fmt: skip
+                return  # without an outcome, the event comes again when this member has left
             if not isinstance(error, Retry):
                 log.exception("name %s: try %d of an event of %s failed", self.name, job.tries + 1, job.event.type)
-            self.ended(job, error)
+            await self._fail(job, error)
         else:
             self.ended(job, None)
+        finally:
+            if job.order in self.member.finishing:
+                self.member.release_slot(job)
+                self.moved()
+
+    def _stopping(self) -> bool:
+        """Return whether the current handler was cancelled because this member stops. At the end of a program, asyncio
+        cancels all tasks in any order, so a handler may notice before `handle` does."""
+        task = asyncio.current_task()
+        leaving = self.member.drains or (self._dispatcher is not None and self._dispatcher.cancelling() > 0)
+        return leaving and task is not None and task.cancelling() > 0
 
     async def _cancel(self) -> None:
         for task in self._tasks:

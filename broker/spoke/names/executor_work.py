@@ -1,0 +1,107 @@
+"""Tracks the executor calls of a consumer group's job that go on after their caller was cancelled.
+
+Cancelling ``asyncio.to_thread`` or ``loop.run_in_executor`` does not stop a function that has started, and asyncio has
+no way to ask whether it has ended. This module therefore wraps the running loop's ``run_in_executor``. Calls made
+outside a tracked job pass through unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakSet
+
+__all__ = ["ExecutorWork"]
+
+_current: ContextVar[ExecutorWork | None] = ContextVar("executor_work", default=None)
+_wrapped_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+
+
+class ExecutorWork:
+    """The executor calls of one job."""
+
+    __slots__ = ("_calls",)
+
+    def __init__(self) -> None:
+        self._calls: dict[asyncio.Future[Any], Future[Any]] = {}
+        """Maps the future that the job awaits to one that ends when the function does."""
+
+    def track(self) -> None:
+        """Attribute the calls of the current task, and of tasks that it creates from now on, to this job."""
+        loop = asyncio.get_running_loop()
+        if loop not in _wrapped_loops:
+            _wrapped_loops.add(loop)
+            with suppress(AttributeError):  # a loop class that is written in C may not allow it
+                loop.run_in_executor = _Wrapper(loop.run_in_executor)  # type: ignore[method-assign,assignment]
+        _current.set(self)
+
+    def abandoned(self) -> list[Future[Any]]:
+        """Return the calls that still run although their caller was cancelled."""
+        return [call for awaited, call in self._calls.items() if awaited.cancelled() and not call.done()]
+
+    async def wait(self) -> None:
+        """Wait until every abandoned call has ended."""
+        for call in self.abandoned():
+            await asyncio.gather(asyncio.wrap_future(call), return_exceptions=True)
+
+    def add(self, awaited: asyncio.Future[Any], call: Future[Any]) -> None:
+        self._calls[awaited] = call
+        awaited.add_done_callback(self._on_done)
+
+    def _on_done(self, awaited: asyncio.Future[Any]) -> None:
+        call = self._calls[awaited]
+        if call.cancel() or call.done():  # it has not started and never will, or it has ended
+            del self._calls[awaited]
+            return
+        loop = awaited.get_loop()
+
+        def forget(_: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._calls.pop, awaited)
+
+        call.add_done_callback(forget)
+
+
+class _Wrapper:
+    """Replaces a loop's ``run_in_executor``."""
+
+    def __init__(self, run: Callable[..., asyncio.Future[Any]]) -> None:
+        self._run = run
+
+    def __call__(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        if (work := _current.get()) is None:
+            return self._run(executor, func, *args)
+        if executor is None:  # the loop does not expose its default executor, so the function reports its own end
+            call: Future[Any] = Future()
+            awaited = self._run(None, _run_and_signal, call, func, args)
+        else:  # a process pool needs the function unchanged
+            awaited = self._run(recorder := _Recorder(executor), func, *args)
+            call = recorder.submitted
+        work.add(awaited, call)
+        return awaited
+
+
+class _Recorder(Executor):
+    """Submits one call to another executor and keeps its future."""
+
+    submitted: Future[Any]
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self.submitted = self._executor.submit(fn, *args, **kwargs)
+        return self.submitted
+
+
+def _run_and_signal(call: Future[Any], function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    if not call.set_running_or_notify_cancel():
+        return None
+    try:
+        return function(*args)
+    finally:
+        call.set_result(None)
