@@ -1,20 +1,21 @@
 """Commands as operations: ``--exec NAME=COMMAND`` of ``broker serve``; and as handlers of ``broker sub``.
 
 The input goes to the command's stdin as JSON, its stdout is the output. No shell is in between: the command is split
-as a shell would, and run. It has a process group of its own, which is killed when the call ends before it does. Not
-here: the spoke.
+as a shell would, and run. It has a process group of its own, which is killed when the call ends before it does, and
+when this process dies. Not here: the spoke.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import shlex
 import shutil
 import signal
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +38,7 @@ STDERR_TAIL_BYTES: Final = 2_000
 """The end of stderr is where programs say why they failed."""
 READ_BYTES: Final = 65_536
 KILL_SECONDS: Final = 2.0
+STDERR: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,20 +94,21 @@ class Command:
             self._check(await process.wait(), await stderr)
 
     async def run(self, input: Any, variables: Mapping[str, str]) -> None:
-        """For its status alone: it prints where this program does."""
-        async with self._process(input, stdout=None, env={**os.environ, **variables}) as (process, stderr):
+        """Run the command as a job. Its stdout and stderr go to ours. Raises ExecutionFailed unless it exits with 0."""
+        async with self._process(input, pass_through=True, env={**os.environ, **variables}) as (process, stderr):
             self._check(await process.wait(), await stderr)
 
     @asynccontextmanager
     async def _process(
-        self, input: Any, stdout: int | None = PIPE, env: Mapping[str, str] | None = None
+        self, input: Any, *, pass_through: bool = False, env: Mapping[str, str] | None = None
     ) -> AsyncIterator[tuple[Process, asyncio.Task[bytes]]]:
         """The process, which has its input, and the end of its stderr when there is one."""
-        process = await self._start(stdout, env)
+        process = await self._start(None if pass_through else PIPE, env)
         feeding = asyncio.create_task(_feed(process, orjson.dumps(input)))
-        stderr = asyncio.create_task(_tail(process))
+        stderr = asyncio.create_task(_tail(process, pass_through))
         try:
-            yield process, stderr
+            with _killed_with_this_process(process.pid):
+                yield process, stderr
         finally:
             # Also after a good end: what it left running in its group would outlive every call.
             await asyncio.shield(_kill(process, feeding, stderr))
@@ -169,6 +172,24 @@ def _offer(spoke: Spoke, command: Command, kind: Any) -> None:
     spoke.offer(command.operation, handler, kind=kind, description=f"runs {command.program}")
 
 
+@contextlib.contextmanager
+def _killed_with_this_process(group: int) -> Iterator[None]:
+    """Have the kernel kill a process group when the block ends or this process dies, even by SIGKILL.
+
+    Closing one end of a pipe signals the owner of the other end if that has O_ASYNC. Both ends are armed because the
+    kernel may close them in either order. PR_SET_PDEATHSIG would not reach the command's own children."""
+    with contextlib.ExitStack() as stack:
+        ends = os.pipe()
+        for end in ends:
+            stack.callback(os.close, end)
+        for end in ends:
+            with contextlib.suppress(ProcessLookupError):  # the command has ended already
+                fcntl.fcntl(end, fcntl.F_SETOWN, -group)
+                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+        yield
+
+
 async def _kill(process: Process, *helpers: asyncio.Task[Any]) -> None:
     """Ends a process and its group. asyncio says that it ended only when its pipes have, so they are read out."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -192,12 +213,20 @@ async def _feed(process: Process, content: bytes) -> None:
     process.stdin.close()
 
 
-async def _tail(process: Process) -> bytes:
+async def _tail(process: Process, pass_through: bool) -> bytes:
     assert process.stderr is not None
     content = b""
     while chunk := await process.stderr.read(READ_BYTES):
         content = (content + chunk)[-STDERR_TAIL_BYTES:]
+        if pass_through:
+            await asyncio.to_thread(_write_stderr, chunk)  # a slow reader must not block the event loop
     return content
+
+
+def _write_stderr(chunk: bytes) -> None:
+    with contextlib.suppress(OSError):  # a job does not fail because its log has no reader
+        while chunk:
+            chunk = chunk[os.write(STDERR, chunk) :]
 
 
 async def _lines(operation: str, stream: asyncio.StreamReader) -> AsyncIterator[bytes]:

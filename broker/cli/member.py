@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import stat
+import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -34,6 +37,12 @@ async def work(
     check: bool,
 ) -> int:
     """Until ``count`` are handled, the time is up, or a signal. The exit status."""
+    if command is None and _stdout_is_pipe():
+        log.warning(
+            "consumer group %s: each event is acknowledged when it is written to the pipe, even if the reader never "
+            "processes it. Use --exec COMMAND to acknowledge an event only when its command succeeds",
+            events.name,
+        )
     handled = 0
     over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -67,6 +76,10 @@ async def work(
         note(f"name {events.name}: {events.verdict} {events.why}".rstrip())
     whole = events.verdict == "complete" or (events.verdict == "pending" and count is not None and handled >= count)
     return INTERRUPTED if stop.done() else int(check and not whole)
+
+
+def _stdout_is_pipe() -> bool:
+    return stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
 
 
 def _variables(event: Event) -> dict[str, str]:

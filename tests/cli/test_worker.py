@@ -1,0 +1,108 @@
+"""Workers as real processes: jobs that exit, and ``broker sub --name`` with a command or a pipe."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from tests.cli.processes import Running, broker, environment
+from tests.names.test_names import publish, row, stage
+from tests.rig import details, take, until
+
+WORKER = """
+import asyncio, sys
+from broker import Spoke, connect, run
+
+ticket, style = sys.argv[1:]
+app, healthy = Spoke(), set()
+
+async def work(event):
+    if event.detail == "healthy":
+        healthy.add(event.seq)
+        await asyncio.Event().wait()
+    while style == "handler" and len(healthy) < 7:
+        await asyncio.sleep(0.001)
+    raise KeyboardInterrupt if event.detail == "interrupt" else SystemExit(3)
+
+async def loop():
+    async with connect(ticket) as spoke, spoke.subscribe("jobs", name="w", since="start") as events:
+        async for event in events:
+            await work(event)
+
+app.on("jobs", name="w", since="start", at_once=8)(work)
+run(app.run(ticket) if style == "handler" else loop())
+"""
+
+
+async def run_worker(hub, style):
+    command = sys.executable, "-c", WORKER, str(hub.ticket), style
+    ended = await asyncio.to_thread(subprocess.run, command, env=environment(), capture_output=True, timeout=40)
+    await until(lambda: not row(hub)["out"])
+    return ended.returncode
+
+
+@pytest.mark.parametrize("style", ["handler", "loop"])
+async def test_sys_exit_in_a_job_fails_that_job_alone(style):
+    async with stage({"tries": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
+        await publish(admin, ["exit", *["healthy"] * 7])
+        assert await run_worker(hub, style) == 3
+        assert (row(hub)["waiting"], row(hub)["failed"]) == (7, 0)
+        (letter,) = await take(letters, 1)
+        assert (letter.detail, letter.meta["dead"]["why"]) == ("exit", "SystemExit: 3")
+
+
+async def test_a_keyboard_interrupt_counts_no_attempt():
+    async with stage({"tries": 1}) as (hub, admin):
+        await publish(admin, ["interrupt", *["healthy"] * 7])
+        assert await run_worker(hub, "handler") == -signal.SIGINT
+        assert (row(hub)["waiting"], row(hub)["failed"], row(hub)["dead"]) == (8, 0, 0)
+
+
+def member(hub):
+    return "sub", hub.ticket, "jobs", "--name", "w", "--since", "start"
+
+
+def has_ended(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+async def test_a_command_and_its_children_die_with_their_worker(tmp_path):
+    command = "sh -c 'cat >/dev/null; sleep 100 & echo $$ $!; wait'"
+    async with stage() as (hub, admin):
+        await publish(admin, [1])
+        with Running(*member(hub), "--exec", command, errors=tmp_path / "errors") as worker:
+            pids = (await asyncio.to_thread(worker.stdout.readline)).split()
+            shell, child = (psutil.Process(int(pid)) for pid in pids)
+            try:
+                worker.end(signal.SIGKILL)
+                await until(lambda: has_ended(shell) and has_ended(child))
+            finally:
+                if not has_ended(child):
+                    os.kill(child.pid, signal.SIGKILL)
+
+
+async def test_the_stderr_of_a_command_is_passed_through_and_explains_a_dead_letter():
+    command = """sh -c 'n=$(cat); echo "log of $n" >&2; exit $n'"""
+    async with stage({"tries": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
+        await publish(admin, [1, 0])
+        ended = await asyncio.to_thread(broker, *member(hub), "--count", 1, "--exec", command)
+        assert "log of 0\n" in ended.stderr
+        assert "pipe" not in ended.stderr
+        dead = await take(letters, 1)
+        assert details(dead) == [1]
+        assert "log of 1" in dead[0].meta["dead"]["why"]
+
+
+async def test_printing_jobs_into_a_pipe_warns_that_they_are_acknowledged_unread():
+    async with stage() as (hub, admin):
+        await publish(admin, [1])
+        ended = await asyncio.to_thread(broker, *member(hub), "--count", 1)
+        assert ended.returncode == 0
+        assert "--exec" in ended.stderr
