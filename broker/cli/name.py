@@ -107,7 +107,7 @@ def _describe(answer: dict[str, Any]) -> str:
     match answer:
         case {"accepted": accepted}:
             whom = group or "all consumer groups"
-            return f"the loss is accepted for {whom}" if accepted else f"there is no loss to accept for {whom}"
+            return f"the loss is accepted for {whom}" if accepted else "the hub knows of no loss to accept"
         case {"retried": retried}:
             return f"{group} gets {retried} dead letters again"
         case {"waiting": waiting}:

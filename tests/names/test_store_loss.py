@@ -6,16 +6,21 @@ import shutil
 import pytest
 
 from broker import Spoke
+from broker.cli.app import main
 from tests.cli.processes import broker
 from tests.names.test_names import handle, publish, stage
 from tests.rig import FAST, PATIENCE, details, take, until
 
 
-async def command(*arguments, status=0):
-    """Run the command line in a process of its own, and return its output."""
+async def command(*arguments):
+    """Run a client command in a process of its own, since it configures logging, and return its output."""
     ended = await asyncio.to_thread(broker, *arguments)
-    assert ended.returncode == status, ended.stderr
-    return ended.stderr if status else ended.stdout
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+def store_command(*arguments):
+    return main(["store", *map(str, arguments)])
 
 
 async def verdict(spoke, group="w", pattern="jobs"):
@@ -67,7 +72,7 @@ async def test_accepting_a_restore_for_one_group_keeps_its_progress_and_other_gr
         await publish(admin, ["finished"])
         await handle(admin, 1, since="start")
         await publish(admin, ["waiting"])
-        await command("store", data, "--copy", backup)
+        assert store_command(data, "--copy", backup) == 0
         await publish(admin, ["lost"])
     data = tmp_path / "another machine"
     data.mkdir()
@@ -91,7 +96,7 @@ async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acce
             async with stage(data=data) as (hub, admin):
                 assert await events.settle(PATIENCE) == "complete"
                 backup.unlink(missing_ok=True)
-                await command("store", data, "--copy", backup)
+                assert store_command(data, "--copy", backup) == 0
                 await publish(admin, ["after the backup"])
                 (event,) = await take(events, 1)
                 await event.done()
@@ -117,9 +122,9 @@ async def test_a_plain_copy_of_the_data_directory_can_be_marked_as_restored(tmp_
     async with stage(data=data) as (_, admin):
         assert await verdict(admin) == "complete"
         await publish(admin, ["copied"])
-        assert "in use" in await command("store", data, "--restored", status=2)
+        assert store_command(data, "--restored") == 2, "the hub must be stopped first"
     shutil.copytree(data, copy)
-    await command("store", copy, "--restored")
+    assert store_command(copy, "--restored") == 0
     async with stage(data=copy) as (_, admin), admin.subscribe("jobs", since="start") as history:
         assert details(await handle(admin, 1)) == ["copied"]
         assert [await verdict(admin), await history.settle(PATIENCE)] == ["unknown", "unknown"]
