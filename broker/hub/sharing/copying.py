@@ -109,10 +109,12 @@ class Copier(Listener):
             if lacking := [run for run in runs if await self._lacks(run)]:
                 if not (runs := await other.read(topic, lacking[0].place, AT_ONCE)):
                     break
+                now = self._kept.now
+                corrections = await other.corrections(now() + max(now.jump, 0))  # either hub's clock may have jumped
                 for run in self._kept.checked(runs):
                     whole &= bool(run.frames)
                     if run.frames and await self._lacks(run):
-                        self._take(run)
+                        self._take(run._replace(at=now.from_date(run.at + corrections.seconds(run.mark))))
             place, self._last[key] = runs[-1].end, _which(runs[-1])
             self._kept.put(KIND, key, self._last[key])
             if lacking:
