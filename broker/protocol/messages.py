@@ -184,6 +184,7 @@ class Ack(Shape):
     epoch: str
     seq: StrictInt
     window: Annotated[StrictInt | None, LENIENT] = None
+    durable: Annotated[StrictBool | None, LENIENT] = None
 
 
 @dataclass(frozen=True)

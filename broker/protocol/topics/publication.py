@@ -113,6 +113,10 @@ class Publication:
         return max(0, self._acked + 1 - self._first)
 
     @property
+    def retained_bytes(self) -> int:
+        return self._retained_bytes
+
+    @property
     def acked(self) -> int:
         return self._acked
 
@@ -229,13 +233,14 @@ class Publication:
         self._unacked_bytes -= size
         self._retained_bytes += size
         self._pass_given_up()
-        self._trim()
+        self.trim(self._limits.retained_bytes)
         return settled
 
-    def _trim(self) -> None:
+    def trim(self, max_bytes: int) -> None:
+        """Drop the oldest acknowledged events until at most ``max_bytes`` of them are retained."""
         limits = self._limits
         while self._first <= self._acked and (
-            self._acked + 1 - self._first > limits.retained_events or self._retained_bytes > limits.retained_bytes
+            self._acked + 1 - self._first > limits.retained_events or self._retained_bytes > max_bytes
         ):
             self._retained_bytes -= len(self._frames.popleft())
             self._first += 1

@@ -1,0 +1,52 @@
+"""One byte budget for the acknowledged events that a publisher retains over all its topics.
+
+Above the budget, the topics that retain most give up their oldest events, so a flood on one topic does not displace the
+last values of quiet ones. Sequence numbers are never forgotten: a hub still learns how far each sequence goes, and
+subscribers report as lost what nobody can send again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.protocol.topics.publication import Publication
+
+__all__ = ["MAX_RETAINED_BYTES", "MAX_RETAINED_DURABLE_BYTES", "RetentionBudget"]
+
+MAX_RETAINED_BYTES: Final = 64 * 1024 * 1024
+"""For events that the hub holds in memory only, and needs again after a restart."""
+MAX_RETAINED_DURABLE_BYTES: Final = 16 * 1024 * 1024
+"""For events in the hub's persistent store. The newest are needed after a move to another hub or a Redis failover."""
+LOW_WATER: Final = 7 / 8
+"""The part of the budget that is in use after trimming. Trimming visits every topic, so it must be rare."""
+
+
+class RetentionBudget:
+    """Keeps the retained bytes of its publications within ``max_bytes``."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._sizes: dict[Publication, int] = {}
+        self._bytes = 0
+
+    def update(self, publication: Publication) -> None:
+        """Count what a publication retains now, and trim if that exceeds the budget."""
+        size = publication.retained_bytes
+        self._bytes += size - self._sizes.get(publication, 0)
+        self._sizes[publication] = size
+        if self._bytes > self._max_bytes:
+            self._trim()
+
+    def remove(self, publication: Publication) -> None:
+        self._bytes -= self._sizes.pop(publication, 0)
+
+    def _trim(self) -> None:
+        """Give each publication an equal share, smallest first. What one does not use goes to the rest."""
+        publications = sorted(self._sizes, key=self._sizes.__getitem__)
+        left, self._sizes = int(self._max_bytes * LOW_WATER), {}
+        for done, publication in enumerate(publications):
+            publication.trim(left // (len(publications) - done))
+            if size := publication.retained_bytes:
+                self._sizes[publication] = size
+                left -= size
+        self._bytes = sum(self._sizes.values())
