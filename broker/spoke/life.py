@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from broker.clock import Clock
+from broker.owner_loop import OwnerLoop
 from broker.protocol.messages import HubError
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
@@ -68,9 +69,10 @@ class Life:
         chance: Random,
     ) -> None:
         self._name, self._offers, self._listeners = name, offers, listeners
+        self.owner = OwnerLoop("this spoke")
         self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, chance=chance)
         link = self.link
-        self.calls = Calls(link)
+        self.calls = Calls(link, self.owner)
         self.directs = Directs(link, self.calls, offers, name, ended)
         self.shortcuts = Shortcuts(link, self.directs)
         self.answers = Answers(offers, link.send, link.control, clock, ended, resume=self.directs.resuming.resume)
@@ -83,18 +85,19 @@ class Life:
             arriving=lambda: self.swarms.arriving(),
         )
         self.swarms: Swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
-        self.publisher: Publisher = Publisher(link, self.swarms)
+        self.publisher: Publisher = Publisher(link, self.swarms, caller=self.owner.caller)
         self.datagrams = Datagrams(link, self.subscriptions)
         self.repairs = Repairs(link, self.swarms, self.publisher)
         self.members: Members = Members(link, self.swarms, self.repairs)
         self.names = Memberships(link)
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
+        self.attendance = Attendance(link, self.calls, presence)
         self.parts: tuple[Part, ...] = (
             StallWatch(link, self.calls),
             self.names,
             listeners,
-            Attendance(link, self.calls, presence),
+            self.attendance,
             self.subscriptions,
             self.reporter,  # after the subscriptions: the hub ignores reports on other topics
             self.calls,
@@ -116,6 +119,7 @@ class Life:
 
     def begin(self, ticket: Ticket | None) -> None:
         self.link.bind(ticket)
+        self.owner.claim()
         for part in self.parts:
             part.started()
 
@@ -148,6 +152,7 @@ class Life:
             finally:
                 self.closing -= 1
                 self.closed.set()
+                self.owner.release()
 
     # What the link asks and tells (link.Parts).
 

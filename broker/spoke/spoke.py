@@ -5,16 +5,19 @@ This file is what a program holds. The parts that do it are built in life.py.
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from random import Random, SystemRandom
 from typing import Any, Literal, TypeVar, overload
 
 from broker import _gossip_ext as ext
 from broker.clock import Clock, SystemClock
-from broker.errors import Closed
+from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
 from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS
@@ -24,13 +27,13 @@ from broker.protocol.topics.names import check_pattern
 from broker.spoke.calls.answers import Ended, parent
 from broker.spoke.calls.calls import Answer, RollCall
 from broker.spoke.calls.offering import Offering
-from broker.spoke.calls.operations import check_size
+from broker.spoke.calls.operations import Offer, check_size
 from broker.spoke.direct.directs import Neighbour
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.life import Life
 from broker.spoke.link.draining import LEAVE_TIMEOUT
 from broker.spoke.link.network import Network, by_ticket
-from broker.spoke.names.presence import Will
+from broker.spoke.names.presence import Will, is_crash
 from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
@@ -43,6 +46,8 @@ from broker.transport import Stats
 __all__ = ["Spoke", "connect"]
 
 DEFAULT_TIMEOUT = 30.0
+START_POLL = 0.005
+"""Seconds between checks whether a spoke has started, which it may do in any thread."""
 
 T = TypeVar("T")
 
@@ -50,7 +55,10 @@ T = TypeVar("T")
 class Spoke(Offering):
     """One identity with its operations and listeners. Use :meth:`run` to serve, or :func:`connect` for a session.
 
-    With ``presence`` or a ``will`` the hub says on ``hub.presence.NODEID`` whether it is online."""
+    With ``presence`` or a ``will`` the hub says on ``hub.presence.NODEID`` whether it is online.
+
+    A spoke belongs to the event loop that started it. Its async methods can be awaited on any other loop, in any
+    thread: they are handed to the spoke's loop, which must be running."""
 
     def __init__(
         self,
@@ -90,6 +98,7 @@ class Spoke(Offering):
         self._link, self._calls, self._answers, self._directs = life.link, life.calls, life.answers, life.directs
         self._publisher, self._subscriptions, self._datagrams = life.publisher, life.subscriptions, life.datagrams
         self._swarms, self._repairs = life.swarms, life.repairs
+        self._owner = life.owner
 
     # Declaring.
 
@@ -117,11 +126,17 @@ class Spoke(Offering):
             raise ValueError("since, at_once and in_order are for a listener with a name")
 
         def declare(listener: Listener) -> Listener:
+            return self._owner.call(partial(add, listener))
+
+        def add(listener: Listener) -> Listener:
             self._listeners.add(pattern, listener, None if name is None else named)
             self._offers_changed()
             return listener
 
         return declare
+
+    def _add(self, offer: Offer) -> None:
+        self._owner.call(partial(super()._add, offer))
 
     def _check_described(self, size: int) -> None:
         if self._link.up:
@@ -210,6 +225,8 @@ class Spoke(Offering):
         return self._run(ticket, insist)
 
     async def _run(self, ticket: str | Ticket, insist: bool) -> None:
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self._run, ticket, insist))
         life = self._life
         if file := TicketFile.named(ticket):
             await file.wait(None, life.closed)
@@ -226,16 +243,42 @@ class Spoke(Offering):
 
     async def wait_connected(self, timeout: float | None = None) -> None:
         """Raises what stands in the way at the deadline: Refused, Unreachable."""
+        if not self._owner.claimed:
+            timeout = await self._wait_started(timeout)
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self.wait_connected, timeout))
         await self._link.wait_up(timeout)
+
+    async def _wait_started(self, timeout: float | None) -> float | None:
+        """Wait until the spoke has started or is closed, and return what is left of ``timeout``."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + (math.inf if timeout is None else timeout)
+        await asyncio.sleep(0)  # usually it is started by a task that was just created
+        while not (self._owner.claimed or self._life.closed.is_set()):
+            if now() >= deadline:
+                raise Unreachable(
+                    f"the spoke did not start within {timeout} s: it needs start() or run(), and a ticket"
+                )
+            await asyncio.sleep(START_POLL)
+        return timeout and round(max(deadline - now(), 0), 3)
 
     async def drain(self, timeout: float) -> int:
         """Offers nothing any more and finishes what it answers. Returns how many were cancelled at the deadline."""
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self.drain, timeout))
         return await self._life.drain(timeout)
 
     async def close(self, timeout: float = LEAVE_TIMEOUT) -> None:
         """Ends it. The hub gets what was published, for which there are ``timeout`` seconds; the log names what is left
         then. Who cancels this has it end at once."""
-        await self._life.close(timeout)
+        life = self._life
+        if not life.owner.is_foreign():
+            return await life.close(timeout)
+        try:
+            await life.owner.run_anywhere(partial(life.close, timeout), may_wait=True)
+        except Closed:
+            if not life.closed.is_set():  # else another close finished first, and the loop ended with it
+                raise
 
     def _alive(self) -> None:
         if self._life.closed.is_set():
@@ -254,6 +297,8 @@ class Spoke(Offering):
     ) -> Any:
         """The output, as a ``result`` if that is given: a pydantic model, a dataclass, any type that JSON can be.
         Raises CallError with the remote's code, CallTimeout after ``timeout`` seconds, HubAway without a hub."""
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self.call, operation, input, timeout=timeout, result=result))
         way = self._life.shortcuts.way(operation)
         return await self._calls.call(operation, input, timeout=timeout, parent=parent(), way=way, result=result)
 
@@ -263,8 +308,8 @@ class Spoke(Offering):
         """The outputs of a subscription operation. At most ``window`` are under way unread. Without a timeout it lives
         as long as both its ends are connected."""
         self._alive()
-        way = self._directs.way(operation, stream=True)
-        asked = {"timeout": timeout, "window": window, "parent": parent(), "way": way, "result": result}
+        way = partial(self._directs.way, operation, stream=True)
+        asked = {"timeout": timeout, "window": window, "parent": parent(), "find_way": way, "result": result}
         return self._calls.stream(operation, input, **asked)
 
     async def roll_call(
@@ -272,6 +317,8 @@ class Spoke(Offering):
     ) -> RollCall:
         """One answer from each spoke that offers ``operation``, and the names of those that did not answer in time. A
         hub that knows no roll-call is asked plainly: one answer, in the hub's name."""
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self.roll_call, operation, input, timeout=timeout, result=result))
         self._alive()
         if not self._calls.rolls:
             output = await self._calls.call(operation, input, timeout=timeout, parent=parent(), result=result)
@@ -282,12 +329,14 @@ class Spoke(Offering):
         """From now on there is a connection of its own to another spoke (its name or NodeId), as far as the hub and the
         networks let: calls and streams of what it offers take it by themselves, and go by way of the hub when there is
         none. Raises CallError when the hub or that spoke refuses, Unreachable or Refused when they cannot connect."""
+        if self._owner.is_foreign():
+            return await self._owner.run(partial(self.direct, spoke, timeout=timeout))
         self._alive()
         return await self._directs.direct(spoke, timeout)
 
     def part(self, spoke: str) -> None:
         """Ends what :meth:`direct` began."""
-        self._directs.part(spoke)
+        self._owner.call(partial(self._directs.part, spoke))
 
     def neighbours(self) -> list[Neighbour]:
         """Whom it can call directly now."""
@@ -304,13 +353,30 @@ class Spoke(Offering):
         key: str | None = None,
         ttl: float | None = None,
     ) -> Published:
-        """The event's place in this author's sequence. Waits, at most ``timeout`` s, while the buffer is full.
-        ``id`` is for its ``meta``, unless it is a datagram. A named subscription handles events of one ``key`` in
-        order. After ``ttl`` seconds the hub has the event no more.
+        """Queue an event for sending. Call :meth:`flush` to wait for the hub's acknowledgement.
 
-        ``carrier``: ``auto`` goes the way that the hub has chosen for the topic. ``stream`` goes to the hub alone.
-        ``gossip`` asks for a swarm and begins when it is heard (TopicError when the hub will have none). ``datagram``
-        sends it once, without a place (``("", 0)``), and never waits; EventTooLarge names the limit of the path."""
+        Args:
+            topic: Topic name, without wildcards.
+            detail: Payload; must be serialisable as JSON.
+            carrier: Delivery mode. "auto" lets the hub choose, "stream" sends to the hub only, "gossip" joins the
+                topic's swarm first, "datagram" sends once, unacknowledged, and never waits.
+            timeout: Seconds to wait while the send buffer is full; None waits indefinitely.
+            id: Copied to ``meta["id"]``. Ignored for datagrams.
+            key: Ordering key. A consumer group processes events with the same key in order.
+            ttl: Seconds from arrival at the hub until the stored event expires.
+        Returns:
+            The event's epoch and sequence number; ``("", 0)`` for a datagram.
+        Raises:
+            CallTimeout: The send buffer stayed full.
+            EventTooLarge: The event exceeds the frame or datagram limit.
+            TopicError: The topic is invalid, or the hub does not support the gossip or ttl asked for.
+            AccessDenied: The hub refused an earlier event on this topic and, asked again, still refuses the topic.
+            ValueError: An argument is invalid, such as key or ttl with a datagram.
+            Closed: The spoke is closed.
+        """
+        if self._owner.is_foreign():
+            again = partial(self.publish, topic, detail, carrier=carrier, timeout=timeout, id=id, key=key, ttl=ttl)
+            return await self._owner.run_anywhere(again, may_wait=False)
         self._alive()
         check_carrier(carrier)
         more = None if key is None and ttl is None else event_options(key, ttl, carrier)
@@ -323,7 +389,21 @@ class Spoke(Offering):
         )
 
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
-        """Returns when the hub has acknowledged everything published. CallTimeout names what is still open."""
+        """Wait until the hub has acknowledged or refused every event published so far.
+
+        A refusal is raised once, to the task or thread that published the event. If that one has ended, or if the
+        caller has never published, it is raised here. The refused events are not sent again.
+
+        Args:
+            timeout: Seconds to wait; None waits indefinitely.
+        Raises:
+            AccessDenied: The hub refused events.
+            EventTooLarge: Queued events exceed the limit of a hub that the spoke connected to later.
+            CallTimeout: Events are still unacknowledged. The spoke goes on sending them.
+            Closed: The spoke was closed first.
+        """
+        if self._owner.is_foreign():
+            return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
         await self._publisher.flush(timeout)
 
     async def receipts(
@@ -354,6 +434,9 @@ class Spoke(Offering):
             HubAway: There was no connection to the hub when the timeout passed.
             ValueError: The event is a datagram, or ``last`` does not follow it.
         """
+        if self._owner.is_foreign():
+            ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
+            return await self._owner.run(ask)
         self._alive()
         return await fetch_receipts(
             self._calls, self._life.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
@@ -501,7 +584,11 @@ async def connect(
 ) -> AsyncIterator[Spoke]:
     """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
     the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).
-    ``direct`` is short for that of the options: False keeps all calls at the hub."""
+    ``direct`` is short for that of the options: False keeps all calls at the hub.
+
+    If the hub refused an event and the program has not been told, a normal exit from the block raises AccessDenied or
+    EventTooLarge, as :meth:`Spoke.flush` would. If the block ends with an ``Exception`` or a failing exit status, the
+    hub publishes the ``will``; after cancellation, Ctrl-C or SIGTERM it does not."""
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
     spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)
@@ -512,5 +599,9 @@ async def connect(
         spoke.start(ticket)
         await spoke.wait_connected(timeout and max(timeout - (time.monotonic() - begun), 0.1))
         yield spoke
+    except BaseException as error:
+        spoke._life.attendance.crashed = is_crash(error)
+        raise
     finally:
         await spoke.close(leave_timeout)
+    spoke._publisher.raise_unreported()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,6 +29,7 @@ from broker.errors import (
     call_error,
 )
 from broker.loop import push
+from broker.owner_loop import OwnerLoop
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import fit
@@ -116,7 +117,8 @@ class _Stream:
 class Calls(Part):
     """All calls in flight of one spoke."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, owner: OwnerLoop) -> None:
+        self._owner = owner
         self._link, self._send, self._control, self._clock = link, link.send, link.control, link.clock
         self.controls = {
             type: partial(self.receive, type) for type in ("call.responded", "call.completed", "call.error")
@@ -178,9 +180,19 @@ class Calls(Part):
         timeout: float | None,
         window: int,
         parent: Running | None,
-        way: Way | None = None,
+        find_way: Callable[[], Way | None],
         result: Any = None,
-    ) -> AsyncIterator[Any]:
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the outputs of a stream. Only its first read shows on which event loop it is used."""
+        if self._owner.is_foreign():
+            same = self.stream(
+                operation, input, timeout=timeout, window=window, parent=parent, find_way=find_way, result=result
+            )
+            async with aclosing(self._owner.iterate(same)) as outputs:
+                async for output in outputs:
+                    yield output
+            return
+        way = find_way()
         async with aclosing(self._items(operation, input, timeout, window, parent, everyone=False, way=way)) as items:
             async for item in items:
                 if isinstance(item, caller.Item):

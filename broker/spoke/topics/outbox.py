@@ -13,19 +13,23 @@ from typing import Final
 from broker.clock import Timer
 from broker.protocol.gossip.holding import Holding
 from broker.protocol.topics.publication import Publication
+from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget
+from broker.spoke.topics.refusals import Origins, Refusal
 
 __all__ = ["MAX_TOPICS", "Outbox", "Outboxes"]
 
 MAX_TOPICS: Final = 10_000
 """Topics of one spoke at a time; each keeps its newest events for a hub that lost its memory."""
+MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
+"""Unacknowledged events of all topics together. One topic fills a 32nd of it, so a few slow ones block no others."""
 
 
 class Outbox:
     """State that the publisher changes; what it can tell by itself are its methods."""
 
-    __slots__ = ("acked_at", "barred_until", "by_swarm", "gossiped", "held_from", "holding", "live", "next",
-                 "publication", "refused", "stream_only", "streamed", "timer", "unsent", "waiters",
-                 "window")  # fmt: skip
+    __slots__ = ("acked_at", "asking", "barred_until", "by_swarm", "counted_bytes", "gossiped", "held_from", "holding",
+                 "live", "next", "origins", "publication", "refusal", "refused", "stream_only", "streamed", "timer",
+                 "unsent", "waiters", "window")  # fmt: skip
 
     def __init__(self, publication: Publication) -> None:
         self.publication = publication
@@ -52,6 +56,14 @@ class Outbox:
         """What is numbered from here on waits for the swarm, until the hub has all that went by stream."""
         self.waiters: deque[asyncio.Future[None]] = deque()
         self.refused: str | None = None
+        """The hub's reason, while it refuses this topic."""
+        self.refusal: Refusal | None = None
+        """The refusal of the unacknowledged events, as long as nobody has been told of it."""
+        self.asking = False
+        """Whether the hub has yet to answer if it still refuses this topic."""
+        self.origins = Origins()
+        self.counted_bytes = 0
+        """This topic's part of `Outboxes.unacked_bytes`."""
 
     def takes(self) -> bool:
         """Whether another event need not wait; if the hub does not take it, it need not either."""
@@ -82,15 +94,37 @@ class Outboxes(dict[str, Outbox]):
         self._idle: OrderedDict[str, None] = OrderedDict()
         """Those that may be forgotten, oldest first: the others, and what the hub does not take."""
         self.waiters: deque[asyncio.Future[None]] = deque()
-        """Who has another topic."""
+        """Callers that wait for room for another topic, or for `full` to end."""
+        self.unacked_bytes = 0
+        self._retained = RetentionBudget(MAX_RETAINED_BYTES)
+        self._retained_durable = RetentionBudget(MAX_RETAINED_DURABLE_BYTES)
         self._flushes: dict[asyncio.Future[None], dict[Outbox, int]] = {}
         """Who waits for acknowledgements, and up to which number of each topic still."""
+
+    @property
+    def full(self) -> bool:
+        return self.unacked_bytes >= MAX_UNACKED_BYTES
+
+    @property
+    def half_full(self) -> bool:
+        return self.unacked_bytes >= MAX_UNACKED_BYTES // 2
+
+    @property
+    def flushing(self) -> bool:
+        return bool(self._flushes)
+
+    def retain(self, box: Outbox, *, durable: bool) -> None:
+        """Count a topic's acknowledged events against the budget for their kind."""
+        (self._retained if durable else self._retained_durable).remove(box.publication)
+        (self._retained_durable if durable else self._retained).update(box.publication)
 
     def look(self, box: Outbox) -> None:
         """It has its first open event, something of it was acknowledged, or the hub has another mind about it."""
         publication = box.publication
         if self.get(publication.topic) is not box:
             return  # forgotten
+        self._count(box, publication.unacked_bytes)
+        box.origins.forget(publication.acked, publication.next_seq)
         if publication.unacked:
             self.open[box] = None
         else:
@@ -109,9 +143,23 @@ class Outboxes(dict[str, Outbox]):
     def make_room(self) -> bool:
         """For another topic: the one that has had nothing open for longest is forgotten. False: all have."""
         while len(self) >= MAX_TOPICS and self._idle:
-            topic, _ = self._idle.popitem(last=False)
-            self.open.pop(self.pop(topic), None)
+            self.forget(next(iter(self._idle)))
         return len(self) < MAX_TOPICS
+
+    def forget(self, topic: str) -> None:
+        """Drop a topic with all its events."""
+        box = self.pop(topic)
+        self.open.pop(box, None)
+        self._idle.pop(topic, None)
+        self._count(box, 0)
+        self._retained.remove(box.publication)
+        self._retained_durable.remove(box.publication)
+
+    def _count(self, box: Outbox, size: int) -> None:
+        self.unacked_bytes += size - box.counted_bytes
+        if size < box.counted_bytes and not self.full:
+            wake(self.waiters)
+        box.counted_bytes = size
 
     async def settled(self, timeout: float | None) -> bool:
         """Returns when everything is acknowledged that is published by now and that the hub takes. False: that will

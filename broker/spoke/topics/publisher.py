@@ -8,19 +8,24 @@ A topic that this spoke hears a swarm of goes there and not to the hub, which he
 overtakes: to the swarm only when the hub has acknowledged what went to it, and back by sending it again all that it has
 not acknowledged. While the hub is away the swarm goes on alone. Not here: how frames get to the hub (link.py) and into
 a swarm (swarms.py).
+
+Events that the hub refuses are either sent again or reported (refusals.py), never both. Until a caller is told, a new
+connection tries them again. Once one is told they are dropped, and the topic continues in a new epoch.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, TopicError
+from broker.owner_loop import Caller
 from broker.protocol.messages import Ack
 from broker.protocol.topics.names import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
@@ -28,6 +33,7 @@ from broker.protocol.wire import LASTING
 from broker.spoke.link.link import Link
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.outbox import Outbox, Outboxes, wake
+from broker.spoke.topics.refusals import Refusal, Refusals, Share, error_for
 
 __all__ = ["Carrier", "Published", "Publisher", "check_carrier"]
 
@@ -42,6 +48,8 @@ BARRED = 30.0
 """Seconds for which the events then go to the hub alone: the swarm's members may have a reason not to take them."""
 NAMED = 5
 """Topics that a warning names; of the others it says how many they are."""
+RECHECK_TIMEOUT = 5.0
+"""Seconds for the hub to answer whether it still refuses a topic. Without an answer the refusal stands."""
 REFUSALS = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
 CARRIERS = ("auto", "stream", "gossip", "datagram")
 
@@ -76,10 +84,17 @@ class Published(NamedTuple):
 
 
 class Publisher(Part):
-    """All publications of one spoke, each made by ``publication``."""
+    """All publications of one spoke, each made by ``publication``. ``caller`` returns the origin of a call."""
 
-    def __init__(self, link: Link, swarms: Carrier, *, publication: Callable[..., Publication] = Publication) -> None:
-        self._link, self._swarms, self._publication = link, swarms, publication
+    def __init__(
+        self,
+        link: Link,
+        swarms: Carrier,
+        *,
+        publication: Callable[..., Publication] = Publication,
+        caller: Callable[[], Caller] = lambda: None,
+    ) -> None:
+        self._link, self._swarms, self._publication, self._caller = link, swarms, publication, caller
         self._send, self._clock = link.send_topics, link.clock
         self.controls = {"topic.ack": self.on_ack}
         self._limits = PublicationLimits(max_event_bytes=link.max_frame_bytes)
@@ -92,8 +107,7 @@ class Publisher(Part):
         self._pump_due = False
         self._sending: dict[str, Outbox] = {}
         """Publications that have something to send."""
-        self._too_large: EventTooLarge | None = None
-        """For the next flush: events were given up."""
+        self._refusals = Refusals()
         self._leaving = self._closed = False
         """Takes no more events; sends none either."""
         self.published = self.given_up = self.gone = 0
@@ -111,23 +125,34 @@ class Publisher(Part):
         """Waits while the topic's buffer is full (the hub is away, or holds publishers back). ``more``: its meta."""
         if more and "ttl" in more and not self._lasting:
             raise TopicError(f"{topic}: this hub knows no ttl; it takes a newer one", code="NOT_KEPT")
+        boxes = self._boxes
         while True:
-            box = self._boxes.get(topic) or await self._open(topic, timeout)
+            box = boxes.get(topic) or await self._open(topic, timeout)
             if self._leaving:
                 raise Closed("the spoke was closed")
             if box.refused is not None:
-                raise AccessDenied(f"{topic}: {box.refused}")
+                await self._recheck(box, timeout)
+                continue
             if box.stream_only is not stream_only:
                 box.stream_only = stream_only
                 self.look(topic)
-            if not box.publication.full:
+            if box.publication.full:
+                await self._wait(box.waiters, box.takes, f"event on {topic}", timeout)
+            elif boxes.full and box.publication.given is None:  # without a hub, a swarm's topic makes its own room
+                await self._wait(boxes.waiters, lambda: not boxes.full, f"event on {topic}", timeout)
+            else:
                 break
-            await self._wait(box.waiters, box.takes, f"event on {topic}", timeout)
         publication = box.publication
         seq = publication.next_seq
         frame = publication.publish(detail, int(self._clock.time() * 1000), id, more=more)
-        if box not in self._boxes.open:
-            self._boxes.look(box)
+        caller, origins = self._caller(), box.origins
+        if not origins or origins[-1][1] is not caller:
+            origins.append((seq, caller))
+            self._refusals.on_publish(caller)
+        box.counted_bytes += len(frame)
+        boxes.unacked_bytes += len(frame)
+        if box not in boxes.open:
+            boxes.look(box)
         if not box.by_swarm:
             box.unsent.append(frame)
         self.published += 1
@@ -135,22 +160,24 @@ class Publisher(Part):
         return Published(publication.epoch, seq)
 
     async def flush(self, timeout: float | None) -> None:
-        """Returns when the hub has acknowledged everything published so far. EventTooLarge when some of it was larger
-        than a hub takes that this spoke came to later; all the rest is acknowledged then."""
-        self._raise_refused()
-        try:
+        """Wait until the hub has acknowledged or refused everything published so far. See `Spoke.flush`."""
+        settled: bool | None = None
+        with self._refusals.flushing() as reported_meanwhile, suppress(TimeoutError):
             settled = await self._boxes.settled(timeout)
-        except TimeoutError:
+        if refused := self._take_refusals() + reported_meanwhile:
+            raise error_for(refused)
+        if settled is None:
             raise self._late(
                 f"the hub has not acknowledged {self.unacknowledged} events within {timeout} s; "
                 "they are kept and go on being sent while this spoke runs"
-            ) from None
-        self._raise_refused()
+            )
         if not settled:
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
-        if self._too_large is not None:
-            error, self._too_large = self._too_large, None
-            raise error
+
+    def raise_unreported(self) -> None:
+        """Raise for the refusals that the program has not been told of."""
+        if refused := self._refusals.unreported():
+            raise error_for(refused)
 
     async def finish(self) -> None:
         """Takes no more events, and returns when the hub has acknowledged those that it took."""
@@ -163,15 +190,9 @@ class Publisher(Part):
             message += f"\nthe hub's store fails: {self._store_fails.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
-    def _raise_refused(self) -> None:
-        for box in self._boxes.open:
-            if box.refused is not None:
-                count, topic = box.publication.unacked, box.publication.topic
-                raise AccessDenied(f"{count} events of {topic} were not taken: {box.refused}")
-
     @property
     def unacknowledged(self) -> int:
-        return sum(box.publication.unacked for box in self._boxes.open)
+        return sum(box.publication.unacked for box in self._boxes.open if box.refused is None)
 
     # What the link tells it.
 
@@ -182,26 +203,30 @@ class Publisher(Part):
         self._connected, self.acknowledges = True, acknowledges
         self._lasting, self._store_fails = LASTING in hub.said.capabilities, None
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
+        if self._boxes.flushing:  # it has stopped waiting for the refused events, and will report them
+            for box in [box for box in self._boxes.open if box.refused is not None]:
+                self._drop_refused(box)
         for box in self._boxes.values():
             self._limit(box, max_frame_bytes)
             box.live = not acknowledges
-            if box.refused is not None:
-                box.refused = None  # the hub, or its mind, may be another
-                self._boxes.look(box)
+            self._lift_refusal(box)  # the hub, or its rules, may be different
             box.by_swarm, box.held_from, box.publication.given = False, None, None
             if acknowledges:
                 box.unsent.clear()
-                publication = box.publication
-                head = {**publication.head(), "acked": publication.acked}
-                self._link.control("topic.head", head | ({"gossip": box.gossiped} if box.gossiped else {}))
+                self._send_head(box)
             else:
                 self._schedule(box)
+
+    def _send_head(self, box: Outbox) -> None:
+        head = {**box.publication.head(), "acked": box.publication.acked}
+        self._link.control("topic.head", head | ({"gossip": box.gossiped} if box.gossiped else {}))
 
     def hub_down(self) -> None:
         self._connected = False
         self._sending.clear()
         for topic, box in self._boxes.items():
             box.live, box.window = False, None
+            self._end_recheck(box)
             self.look(topic)
 
     def on_ack(self, detail: Any) -> None:
@@ -209,7 +234,8 @@ class Publisher(Part):
         box, seq, window = self._boxes.get(said.topic), said.seq, said.window and max(0, said.window)
         if box is None or said.epoch != box.publication.epoch:
             return
-        if not box.live:
+        if not box.live and box.refusal is None:
+            self._lift_refusal(box)
             self._resume(box, seq)
         box.window = window
         if box.by_swarm:
@@ -218,6 +244,9 @@ class Publisher(Part):
             box.acked_at = self._clock.monotonic()
             if self._store_fails is not None and self._store_fails.about == said.topic:
                 self._store_fails = None
+        self._boxes.retain(box, durable=bool(said.durable))
+        if box.refusal is not None:  # these events were accepted before the refusal
+            self._record_refusal(box)
         self._room_made(box)
         if box.by_swarm or box.held_from is not None:
             self._schedule(box)
@@ -297,16 +326,20 @@ class Publisher(Part):
         return box.publication if box is not None and box.publication.epoch == epoch else None
 
     def complained(self, complaint: Complaint) -> None:
-        """The hub takes no events on this topic. They are not kept: that would fill the buffer and wait for ever."""
+        """Handle the hub's refusal of a topic. It names no event, so all unacknowledged ones count as refused."""
         code, message, topic, action = complaint
         if code == "STORE_FAILS":
             self._store_fails = complaint
         if code in REFUSALS and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
-            box.refused = f"{code}: {message}"
+            first, box.refused, box.asking = box.refused is None, f"{code}: {message}", False
             box.unsent.clear()
             self._sending.pop(topic, None)
             wake(box.waiters)
             self._boxes.look(box)
+            if first:
+                self._record_refusal(box)
+            if self._boxes.half_full:  # refused events must not fill the buffer that all topics share
+                self._drop_refused(box)
 
     def close(self) -> None:
         """What waits for more to go with it goes; whoever waits is told; nothing is sent any more, and the log has what
@@ -320,7 +353,9 @@ class Publisher(Part):
         self._pump()
         self._leaving = self._closed = True
         self._boxes.release()
-        if left := [box.publication for box in self._boxes.open]:
+        if refused := self._refusals.unreported():
+            log.warning("this spoke ends, and no flush has reported these refused events: %s", error_for(refused))
+        if left := [box.publication for box in self._boxes.open if box.refused is None]:
             named = [f"{one.topic} {one.acked + 1} to {one.next_seq - 1}" for one in left[:NAMED]]
             others = [f"{len(left) - NAMED} more topics"] if len(left) > NAMED else []
             log.warning(
@@ -332,6 +367,72 @@ class Publisher(Part):
         """The path has room again."""
         self._pump()
 
+    # Refusals.
+
+    def _record_refusal(self, box: Outbox) -> None:
+        """Record a refused topic's unacknowledged events, replacing an earlier record of them."""
+        self._withdraw_refusal(box)
+        publication = box.publication
+        if box.refused is not None and publication.unacked:
+            callers = box.origins.callers(publication.acked + 1, publication.next_seq - 1)
+            box.refusal = Refusal(publication.topic, box.refused, callers)
+            self._refusals.add(box.refusal)
+
+    def _withdraw_refusal(self, box: Outbox) -> None:
+        if box.refusal is not None:
+            self._refusals.withdraw(box.refusal)
+            box.refusal = None
+
+    def _lift_refusal(self, box: Outbox) -> None:
+        if box.refused is not None:
+            box.refused = None
+            self._withdraw_refusal(box)
+            self._end_recheck(box)
+            self._boxes.look(box)
+
+    def _drop_refused(self, box: Outbox) -> Outbox:
+        """Drop a topic's refused events, if it has any, and return its outbox.
+
+        That begins a new epoch, so subscribers see no gap for events that the hub never accepted.
+        """
+        if not box.publication.unacked:
+            return box
+        topic = box.publication.topic
+        box.live, box.by_swarm, box.held_from = False, False, None  # a timer may still refer to it
+        self._sending.pop(topic, None)
+        self._boxes.forget(topic)
+        new = self._new_box(topic)
+        new.refused = box.refused
+        self._boxes.look(new)
+        return new
+
+    def _take_refusals(self, topic: str | None = None) -> list[Share]:
+        """Return the refusals to report to the current caller, and drop their events."""
+        shares = self._refusals.take(self._caller(), topic)
+        for refusal, _ in shares:
+            if (box := self._boxes.get(refusal.topic)) is not None and box.refusal is refusal:
+                self._drop_refused(box)
+        return shares
+
+    async def _recheck(self, box: Outbox, timeout: float | None) -> None:
+        """Ask the hub whether it still refuses a topic, and raise AccessDenied unless it has stopped."""
+        box = self._drop_refused(box)
+        if self._connected and self.acknowledges and not box.asking:
+            box.asking, box.live = True, False
+            self._send_head(box)
+        with suppress(CallTimeout):
+            wait = RECHECK_TIMEOUT if timeout is None else min(timeout, RECHECK_TIMEOUT)
+            await self._wait(box.waiters, lambda: not box.asking, "event", wait)
+        if box.refused is not None:
+            topic = box.publication.topic
+            earlier = self._take_refusals(topic)
+            raise AccessDenied(f"{topic}: {box.refused}" + (f"\nearlier, {error_for(earlier)}" if earlier else ""))
+
+    def _end_recheck(self, box: Outbox) -> None:
+        if box.asking:
+            box.asking = False
+            wake(box.waiters)
+
     # Inside.
 
     async def _open(self, topic: str, timeout: float | None) -> Outbox:
@@ -339,10 +440,14 @@ class Publisher(Part):
         await self._wait(self._boxes.waiters, self._boxes.make_room, f"topic, {topic},", timeout)
         if (other := self._boxes.get(topic)) is not None:
             return other  # somebody else waited too
-        box = Outbox(self._publication(topic, self._link.node_id, self._link.chance.randbytes(8).hex(), self._limits))
+        box = self._new_box(topic)
         box.live = self._connected
-        self._boxes[topic] = box
         self.look(topic)
+        return box
+
+    def _new_box(self, topic: str) -> Outbox:
+        epoch = self._link.chance.randbytes(8).hex()
+        box = self._boxes[topic] = Outbox(self._publication(topic, self._link.node_id, epoch, self._limits))
         return box
 
     def _limit(self, box: Outbox, most: int) -> None:
@@ -355,14 +460,18 @@ class Publisher(Part):
         self.given_up += len(gone)
         (seq, size), others = gone[0], len(gone) - 1
         also = f" (and {others} more)" if others else ""
-        self._too_large = EventTooLarge(
+        error = EventTooLarge(
             f"{box.publication.topic}: event {seq}{also} of {size} bytes was published before this hub was there, "
             f"which takes {most}; it is given up and subscribers see it lost. "
             "Raise limits.max_frame_bytes there, or send a reference to the data.",
             size=size,
             limit=most,
         )
-        log.warning("%s", self._too_large)
+        log.warning("%s", error)
+        callers = Counter[Caller]()
+        for seq, _ in gone:
+            callers.update(box.origins.callers(seq, seq))
+        self._refusals.add(Refusal(box.publication.topic, error, callers))
         self._room_made(box)
 
     async def _wait(
@@ -473,5 +582,6 @@ class Publisher(Part):
                 unsent.popleft()
             if not self.acknowledges:
                 box.publication.ack(box.publication.next_seq - 1 - len(unsent))
+                self._boxes.retain(box, durable=False)
                 self._room_made(box)
         return True

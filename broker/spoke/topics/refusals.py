@@ -1,0 +1,167 @@
+"""Remembers who published each unacknowledged event, and reports a refusal to that caller, once.
+
+An event belongs to the task that published it. When that task has ended, an event from another event loop belongs to
+its thread, since a thread may use one ``asyncio.run`` to publish and another to flush. When no owner is left, the next
+caller is told.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+from weakref import WeakSet
+
+from broker.errors import AccessDenied, BrokerError, EventTooLarge
+from broker.owner_loop import Caller, ForeignCaller
+from broker.protocol.topics.publication import UNACKED_EVENTS
+
+__all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for"]
+
+MAX_REFUSALS: Final = 1_024
+"""Refusals that wait to be reported. Of older ones only the number of events is remembered."""
+MAX_LISTED: Final = 5
+"""Refusals that one error describes; the rest are counted."""
+OTHER_TOPICS: Final = "other topics"
+
+
+class Origins(deque[tuple[int, Caller]]):
+    """The callers of one topic's unacknowledged events: the first sequence number of each run by one caller."""
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=UNACKED_EVENTS)
+
+    def forget(self, acked: int, next_seq: int) -> None:
+        """Drop the runs that are wholly acknowledged."""
+        if acked + 1 >= next_seq:
+            self.clear()
+        while len(self) > 1 and self[1][0] <= acked + 1:
+            self.popleft()
+
+    def callers(self, first: int, last: int) -> Counter[Caller]:
+        """Count the events from ``first`` to ``last`` by caller."""
+        counts = Counter[Caller]()
+        runs: list[tuple[int, Caller]] = [(0, None), *self, (last + 1, None)]
+        for (start, caller), (end, _) in pairwise(runs):
+            if (count := min(end, last + 1) - max(start, first)) > 0:
+                counts[caller] += count
+        return counts
+
+
+@dataclass(eq=False, slots=True)
+class Refusal:
+    """Events of one topic that the hub did not accept."""
+
+    topic: str
+    reason: str | EventTooLarge
+    """The hub's message, or the error for events above its size limit."""
+    untold: Counter[Caller]
+    """Events by caller, for the callers that have not been told."""
+    reported: bool = False
+    """Whether the program has been told of all of them, if not through each caller."""
+
+
+Share = tuple[Refusal, int]
+"""A refusal, and the number of its events that one report covers."""
+
+
+class Refusals:
+    """The refusals of one spoke that a caller has yet to hear of."""
+
+    def __init__(self) -> None:
+        self._pending: dict[Refusal, None] = {}
+        self._overflow = Refusal(OTHER_TOPICS, "the log has the hub's reasons", Counter())
+        self._publishers: WeakSet[object] = WeakSet()
+        """The tasks and threads that have published."""
+        self._flushes: dict[object, list[Share]] = {}
+        """For each flush in progress, the events without an owner that were reported elsewhere meanwhile."""
+
+    def on_publish(self, caller: Caller) -> None:
+        if isinstance(caller, ForeignCaller):
+            self._publishers.add(caller.thread)
+        elif caller is not None:
+            self._publishers.add(caller)
+
+    def add(self, refusal: Refusal) -> None:
+        self._pending[refusal] = None
+        while len(self._pending) > MAX_REFUSALS:
+            oldest = next(one for one in self._pending if one is not self._overflow)
+            del self._pending[oldest]
+            self._overflow.untold[None] += oldest.untold.total()
+            self._overflow.reported = False
+            self._pending[self._overflow] = None
+
+    def withdraw(self, refusal: Refusal) -> None:
+        """Forget a refusal whose events are sent again."""
+        self._pending.pop(refusal, None)
+
+    @contextmanager
+    def flushing(self) -> Iterator[list[Share]]:
+        """Collect what others are told during a flush of events without an owner, which may be the flusher's own."""
+        key = object()
+        try:
+            yield self._flushes.setdefault(key, [])
+        finally:
+            del self._flushes[key]
+
+    def take(self, caller: Caller, topic: str | None = None) -> list[Share]:
+        """Return what ``caller`` is to be told now, of one topic or of all, and count it as told.
+
+        A caller that has never published can only be asking about the events of others. It is told of all that were
+        not reported yet, and their owners are still told as well.
+        """
+        if not self._pending:
+            return []
+        publisher = caller.thread if isinstance(caller, ForeignCaller) else caller
+        for_others = topic is None and publisher not in self._publishers
+        shares: list[Share] = []
+        for refusal in [one for one in self._pending if topic in (None, one.topic)]:
+            untold = refusal.untold
+            own = sum(untold.pop(one) for one in list(untold) if _belongs_to(one, caller))
+            unowned = sum(untold.pop(one) for one in list(untold) if not _has_owner(one))
+            others = untold.total() if for_others else 0
+            if count := own + (0 if refusal.reported else unowned + others):
+                shares.append((refusal, count))
+            if unowned and not refusal.reported:
+                for flush in self._flushes.values():
+                    flush.append((refusal, unowned))
+            refusal.reported |= for_others
+            if not untold:
+                del self._pending[refusal]
+        return shares
+
+    def unreported(self) -> list[Share]:
+        """Return the refusals that the program has not been told of."""
+        return [(one, one.untold.total()) for one in self._pending if not one.reported]
+
+
+def error_for(shares: list[Share]) -> BrokerError:
+    """Return one error that describes all of ``shares``. The first one decides its class."""
+    lines = [
+        f"{count} events of {one.topic} were not taken: {one.reason}"
+        if isinstance(one.reason, str)
+        else str(one.reason)
+        for one, count in shares[:MAX_LISTED]
+    ]
+    if rest := shares[MAX_LISTED:]:
+        lines.append(f"{sum(count for _, count in rest)} more events were not taken")
+    if isinstance(first := shares[0][0].reason, EventTooLarge):
+        return EventTooLarge("\n".join(lines), size=first.size, limit=first.limit)
+    return AccessDenied("\n".join(lines))
+
+
+def _belongs_to(origin: Caller, caller: Caller) -> bool:
+    if isinstance(origin, ForeignCaller) and isinstance(caller, ForeignCaller):
+        return origin.task is caller.task or (origin.thread is caller.thread and not _has_owner(origin.task))
+    return origin is not None and origin is caller
+
+
+def _has_owner(origin: Caller) -> bool:
+    if isinstance(origin, ForeignCaller):
+        return origin.thread.is_alive()
+    return origin is not None and not origin.done()
