@@ -29,6 +29,7 @@ from broker.protocol.names.dealing import Rules, Seat
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, describe_skipped, work_frames
 from broker.protocol.names.name import KIND, Name, restore
 from broker.protocol.names.progress import Stored, Wanted
+from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.keeping import keeps_some
 from broker.protocol.topics.names import matches
 from broker.protocol.wire import DEAD
@@ -102,6 +103,7 @@ class Names(Part, Listener):
     ) -> None:
         self.kept, self._covered, self._given_up = topics.kept, topics.covered, topics.given_up
         self._author, self._agenda, self._clock, self._chance = author, agenda, clock, chance
+        self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
         self._store, self._commit, self._writing = "", 0, 0
@@ -136,7 +138,7 @@ class Names(Part, Listener):
             self.catch_up(name)
             if not self._store or last < _commit_at(self.kept.loss):
                 name.from_backup(self._chance.getrandbits(40))
-            name.dealer.expect(members, now)
+            name.dealer.expect(members, now, self._reconnects_until)
         if self._all:
             self._name_store()
         self._given_up.clear()
@@ -459,10 +461,12 @@ class Names(Part, Listener):
         name = member.of.name
         progress, accepted, unknown = name.progress, self._accepted_for(name), self._is_unknown(name)
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
+        if not_copied := self._missing.lacks(name.patterns, "not_copied"):
+            reasons.append("events at another hub are not copied from Redis to the hub that dispatches this group")
         why = "; ".join([*reasons, UNACCEPTED_LOSS] if unknown else reasons)
         said = Standing(
             member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why,
-            commit=member.commit, unsure=unknown or member.lost_commit > _commit_at(accepted),
+            commit=member.commit, unsure=unknown or not_copied or member.lost_commit > _commit_at(accepted),
             accepted=accepted or None, skipped=member.skipped or None,
         )  # fmt: skip
         member.owed, member.idle = not member.peer.send([said.frame()]), not said.waiting

@@ -94,8 +94,13 @@ class Copier(Listener):
         for name in await self._server.ask(("ZRANGE", other.key("changed"), b"(" + since, "+inf", "BYSCORE")):
             topic, channels = name.decode(), self._topics.channels
             room = topic in channels or len(channels) < self._most_topics  # or each would push out the next
-            if room and self._kept.keep_of(topic) and not topic.startswith(PRESENCE):  # which is each hub's own
+            if topic.startswith(PRESENCE):  # which is each hub's own
+                continue
+            if room and self._kept.keep_of(topic):
                 await self._topic(other, topic)
+                self._topics.missing.discard(other.hub, topic)
+            elif topic not in self._swarms.by_topic:
+                self._topics.missing.add(other.hub, [topic], "not_copied")
         self._commits[other.hub] = life, commit
 
     async def _topic(self, other: History, topic: str) -> None:
