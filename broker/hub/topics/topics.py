@@ -283,7 +283,7 @@ class Topics(Part, Listener):
 
     def make_room(self, spare: Callable[[str], bool] | None = None) -> bool:
         """For one more topic. With ``spare`` only by one of which that says so; False if there is none."""
-        if len(self.channels) < self._config.most_topics:
+        if len(self.channels) < self.kept.limits.most_topics:
             return True
         self._metrics.limited("topics")
         victim = self._idlest() if spare is None else self.channels.get(next(filter(spare, self.channels), ""))
@@ -450,7 +450,7 @@ class Topics(Part, Listener):
                     self._fan_out.mind(channel)
                     self.readers.feed_all(channel)
                 if channel.kept:
-                    self.kept.grew(channel.kept)
+                    self.kept.grew(channel.kept, fanned_out=bool(len(channel.group) or channel.by_gossip))
                 else:
                     self._fan_out.acknowledge(channel)
                 self._fan_out.account(channel)
