@@ -68,7 +68,7 @@ async def test_events_that_neither_hub_nor_publisher_has_are_reported_as_lost(mo
                 if budget:
                     assert await events.settle(PATIENCE) == "lost([2, 17])"
                 else:  # no later event shows the hub that these will not come; the subscriber gives up after 31 s
-                    await until(lambda: events.verdicts)
+                    await until(lambda: any(one.missing for one in events.verdicts))
                     assert (events.verdict, events.verdicts[0].missing) == ("pending", ((2, 20),))
 
 
