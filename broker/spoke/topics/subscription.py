@@ -80,6 +80,9 @@ GAPS = {
     "life": "the hub was killed, or is another one than before: an author that spoke only then cannot be ruled out",
     "forgot": "the hub has forgotten some of what came: it was restarted, or had too many authors or topics",
     "refused": "the hub has refused a pattern",
+    "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
+    "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
+    "not_copied": "events at another hub do not reach this hub: it does not copy a subscribed topic from Redis",
     "old": "this hub does not say where sequences begin",
 }
 """Why nobody can say whether something was missed, by the hub's word for it."""

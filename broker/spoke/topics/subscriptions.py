@@ -372,7 +372,8 @@ class Subscriptions(Part):
         if tag and asker is None:
             return  # it has ended meanwhile
         if said.gap:
-            for subscription in self._all if asker is None else [asker]:
+            affected = self._all if said.topics is None else [one for of in said.topics for one in self._matching(of)]
+            for subscription in affected if asker is None else [asker]:
                 subscription.doubts(said.gap)
         for row in rows:
             topic, beginning = row[0], Beginning(*row[1:])
