@@ -76,8 +76,15 @@ def sub(
         Literal["block", "drop_oldest", "disconnect"], typer.Option("--policy", help="When this reader is too slow.")
     ] = "block",
     patience: Annotated[
-        float, typer.Option("--patience", metavar="S", min=0.0, help="How long it may hold up publishers (block).")
-    ] = 2.0,
+        float | None,
+        typer.Option(
+            "--patience",
+            metavar="S",
+            min=0.0,
+            help="Seconds for which this reader may delay publishers (block). \\[default: the hub's topics.patience]",
+            show_default=False,
+        ),
+    ] = None,
     check: Annotated[bool, typer.Option("--check", help="Ends with a verdict of each author: what was lost.")] = False,
     name: Annotated[
         str | None,
