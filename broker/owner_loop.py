@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from broker.errors import CallTimeout, Closed
 
@@ -57,10 +57,11 @@ class OwnerLoop:
         """The task that runs a call in place of an owner that has ended. It holds ``_substitute_lock``."""
         self._substitute_lock = threading.Lock()
 
-    def claim(self) -> None:
+    def claim(self) -> Self:
         """Make the running loop, if there is one, the owner."""
         self._process, self._thread = os.getpid(), get_ident()
         self._loop = asyncio._get_running_loop()
+        return self
 
     def release(self) -> None:
         """Stop handing calls over, because the object is closed."""
@@ -93,7 +94,7 @@ class OwnerLoop:
             Closed: The owner has ended, or ends before the call does.
             CallTimeout: The owner was blocked or stopped for `STALL_TIMEOUT` seconds.
         """
-        if (loop := self._loop) is None:
+        if (loop := self._loop) is None or not self.is_foreign():
             return await function()
         if self._has_ended(loop):
             raise _ended(self._subject)
@@ -151,6 +152,12 @@ class OwnerLoop:
             raise
         result: T = handover.outcome.result()
         return result
+
+    def post(self, function: Callable[[], object]) -> None:
+        """Like `call`, but do not wait for the function."""
+        loop = self._loop
+        if loop is None or not (self.is_foreign() and loop.is_running() and _post(loop, function)):
+            function()
 
     async def iterate(self, items: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
         """Yield the items of a generator that is advanced, and in the end closed, on the owner."""

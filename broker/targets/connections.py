@@ -39,6 +39,7 @@ class Connection:
     def __init__(self, owner: Connections, conn: int, node_id: str, *, incoming: bool, max_frame_bytes: int) -> None:
         self.max_frame_bytes = max_frame_bytes
         self.incoming = incoming
+        self.sends_from_any_thread = isinstance(owner.transport, ext.Endpoint)
         self._owner, self._conn, self._node_id = owner, conn, node_id
         self._receiver: Receiver | None = None
         self._listens = False

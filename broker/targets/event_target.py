@@ -73,7 +73,10 @@ Listener = Callable[[Event], None]
 
 
 class EventTarget(Protocol):
-    """Where events are sent to, and heard from."""
+    """Where events are sent to, and heard from.
+
+    The methods can be called from any thread. A target with a peer hands them to the event loop that created it, and
+    calls its listeners there; the memory target calls them in the dispatching thread."""
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
         """``listener`` is called with each event of that type, or whose topic matches that pattern, in order. Adding it

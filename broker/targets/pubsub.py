@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from broker.errors import BrokerError, SlowConsumer
+from broker.owner_loop import OwnerLoop
 from broker.targets.event_target import CLOSE, Event, EventTarget
 
 __all__ = ["SUBSCRIPTION_EVENTS", "PubSub", "Stream", "Subscription", "create_pubsub", "filter", "map", "pipe"]
@@ -52,7 +53,7 @@ class _Queue(Generic[T]):
     """What a subscription's listener fills. Apart from the subscription, so that the target does not keep that
     alive."""
 
-    __slots__ = ("_limit", "_pick", "error", "items", "over", "stop", "waiter")
+    __slots__ = ("_limit", "_pick", "_reader", "error", "items", "over", "stop", "waiter")
 
     def __init__(self, pick: Callable[[Event], T], limit: int) -> None:
         self.items: deque[T] = deque()
@@ -61,6 +62,7 @@ class _Queue(Generic[T]):
         self.waiter: asyncio.Future[None] | None = None
         self.stop: Callable[[], None] = _nothing
         self._pick, self._limit = pick, limit
+        self._reader = OwnerLoop("this subscription").claim()
 
     def event(self, event: Event) -> None:
         if len(self.items) < self._limit:
@@ -86,6 +88,10 @@ class _Queue(Generic[T]):
             self.wake()
 
     def wake(self) -> None:
+        """Wake the reader. Listeners may be called in another thread than the reader's."""
+        self._reader.post(self._wake)
+
+    def _wake(self) -> None:
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
 
@@ -122,7 +128,7 @@ class Subscription(Stream[T]):
     async def __anext__(self) -> T:
         queue = self._queue
         while not queue.items:
-            if queue.over:
+            if queue.over and not queue.items:  # another thread may just have added the last one
                 error, queue.error = queue.error, None
                 raise error or StopAsyncIteration
             if queue.waiter is not None:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from broker.errors import BrokerError, ConnectionLost, FrameError
+from broker.owner_loop import OwnerLoop
 from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
 from broker.protocol.wire import CloseCode
 from broker.redis.channels import Channels
@@ -72,6 +74,7 @@ class RedisEventTarget:
         self._work = asyncio.Event()
         self._ending: Close | None = None
         self._close: Close | None = None
+        self._owner = OwnerLoop("this event target").claim()
         self._runner = asyncio.create_task(self._run(), name="redis-event-target")
 
     @property
@@ -80,6 +83,12 @@ class RedisEventTarget:
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
+        self._owner.call(partial(self._add, type, listener))
+
+    def remove_event_listener(self, type: str, listener: Listener) -> None:
+        self._owner.call(partial(self._remove, type, listener))
+
+    def _add(self, type: str, listener: Listener) -> None:
         new = type not in self._listeners
         if not self._listeners.add(type, listener):
             return
@@ -89,13 +98,16 @@ class RedisEventTarget:
             self._wanted.add(type)
             self._work.set()
 
-    def remove_event_listener(self, type: str, listener: Listener) -> None:
+    def _remove(self, type: str, listener: Listener) -> None:
         if self._listeners.remove(type, listener) and type not in self._listeners and type not in LOCAL_TYPES:
             self._wanted.remove(type)
             self._work.set()
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
         """As every target's. ``reliable`` changes nothing: Redis has one way."""
+        return self._owner.call(partial(self._dispatch, event)) if self._owner.is_foreign() else self._dispatch(event)
+
+    def _dispatch(self, event: Event) -> bool:
         check_event(event)
         if self._ending is not None or self._close is not None:
             raise after_the_end(self._close)
@@ -113,6 +125,8 @@ class RedisEventTarget:
     async def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
         """Ends it when the server has taken what was dispatched, and the listeners have heard what was theirs of it. A
         second call changes nothing."""
+        if self._owner.is_foreign():
+            return await self._owner.run_anywhere(partial(self.close, code, reason), may_wait=True)
         if self._ending is None:
             self._ending = Close(code, reason, remote=False, error=None)
             self._work.set()

@@ -8,11 +8,13 @@ belong together in one go. Not here: how bytes travel (iroh_endpoint.py, iroh_st
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from types import TracebackType
 from typing import Protocol, Self
 
 from broker.errors import FrameError
+from broker.owner_loop import OwnerLoop
 from broker.protocol.codec import decode, encode
 from broker.protocol.wire import RESERVED_PREFIXES, CloseCode
 from broker.targets.event_target import (
@@ -45,7 +47,9 @@ class Receiver(Protocol):
 
 
 class Carrier(Protocol):
-    """One connection that carries frames. ``send`` is False when its bounded queue is full, and ``drained`` follows."""
+    """One connection that carries frames. ``send`` is False when its bounded queue is full, and ``drained`` follows.
+
+    One whose ``send`` and ``send_datagram`` are thread-safe may say so by a true ``sends_from_any_thread``."""
 
     max_frame_bytes: int
 
@@ -74,6 +78,8 @@ class RemoteEventTarget:
         self._close: Close | None = None
         self._closing = False
         self._listening = False
+        self._owner = OwnerLoop("this event target").claim()
+        self._sends_from_any_thread: bool = getattr(carrier, "sends_from_any_thread", False)
         carrier.attach(self)
 
     @property
@@ -87,6 +93,12 @@ class RemoteEventTarget:
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
+        self._owner.call(partial(self._add, type, listener))
+
+    def remove_event_listener(self, type: str, listener: Listener) -> None:
+        self._owner.call(partial(self._remove, type, listener))
+
+    def _add(self, type: str, listener: Listener) -> None:
         if not self._listeners.add(type, listener):
             return
         if self._close is not None and type == CLOSE:
@@ -96,11 +108,16 @@ class RemoteEventTarget:
             self._carrier.listen()
         self._changed(type)
 
-    def remove_event_listener(self, type: str, listener: Listener) -> None:
+    def _remove(self, type: str, listener: Listener) -> None:
         if self._listeners.remove(type, listener):
             self._changed(type)
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
+        if self._sends_from_any_thread or not self._owner.is_foreign():
+            return self._dispatch(event, reliable)
+        return self._owner.call(partial(self._dispatch, event, reliable))
+
+    def _dispatch(self, event: Event, reliable: bool) -> bool:
         check_event(event)
         if self._closing or self._close is not None:
             raise after_the_end(self._close)
@@ -115,6 +132,8 @@ class RemoteEventTarget:
     async def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
         """Ends the connection after what was dispatched has left. A second call does nothing."""
         if self._close is None:
+            if self._owner.is_foreign():
+                return await self._owner.run_anywhere(partial(self.close, code, reason), may_wait=True)
             self._closing = True
             await self._carrier.end(code, reason)
 
