@@ -6,6 +6,7 @@ This file is what a program holds. The parts that do it are built in life.py.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -37,6 +38,7 @@ from broker.spoke.names.presence import Will, is_crash
 from broker.spoke.names.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
+from broker.spoke.topics.foreign_subscription import ForeignSubscription
 from broker.spoke.topics.listeners import Listener, Listeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
@@ -44,6 +46,8 @@ from broker.ticket_file import TicketFile
 from broker.transport import Stats
 
 __all__ = ["Spoke", "connect"]
+
+log = logging.getLogger("broker.spoke")
 
 DEFAULT_TIMEOUT = 30.0
 START_POLL = 0.005
@@ -58,7 +62,8 @@ class Spoke(Offering):
     With ``presence`` or a ``will`` the hub says on ``hub.presence.NODEID`` whether it is online.
 
     A spoke belongs to the event loop that started it. Its async methods can be awaited on any other loop, in any
-    thread: they are handed to the spoke's loop, which must be running."""
+    thread: they are handed to the spoke's loop, which must be running. A subscription is read on the loop that created
+    it, and a consumer group on the spoke's loop."""
 
     def __init__(
         self,
@@ -494,14 +499,21 @@ class Spoke(Offering):
         if name is not None:
             if policy != "block" or carrier not in ("auto", "stream"):
                 raise ValueError("a name gets its events from the hub's store: it has no policy and no carrier")
+            if self._owner.is_foreign() and asyncio._get_running_loop() is not None:
+                log.warning(
+                    "consumer group %s is joined outside the spoke's event loop, which is not safe; "
+                    "read it on that loop, or declare a handler with on()",
+                    name,
+                )
             return self._life.names.subscribe(patterns, name, since=since, at_once=at_once, in_order=in_order)
         if at_once != 1 or in_order:
             raise ValueError("at_once and in_order are for a subscription with a name")
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
         for pattern in patterns if carrier == "stream" else ():
-            self._swarms.by_stream(pattern)
-        return Subscription(
+            self._owner.call(partial(self._swarms.by_stream, pattern))
+        make = partial(ForeignSubscription, self._owner) if self._owner.is_foreign() else Subscription
+        return make(
             patterns,
             since=since,
             policy=policy,

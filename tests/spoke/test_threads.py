@@ -12,7 +12,7 @@ import pytest
 
 from broker import Spoke, owner_loop
 from broker.errors import CallTimeout, Closed, HubAway, OperationNotFound
-from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take
+from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
 
 
 def elsewhere(coroutine):
@@ -114,6 +114,34 @@ async def test_calls_streams_roll_calls_and_receipts_work_from_another_loop():
             assert await a.drain(PATIENCE) == 0
 
         await elsewhere(use())
+
+
+async def test_a_subscription_is_read_on_the_loop_that_created_it():
+    async with a_hub() as hub, on_its_own_loop(hub.ticket) as (spoke, _), spoke.subscribe("t") as events:
+        await events.settle()
+        await spoke.publish("t", "first")
+        assert (await anext(events)).detail == "first"
+        for read in (events.batches, events.details, events.runs):
+            await spoke.publish("t", 1)
+            assert len(await anext(read())) == 1
+        assert await events.settle() == events.verdict == "complete"
+        assert events.positions()["t"][spoke.node_id][1] == 4
+        await spoke.close()
+        assert [event async for event in events] == []
+
+
+async def test_a_cancelled_read_on_another_loop_loses_no_event():
+    async with a_hub() as hub, on_its_own_loop(hub.ticket) as (spoke, _), spoke.subscribe("t") as events:
+        await events.settle()
+        for number in range(20):
+            await spoke.publish("t", number)
+            await until(lambda: events.queued)
+            read = asyncio.create_task(anext(events))
+            await asyncio.sleep(0)
+            assert events.verdict  # a blocking round trip, in which the spoke's loop gets on with the read
+            read.cancel()
+            await asyncio.wait([read])
+            assert (await anext(events) if read.cancelled() else read.result()).detail == number
 
 
 async def test_handlers_declared_from_a_thread_run_on_the_spokes_loop():
