@@ -188,3 +188,15 @@ async def test_a_backup_does_not_take_the_space_that_the_hub_keeps_free(tmp_path
         await say(hub, "orders", ["x" * 600_000])
     assert main(["store", str(tmp_path), "--copy", str(tmp_path / "backup.db")]) == 2
     assert "another disk" in capsys.readouterr().err
+
+
+@pytest.mark.system
+async def test_a_hub_copies_events_with_their_true_age_from_one_whose_clock_was_set_right(tmp_path, set_clock):
+    with RedisServer(tmp_path, "appendonly yes", "appendfsync always") as server:
+        set_clock(DAY - time.time())
+        async with a_hub(data=tmp_path / "a", store={"engine": server.url}) as hub:
+            set_clock(0)
+            await say(hub, "t", [1], ttl=3_600)
+        async with a_hub(data=tmp_path / "b", store={"engine": server.url}) as hub:
+            await retention_has_run(hub)
+            assert (await read(hub, "t"))[0] == [1]
