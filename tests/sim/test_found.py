@@ -8,7 +8,7 @@ from dataclasses import replace
 from broker.protocol.topics.sequence import SequenceLimits, Sequences
 from tests.sim.network import Weather
 from tests.sim.runner import Run
-from tests.sim.scenario import Action, Rings, Scenario, SpokeSpec, SubSpec
+from tests.sim.scenario import Action, DiskSpec, Rings, Scenario, SpokeSpec, SubSpec
 
 
 def play(
@@ -580,3 +580,24 @@ def test_who_subscribes_anew_from_its_positions_begins_with_a_clean_word() -> No
         Rings(),
         length=40.0,
     )
+
+
+def test_a_crash_that_undoes_an_eviction_gives_a_new_subscriber_no_history() -> None:
+    """The subscriber began while the evicted topic's deletion waited for the disk, and was not told where it ended."""
+    made = play(
+        0,
+        [SpokeSpec(name="s1"), SpokeSpec(name="s2", retained=0), SpokeSpec(name="s3")],
+        [
+            Action(0.5, "publish", "s2", ("t.a", 3, 0)),
+            Action(6.0, "publish", "s3", ("u", 3, 0)),
+            Action(6.1, "subscribe", "s1", (SubSpec(patterns=("t.>",)),)),
+            Action(6.15, "freeze", "s3", (30.0,)),
+            Action(6.2, "crash", "h1", (0.1, 0.1, False)),
+            Action(6.3, "freeze", "s1", (14.0,)),
+            Action(6.4, "publish", "s2", ("t.a", 15, 0)),
+        ],
+        Weather(),
+        Rings(topics=1, events=3, disk=DiskSpec(seconds=1.0, fails=0.0, keep=())),
+        length=25.0,
+    )
+    assert made.spokes["s1"].subs[0].summary.received == 15
