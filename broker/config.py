@@ -167,13 +167,14 @@ class TopicsConfig(Table):
     ring_events: Annotated[int, Field(ge=16, le=10_000_000)] = 65_536
     ring_bytes: Annotated[int, Field(ge=64 * KIB, le=16_384 * MIB)] = 64 * MIB
     log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
-    """All topics' rings together; the largest give up their oldest events first."""
+    """All topics' rings together; the quietest give up their oldest events first."""
     most_topics: Count = 100_000
     keep: dict[TopicPattern, Annotated[KeepConfig | None, Switch]] = {}
     """By pattern ``{age = 604800, bytes = 1073741824, events = 0}``, or ``false`` for the ring alone; of several that
     match the longest counts."""
     patience: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 2.0
-    """Seconds for which a slow reader that blocks may hold up a topic's publishers."""
+    """Seconds, capped at 60, for which a slow subscriber with policy "block" may delay publishers, unless its program
+    gives a value of its own."""
     carrier: CarrierChoice = "auto"
     """How events travel: ``stream`` from the hub, ``gossip`` among the subscribers, or what costs the hub less."""
     carriers: dict[TopicPattern, CarrierChoice] = {}
@@ -198,7 +199,7 @@ class LimitsConfig(Table):
     """Bounds that keep one peer from harming the others."""
 
     max_frame_bytes: Annotated[int, Field(ge=4 * KIB, le=64 * MIB)] = MIB
-    """Spokes are told. At least what the hub itself says on every connect."""
+    """The largest event, call input or output. Spokes adopt it unless their program sets a limit."""
     calls_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 8 * MIB
     """A connection's outgoing calls and control messages."""
     topics_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = MIB
