@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 
 from broker import Spoke
-from tests.names.test_names import idle, publish, row, stage, working
-from tests.rig import FAST, PATIENCE, until
+from tests.names.test_names import handle, idle, publish, row, stage, working
+from tests.rig import FAST, PATIENCE, take, until
 
 
 @pytest.mark.parametrize("ending", ["exception", "break", "cancellation"])
@@ -165,3 +165,20 @@ async def test_a_retry_waits_for_the_thread_of_an_attempt_that_timed_out(caplog)
         write.go.set()
         await until(lambda: len(write.written) == 3)
     assert write.written == [1, 1, 2]
+
+
+@pytest.mark.parametrize("connected", [True, False])
+async def test_clearing_a_last_value_is_no_loss(connected):
+    async with stage(topics={"keep": {"jobs": {"events": 1}}}) as (hub, admin):
+        async with admin.subscribe("jobs", name="w") as events:
+            await publish(admin, ["open"])
+            await (await take(events, 1))[0].done()
+            if connected:
+                await publish(admin, [None], ttl=0)
+                assert await events.settle(PATIENCE) == "complete"
+        await publish(admin, [None], ttl=0)
+        assert (row(hub)["waiting"], row(hub)["oldest"]) == (0, 0)
+        await publish(admin, ["a job that expired"], ttl=0)
+        await handle(admin, 0)
+        await idle(hub)
+        assert row(hub)["lost"] == 1
