@@ -248,7 +248,7 @@ class _Server:
     async def _drain(self) -> None:
         self._draining = True
         cancelled = await self._spoke.drain(self._drain_timeout)
-        note(f"dropped: {cancelled} calls that were being answered" if cancelled else "drained; nothing was dropped")
+        note(f"dropped: {cancelled} calls or jobs that were running" if cancelled else "drained; nothing was dropped")
 
     def _http(self, address: str) -> Any:
         from broker.cli.spoke_http import spoke_http

@@ -22,10 +22,13 @@ ticket, style = sys.argv[1:]
 app, healthy = Spoke(), set()
 
 async def work(event):
+    await (asyncio.create_task(process(event)) if style == "subtask" else process(event))
+
+async def process(event):
     if event.detail == "healthy":
         healthy.add(event.seq)
         await asyncio.Event().wait()
-    while style == "handler" and len(healthy) < 7:
+    while style != "loop" and len(healthy) < 7:
         await asyncio.sleep(0.001)
     raise KeyboardInterrupt if event.detail == "interrupt" else SystemExit(3)
 
@@ -35,7 +38,7 @@ async def loop():
             await work(event)
 
 app.on("jobs", name="w", since="start", at_once=8)(work)
-run(app.run(ticket) if style == "handler" else loop())
+run(loop() if style == "loop" else app.run(ticket))
 """
 
 
@@ -46,7 +49,7 @@ async def run_worker(hub, style):
     return ended.returncode
 
 
-@pytest.mark.parametrize("style", ["handler", "loop"])
+@pytest.mark.parametrize("style", ["handler", "subtask", "loop"])
 async def test_sys_exit_in_a_job_fails_that_job_alone(style):
     async with stage({"tries": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
         await publish(admin, ["exit", *["healthy"] * 7])

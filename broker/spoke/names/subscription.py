@@ -22,6 +22,7 @@ from broker.protocol.names.member import Job, Member
 from broker.protocol.names.messages import Join, Report, Standing, describe_skipped
 from broker.signals import Stopped
 from broker.spoke.names.executor_work import ExecutorWork
+from broker.spoke.names.exits import exit_in_progress
 
 __all__ = ["NamedSubscription", "check_handler"]
 
@@ -61,6 +62,14 @@ def _is_failure(error: BaseException | None) -> bool:
     return error is not None and not isinstance(
         error, asyncio.CancelledError | GeneratorExit | KeyboardInterrupt | Stopped
     )
+
+
+def _exit_caused_by(job: Job) -> SystemExit | None:
+    """Return the SystemExit that is ending the program, if the job's handler started the task that raised it."""
+    if (found := exit_in_progress()) is None:
+        return None
+    error, context = found
+    return error if _is_failure(error) and context.get(_handler_job) is job else None
 
 
 class Owner(Protocol):
@@ -407,9 +416,7 @@ class NamedSubscription:
         except (KeyboardInterrupt, Stopped, GeneratorExit):
             raise  # the program is being stopped; the event comes again and counts no attempt
         except SystemExit as error:
-            log.warning("consumer group %s: the handler of an event of %s raised %r", self.name, job.event.type, error)
-            self.ended(job, error)
-            self._report()
+            self._on_exit(job, error)
             raise
         except BaseException as error:
             if self._stopping():
@@ -428,6 +435,13 @@ class NamedSubscription:
             if job.order in self.member.finishing:
                 self.member.release_slot(job)
                 self.moved()
+            elif job.order in self.member.running and (cause := _exit_caused_by(job)) is not None:
+                self._on_exit(job, cause)
+
+    def _on_exit(self, job: Job, error: SystemExit) -> None:
+        log.warning("consumer group %s: the handler of an event of %s raised %r", self.name, job.event.type, error)
+        self.ended(job, error)
+        self._report()
 
     def _stopping(self) -> bool:
         """Return whether the current handler was cancelled because this member stops. At the end of a program, asyncio
