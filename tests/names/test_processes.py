@@ -35,6 +35,14 @@ SqliteStore.write = dying
 runpy.run_module("broker", run_name="__main__")
 """
 
+IMPATIENT_HUB = """
+import runpy
+from broker.hub.names import presence
+
+presence.RECONNECT_TIME = 0.0
+runpy.run_module("broker", run_name="__main__")
+"""
+
 FRAGILE = """
 import os, signal
 from broker import Spoke, run
@@ -184,7 +192,7 @@ async def test_the_example_sensor_is_missed_though_its_hub_died_with_it(hub, sta
     await publish("barrier", "all before it is stored")
     sensor.end(signal.SIGKILL)
     first.end(signal.SIGKILL)
-    hub()
+    hub(command=(sys.executable, "-c", IMPATIENT_HUB))
     assert {await line(display), await line(display)} == {"cellar: no signal", "cellar is offline"}
 
 
