@@ -12,12 +12,14 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self
 
 from broker.clock import Alarm, Clock
 from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
+from broker.owner_loop import OwnerLoop
 from broker.protocol.names.member import Job, Member
 from broker.protocol.names.messages import Join, Report, Standing, describe_skipped
 from broker.signals import Stopped
@@ -93,11 +95,13 @@ class _Dealt(Event):
         return self._job.tries
 
     async def done(self, timeout: float | None = 30.0) -> None:
+        if self._of._owner_loop.is_foreign():
+            return await self._of._owner_loop.run(partial(self.done, timeout))
         self._of._end_early(self._job, None)
         await self._of.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        self._of._end_early(self._job, Retry(after=after))
+        self._of._owner_loop.call(partial(self._of._end_early, self._job, Retry(after=after)))
 
 
 class _Loop:
@@ -124,6 +128,7 @@ class NamedSubscription:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
         self.member, self._at_once = Member(join), join.at_once
         self._owner, self._clock = owner, clock
+        self._owner_loop = OwnerLoop("this subscription")
         self._alarm = Alarm(clock, self._report)
         self._change = asyncio.Event()
         self._current: Job | None = None
@@ -304,6 +309,7 @@ class NamedSubscription:
         if self._entered:
             raise RuntimeError("a subscription begins once; subscribe anew")
         self._entered = True
+        self._owner_loop.claim()
         try:
             self._owner.begin(self)
             await self.stored(timeout)
