@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.border import Handler, SwarmHandler, attach
@@ -56,9 +55,6 @@ def by_ticket(
 def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler) -> Bound:
     """Raises BindError, ConfigError."""
     address, relays = way(ticket, options.relays)
-    # An extension that was built before it had limits per connection.
-    set_limit = getattr(ext.Endpoint, "set_receive_limit", lambda *_: None)
-    limit: Any = {"receive_limit": options.max_frame_bytes} if hasattr(ext.Endpoint, "set_receive_limit") else {}
     endpoint = ext.Endpoint.bind(
         secret,
         bind=options.bind or address,
@@ -68,9 +64,9 @@ def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: H
         open=options.accept,
         lookup=options.lookup or "",
         max_frame_bytes=transport_frame_limit(options),
-        **limit,
+        receive_limit=options.max_frame_bytes,
         inbox_bytes=INBOX_BYTES,
         idle_timeout=options.idle_timeout,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
-    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, partial(set_limit, endpoint))
+    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, endpoint.set_receive_limit)
