@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 from typing import IO, Final
 
+from broker.protocol.wire import MAX_HUB_FRAME_BYTES
+
 __all__ = ["MAX_FILE_BYTES", "read_whole"]
 
-MAX_FILE_BYTES: Final = 128 * 2**20
+MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 """Twice the largest frame that a hub can be configured to accept, which leaves room for indentation."""
 CHUNK_BYTES: Final = 2**20
 
