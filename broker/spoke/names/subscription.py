@@ -249,7 +249,8 @@ class NamedSubscription:
         try:
             self.member.drain()
             await self._cancel()  # before others get their keys
-            await self._wait_for_threads(list(self._executor_work.values()), THREAD_WAIT_ON_LEAVE)
+            if not self._last_verdict:  # a member that has ended holds no keys
+                await self._wait_for_threads(list(self._executor_work.values()), THREAD_WAIT_ON_LEAVE)
             self.member.leave()
             self.moved()
             async with asyncio.timeout(LEAVE_TIMEOUT):
