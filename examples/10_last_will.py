@@ -21,13 +21,19 @@ async def sensor(ticket: str, place: str) -> None:
 
 
 async def display(ticket: str = "@hub.ticket") -> None:
+    running: dict[str, str] = {}  # names by NodeId: a restarted sensor is online before its past run is offline
     # The newest event of each topic first, and then what comes.
     async with connect(ticket) as spoke, spoke.subscribe("state.*", "hub.presence.*", since="last") as events:
         async for event in events:
             if event.type.startswith("state."):
                 print(f"{event.type.removeprefix('state.')}: {event.detail}", flush=True)
+            elif event.detail["online"]:
+                running[event.detail["id"]] = event.detail["name"]
+                print(event.detail["name"], "is online", flush=True)
             else:
-                print(event.detail["name"], "is online" if event.detail["online"] else "is offline", flush=True)
+                running.pop(event.detail["id"], None)
+                if event.detail["name"] not in running.values():
+                    print(event.detail["name"], "is offline", flush=True)
 
 
 if __name__ == "__main__":

@@ -208,7 +208,7 @@ class HubRouter(Router):
             names,
             self.dealers,
             name_messages,
-            Presences(topics.kept, author, sessions, admission, agenda, clock),
+            Presences(topics, author, transport, sessions, admission, agenda, clock),
             self.datagrams,
             Reports(transport, sessions, topics, receipts, metrics, clock),
             savings,

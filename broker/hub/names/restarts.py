@@ -1,0 +1,85 @@
+"""Tells a restarted program from a second device. Both arrive with a NodeId that the hub has not seen.
+
+Spokes have the same identity if they have the same name and will topic; spokes without a name, if they have the same
+will. A new NodeId replaces the previous one of its identity, unless two of them were alive at the same time: then they
+are a fleet, and none replaces another. Not here: signs of life, and what a replacement does (presence.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import dataclass, field
+from hashlib import blake2b
+
+import orjson
+
+from broker.protocol.codec import decode
+
+__all__ = ["Restarts", "identity_of"]
+
+
+def identity_of(name: str | None, will: str | None) -> str | None:
+    """Return a digest of what all runs of a program have in common; None for a spoke without name and will."""
+    if name is None and will is None:
+        return None
+    about = decode(will.encode()).type if name is not None and will is not None else will
+    return blake2b(orjson.dumps([name, about]), digest_size=16).hexdigest()
+
+
+@dataclass(slots=True)
+class _Runs:
+    """The NodeIds of one identity that are online or waited for, oldest first."""
+
+    node_ids: dict[str, None] = field(default_factory=dict)
+    succeeded: set[str] = field(default_factory=set)
+    """NodeIds that have shown no sign of life since a newer one arrived."""
+    is_fleet: bool = False
+
+    def mark_as_fleet(self) -> None:
+        self.is_fleet = True
+        self.succeeded.clear()
+
+
+class Restarts:
+    """The identities of all spokes that are online or waited for."""
+
+    def __init__(self) -> None:
+        self._runs: dict[str, _Runs] = {}
+
+    def add(self, identity: str, node_id: str, *, first_seen: bool) -> str | None:
+        """Record a spoke that is online, and return the NodeId that it replaces if that one turns out to be dead."""
+        runs = self._runs.setdefault(identity, _Runs())
+        if node_id in runs.node_ids:
+            return None
+        previous = next(reversed(runs.node_ids), None)
+        runs.node_ids[node_id] = None
+        if previous is None or runs.is_fleet:
+            return None
+        if not first_seen:  # it keeps its key, so it is no new run of another NodeId
+            runs.mark_as_fleet()
+            return None
+        runs.succeeded.add(previous)
+        return previous
+
+    def on_alive(self, identity: str, node_id: str) -> None:
+        """Record a sign of life."""
+        if self.has_successor(identity, node_id):
+            self._runs[identity].mark_as_fleet()
+
+    def has_successor(self, identity: str, node_id: str) -> bool:
+        """Return whether a newer NodeId replaces this one unless it shows a sign of life."""
+        return node_id in self._runs[identity].succeeded
+
+    def is_fleet(self, identity: str) -> bool:
+        """Return whether several spokes of an identity were alive at the same time."""
+        return self._runs[identity].is_fleet
+
+    def remove(self, identity: str, node_id: str, *, disconnected: Container[str]) -> None:
+        """Forget a spoke. A fleet ends when one spoke is left and that one is connected."""
+        runs = self._runs[identity]
+        del runs.node_ids[node_id]
+        runs.succeeded.discard(node_id)
+        if not runs.node_ids:
+            del self._runs[identity]
+        elif len(runs.node_ids) == 1 and next(iter(runs.node_ids)) not in disconnected:
+            runs.is_fleet = False
