@@ -1,0 +1,46 @@
+"""Hubs on one Redis: stored topics cross without a swarm and stay `complete`; the others become `unknown`."""
+
+import pytest
+
+from broker import connect
+from tests.hub.test_unshared import NO_GOSSIP, joined, publish, verdict
+from tests.rig import PATIENCE, a_hub, details, take, until
+
+pytestmark = pytest.mark.system
+
+
+@pytest.mark.parametrize("config", [NO_GOSSIP, {}], ids=["no-gossip", "no-swarm"])
+async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, monkeypatch, config):
+    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
+    config = config | {"store": {"engine": server.url}, "topics": {"keep": {"volatile.>": False}}}
+    async with (
+        a_hub(data=tmp_path / "first", **config) as first,
+        joined(first, tmp_path, **config) as second,
+        connect(second.ticket) as spoke,
+        spoke.subscribe("stored.>") as stored,
+        spoke.subscribe("volatile.>") as volatile,
+    ):
+        assert await stored.settle(PATIENCE) == "complete"
+        await publish(first, "volatile.1", "stored.1")
+        assert details(await take(stored, 1)) == ["stored.1"]
+        await until(lambda: volatile.verdict == "unknown")
+        assert await stored.settle(PATIENCE) == await verdict(second, "stored.>") == "complete"
+
+
+async def test_a_topic_that_a_full_hub_does_not_copy_is_unknown_there(server, tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
+    store = {"engine": server.url}
+    async with (
+        a_hub(data=tmp_path / "first", store=store, topics={"most_topics": 1}) as first,
+        joined(first, tmp_path, store=store) as second,
+        connect(first.ticket) as spoke,
+        spoke.subscribe("jobs.*") as events,
+        spoke.subscribe("jobs.*", name="workers") as group,
+    ):
+        assert await events.settle(PATIENCE) == await group.settle(PATIENCE) == "complete"
+        await publish(first, "filler")
+        await publish(second, "jobs.1")
+        await until(lambda: events.verdict == "unknown")
+        assert await group.settle(PATIENCE) == "unknown"
+        assert "another hub" in events.why
+        assert "another hub" in group.why
