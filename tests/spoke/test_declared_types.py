@@ -194,6 +194,8 @@ FILTERED = {
     ),
     "recursive union": (Negate, nested(ROW, 100), nested(PUBLIC, 100)),
     "excluded field": (Login, ROW, PUBLIC),
+    "field serializer": (Custom, {"lead": ROW}, {"lead": PUBLIC}),
+    "model serializer": (list[Enveloped], [ROW], [{"data": PUBLIC}]),
     "validator": (Checked, ROW, PUBLIC),
     "SkipValidation": (SkipValidation[User], ROW, PUBLIC),
     "aliases": (list[Aliased], [{"n": "a", "hash": ""}, {"full_name": "b"}], [{"n": "a"}, {"full_name": "b"}]),
@@ -209,6 +211,7 @@ UNCHANGED = {
     "extra fields": (Open, Open(lead=User(**PUBLIC), more=ROW)),
     "field serializer": (Custom, Custom(lead=User(**PUBLIC))),
     "model serializer": (Enveloped, Enveloped(**PUBLIC)),
+    "dict member beside a serializer": (Custom | dict[str, date], {"a": date(2000, 1, 1), "b": date(2000, 1, 1)}),
     "SerializeAsAny": (SerializeAsAny[User], STORED),
     "optional key": (UserDict, PUBLIC),
     "scalars": (

@@ -4,13 +4,16 @@ Pydantic leaves undeclared fields out only while a value matches its type; a dic
 So the written JSON is filtered, by a tree of nodes built from pydantic's core schema. It is not validated: that would
 convert values, fill in defaults and run validators, and would give no result at all when one field is invalid.
 
+What a custom serializer writes cannot be told from what was passed through, so a type that has one gets a second pass:
+the plain dicts and lists of the result are filtered before they are written.
+
 Not here: parameters and schemas (arguments.py).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Flag
 from typing import Any, Final, NamedTuple
@@ -53,21 +56,29 @@ class OutputWriter:
 
     def __init__(self, adapter: TypeAdapter[Any], operation: str) -> None:
         self._dump, self._operation = adapter.serializer.to_python, operation
-        self._root = _Builder().build(adapter.core_schema)
+        builder = _Builder(written=True)
+        self._root = builder.build(adapter.core_schema)
+        self._unwritten = _Builder(written=False).build(adapter.core_schema) if builder.has_serializers else None
         self._logged: set[str] = set()
 
     def write(self, result: Any) -> Any:
         """Return ``result`` as JSON without undeclared fields. Any other mismatch is logged and left as it is."""
+        if self._unwritten is not None:
+            result = self._unwritten.filter(result, "the result", findings := _Findings({}))
+            self._log(problem for problem, is_removal in findings.problems.items() if is_removal)
         value = self._dump(result, mode="json", by_alias=True, warnings=False)
         if type(value) in self._root.accepts:
             return value
         findings = _Findings({})
         value = self._root.filter(value, "the result", findings)
-        for problem in findings.problems:
+        self._log(findings.problems)
+        return value
+
+    def _log(self, problems: Iterable[str]) -> None:
+        for problem in problems:
             if problem not in self._logged and len(self._logged) < MAX_LOGGED:
                 self._logged.add(problem)
                 log.warning("%s does not return its declared type: %s (logged once)", self._operation, problem)
-        return value
 
 
 @dataclass(slots=True)
@@ -76,7 +87,8 @@ class _Findings:
 
     unions: dict[tuple[int, int], tuple[Any, _Findings]]
     """The outcome for each union and container, by id. Without it a recursive union takes exponential time."""
-    problems: dict[str, None] = field(default_factory=dict)
+    problems: dict[str, bool] = field(default_factory=dict)
+    """Each description, and whether it is of a removed field."""
     misplaced: int = 0
     """Objects and arrays where the type declares something else."""
     wrong_tags: int = 0
@@ -95,9 +107,10 @@ class _Findings:
         self.removed += other.removed
 
     def mismatch(self, where: str, expected: str, value: Any) -> None:
-        self.problems[f"{where} must be {expected}, but is {JSON_NAMES.get(type(value))}"] = None
-        self.mismatches += 1
-        self.misplaced += type(value) in (dict, list)
+        if type(value) in JSON_NAMES:  # other objects are judged once they are written
+            self.problems[f"{where} must be {expected}, but is {JSON_NAMES[type(value)]}"] = False
+            self.mismatches += 1
+            self.misplaced += type(value) in (dict, list)
 
 
 class _Node:
@@ -123,7 +136,7 @@ class _Literal(_Node):
         self._values = to_jsonable_python(values, serialize_unknown=True)
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
-        if value not in self._values:
+        if type(value) in JSON_NAMES and value not in self._values:
             findings.mismatch(where, f"one of {self._values!r:.80}", value)
             findings.wrong_tags += 1
         return value
@@ -176,7 +189,7 @@ class _Object(_Node):
         extra = None if self.extra is None else _Field(self.extra, "a value of " + where.removeprefix("a value of "))
         for key, item in value.items():
             if (declared := fields.get(key, extra)) is None:
-                findings.problems[f"{self.name} does not declare the field {key!r:.60}, which is not sent"] = None
+                findings.problems[f"{self.name} does not declare the field {key!r:.60}, which is not sent"] = True
                 findings.removed += 1
             elif type(item) in declared.node.accepts:
                 kept[key] = item
@@ -185,7 +198,7 @@ class _Object(_Node):
         if not self.required.keys() <= kept.keys():
             for key, keys in self.required.items():
                 if keys.isdisjoint(kept):
-                    findings.problems[f"{self.name}.{key} is missing"] = None
+                    findings.problems[f"{self.name}.{key} is missing"] = False
                     findings.mismatches += 1
         return kept
 
@@ -227,9 +240,14 @@ class _Recursion(_Node):
 
 
 class _Builder:
-    """Builds the nodes for a core schema. What it does not know is treated as ``Any``."""
+    """Builds the nodes for a core schema. What it does not know is treated as ``Any``.
 
-    def __init__(self) -> None:
+    ``written``: the nodes describe the output of custom serializers; otherwise their input.
+    """
+
+    def __init__(self, *, written: bool) -> None:
+        self._written = written
+        self.has_serializers = False
         self._definitions: dict[str, Schema] = {}
         self._built: dict[str, _Node] = {}
 
@@ -237,7 +255,10 @@ class _Builder:
         if schema is None:
             return ANY
         kind, serializer = schema["type"], schema.get("serialization")
-        if serializer is not None and not _is_transparent(serializer):
+        if serializer is not None and serializer["type"] == "any":  # SerializeAsAny
+            return ANY
+        if serializer is not None and self._written and not _is_transparent(serializer):
+            self.has_serializers = True
             return _Optional(self.build(serializer.get("return_schema")))  # the serializer decides what is written
         if kind in SCALARS:
             return _Node(*SCALARS[kind])
