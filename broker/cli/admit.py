@@ -6,6 +6,7 @@ do.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -18,7 +19,7 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter
+from broker.cli.output import LineWriter, tell
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.ticket import Ticket
@@ -40,7 +41,13 @@ def invite(
     ] = None,
     ttl: Annotated[
         float | None,
-        typer.Option("--ttl", metavar="S", min=0.001, help="Seconds until it is void (a day).", show_default=False),
+        typer.Option(
+            "--ttl",
+            metavar="S",
+            min=0.001,
+            help="Seconds in which the invite can be used (a day). The access that it grants does not expire.",
+            show_default=False,
+        ),
     ] = None,
     web: Annotated[
         str | None,
@@ -62,6 +69,8 @@ async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[
     writer = LineWriter()
     async with common.connect(ticket, "broker invite") as spoke:
         answer = await spoke.call("hub.invite", input)
+    if warning := answer.get("warning"):
+        tell(logging.WARNING, [f"warning: {warning}"])
     shown = answer["ticket"]
     if page is not None:
         shown = answer["link"] = page.link(Ticket.decode(shown).secret or "")
@@ -71,8 +80,9 @@ async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[
         await writer.write(f"{shown}\n".encode())
     else:
         until = datetime.fromtimestamp(answer["expires"], UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        usable = f"admits one NodeId, once, until {until}; that NodeId stays admitted until it is banned"
         lasts = "" if answer["durable"] else "; gone when this hub stops, which has no --data"
-        await writer.text(f"{shown}\n\nadmits one NodeId, once, until {until}{lasts}", wrap=False)
+        await writer.text(f"{shown}\n\n{usable}{lasts}", wrap=False)
     return 0
 
 

@@ -79,6 +79,8 @@ LAST_WORD = 0.5
 DRAIN_POLL = 0.02
 """Seconds between looks at what is still in flight while draining: queues belong to the extension, which has no event
 for it."""
+REFUSAL_POLL = 1.0
+"""Seconds between requests for the peers that the transports refused: a refused handshake does not wake Python."""
 
 
 class Hub:
@@ -248,6 +250,8 @@ class Hub:
         self._stack.push_async_callback(self._say_mark)
         lag = asyncio.create_task(watch_loop_lag(metrics.loop_lagged), name="broker-loop-lag")
         self._stack.push_async_callback(_cancelled, lag)
+        refusals = asyncio.create_task(self._log_refusals(), name="broker-refusals")
+        self._stack.push_async_callback(_cancelled, refusals)
         if config.relays:
             watch = self._relay_watch = RelayWatch(endpoint, config.relays, self._addresses_changed)
             metrics.registry.register(watch)
@@ -273,6 +277,13 @@ class Hub:
         self._announce(endpoint)
         router.links.start()
         router.watch.start()
+        router.admission.log_warnings()
+
+    async def _log_refusals(self) -> None:
+        while True:
+            await asyncio.sleep(REFUSAL_POLL)
+            for node_id, code in (*self.router.endpoint.take_refused(), *self.web.transport.take_refused()):
+                self.router.gate.refusals.add(node_id, code)
 
     def _dial_listed(self) -> None:
         """The spokes of the config, and those that were told to :meth:`dial`."""

@@ -50,7 +50,7 @@ _INVITE_INPUT: Final = {
     "type": "object",
     "properties": {
         "scopes": {"type": "array", "items": {"type": "string"}},
-        "ttl": {"type": "number", "exclusiveMinimum": 0, "description": "seconds until it is void"},
+        "ttl": {"type": "number", "exclusiveMinimum": 0, "description": "seconds in which the invite can be used"},
     },
 }
 
@@ -71,6 +71,9 @@ def administer(
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
         secret, expires = admission.invite(**wanted)
         answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(wanted["scopes"])}
+        if warning := admission.scope_warning(wanted["scopes"]):
+            log.warning("%s", warning)
+            answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
 
     def ban(node_id: str, caller: str) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from broker.clock import Alarm, Clock
 from broker.config import HubConfig, scope_name
 from broker.errors import ConfigError, ExecutionFailed, ValidationFailed
 from broker.hub.part import Part
-from broker.keys import check_node_ids, write_atomically
+from broker.keys import admin_key_path, check_node_ids, write_atomically
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Grant, Policy, Scope
@@ -142,6 +142,32 @@ class Admission(Part):
                 self._grants.clear()
             grant = self._grants[scopes] = self.policy.grant(scopes)
         return grant
+
+    def scope_warning(self, scopes: Iterable[str]) -> str | None:
+        """Return a warning if ``scopes`` look like a restriction but are none, because the config defines no scopes."""
+        names = set(scopes)
+        if self._scopes or not names or not names.isdisjoint((ADMIN, REALM_SCOPE)):
+            return None
+        return (
+            f"the hub's config defines no scopes, so a NodeId with the scope {min(names)!r} may call, offer, publish "
+            f"and subscribe to everything; to restrict it, add [access.scopes.{min(names)}] and restart the hub"
+        )
+
+    def log_warnings(self) -> None:
+        """Log what an operator may not expect of this hub's access rules. Called once, at the start."""
+        config, state = self._config, self._state
+        if not (config.open or self.policy.allow or config.admission.admins or self.invites):
+            log.warning(
+                "this hub admits nobody%s: start it with --open, list NodeIds in admission.allow, or %s",
+                *(
+                    (" but its administrator", f"run `broker invite TICKET --key {admin_key_path(config.data)}`")
+                    if config.data is not None
+                    else ("", "start it with --data and run `broker invite`")
+                ),
+            )
+        holders: Iterable[Admitted | Invite] = (*state.admitted.values(), *state.invites)
+        if warning := next(filter(None, (self.scope_warning(one.scopes) for one in holders)), None):
+            log.warning("%s", warning)
 
     def drain(self, node_ids: list[str]) -> None:
         """From now on nobody but these, who are here."""
@@ -356,7 +382,7 @@ class Admission(Part):
     def listing(self) -> dict[str, Any]:
         """What the lists are like now."""
         counts = {name: len(keys) for name, (keys, _) in self.lists().items()}
-        return {"open": self.policy.open, "durable": self.durable, "counts": counts}
+        return {"open": self.policy.open, "durable": self.durable, "counts": counts, "scopes": sorted(self._scopes)}
 
     def lists(self) -> dict[str, tuple[Sequence[str], Callable[[str], dict[str, Any]]]]:
         """Each list's keys in order, and what makes a row of one: a page does not need them all."""

@@ -15,6 +15,7 @@ from broker.clock import Clock
 from broker.errors import FrameError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits
+from broker.hub.access.refusals import RefusalLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part
 from broker.hub.session import Session
@@ -52,6 +53,7 @@ class Gate(Part):
         self._transport, self._sessions, self._admission, self._limits = transport, sessions, admission, limits
         self._metrics, self._agenda, self._clock = metrics, agenda, clock
         self._on_admitted = on_admitted
+        self.refusals = RefusalLog(clock)
         self.guests: dict[int, tuple[str, float]] = {}
         """Each with its NodeId and the end of its time."""
 
@@ -59,10 +61,11 @@ class Gate(Part):
         # The transport has asked the same sets, but they may have changed since. Whom we dial somebody here has chosen.
         if node_id in self._admission.policy.deny:
             self._transport.close_connection(conn, CloseCode.BANNED, "banned: this NodeId is on this hub's deny list")
+            self.refusals.add(node_id, CloseCode.BANNED)
         elif not incoming or self._admission.policy.admitted(node_id):
             self._admit(conn, node_id, incoming, token)
         elif not self._admission.invites:  # the last was spent while this one shook hands
-            self._refuse(conn, NOT_ADMITTED)
+            self._refuse(conn, node_id, NOT_ADMITTED)
         elif len(self.guests) >= MAX_GUESTS:
             self._metrics.refused("limit")
             self._metrics.limited("guests")
@@ -86,8 +89,11 @@ class Gate(Part):
         invite = detail.get("invite") if type == "hub.register" and isinstance(detail, dict) else None
         if self._admission.redeem(node_id, invite):
             return self._admit(conn, node_id, True, 0)
-        spent = "not admitted: the invite of this ticket is spent, expired or not of this hub"
-        self._refuse(conn, NOT_ADMITTED if invite is None else spent)
+        if invite is None:
+            self._refuse(conn, node_id, NOT_ADMITTED)
+        else:
+            spent = "not admitted: the invite of this ticket is spent, expired or not of this hub"
+            self._refuse(conn, node_id, spent, logged="its invite is spent, expired or for another hub")
         return None
 
     def left(self, conn: int, code: int | None, reason: str) -> Session | None:
@@ -114,8 +120,8 @@ class Gate(Part):
 
     def tick(self, now: float) -> None:
         for conn in [conn for conn, (_, until) in self.guests.items() if until <= now]:
-            del self.guests[conn]
-            self._refuse(conn, f"not admitted: no hub.register within {GUEST_SECONDS:g} s")
+            node_id, _ = self.guests.pop(conn)
+            self._refuse(conn, node_id, f"not admitted: no hub.register within {GUEST_SECONDS:g} s")
 
     def settle(self, now: float) -> float | None:
         return min((until for _, until in self.guests.values()), default=None)
@@ -132,6 +138,7 @@ class Gate(Part):
         self._on_admitted(session)
         return session
 
-    def _refuse(self, conn: int, why: str) -> None:
+    def _refuse(self, conn: int, node_id: str, why: str, logged: str | None = None) -> None:
+        self.refusals.add(node_id, CloseCode.NOT_ADMITTED, logged)
         self._metrics.refused(CloseCode.NOT_ADMITTED)
         self._transport.close_connection(conn, CloseCode.NOT_ADMITTED, why)

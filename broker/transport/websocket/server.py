@@ -33,6 +33,8 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 LOGIN_SECONDS: Final = 5.0
 MOST_STRANGERS, MOST_STRANGERS_OF_ONE = 64, 16
 """Connections that have not logged in: in all, and from one address. Each may hold a frame."""
+MAX_REFUSED: Final = 64
+"""Refused NodeIds that are remembered until they are taken. Further ones are only counted."""
 RECEIVE_BYTES: Final = 262_144
 """The kernel's buffer, which bounds what one peer brings into one batch."""
 UPGRADE_HEADERS: Final = ("Upgrade", "Connection", "Sec-WebSocket-Version", "Sec-WebSocket-Key")
@@ -102,6 +104,7 @@ class _Accepted(WebSocketConnection):
         except ValueError as error:
             raise FrameError(f"bad login: {error}", close_code=CloseCode.NOT_ADMITTED) from None
         if (why := owner.refusal(node_id)) is not None:
+            owner.remember_refused(node_id, why[0])
             self.close(*why)
             return
         self.logged_in, self._hosts = True, ()
@@ -140,6 +143,16 @@ class WebSocketServer(WebSockets):
         self._per_address, self.on_refused = per_address, on_refused
         self.strangers: set[_Accepted] = set()
         self.households: Counter[bytes] = Counter()
+        self._refused: dict[str, int] = {}
+
+    def remember_refused(self, node_id: str, code: int) -> None:
+        if len(self._refused) < MAX_REFUSED:
+            self._refused[node_id] = code
+
+    def take_refused(self) -> list[tuple[str, int]]:
+        """Return (NodeId, close code) of the peers refused since the last call, as the extension's endpoint does."""
+        refused, self._refused = self._refused, {}
+        return list(refused.items())
 
     def accept(self, request: web.Request, address: Address, hosts: Container[str]) -> web.Response:
         """For a handler of aiohttp. ``hosts``: the names by which the client at ``address`` may know this server."""

@@ -1,0 +1,53 @@
+"""The log of refused connections, rate-limited: anybody who can reach the hub can cause a refusal.
+
+Not here: who is refused (admission.py, gate.py).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import Final
+
+from broker.clock import Clock
+from broker.protocol.wire import CloseCode
+
+__all__ = ["RefusalLog"]
+
+log = logging.getLogger("broker.hub")
+
+WINDOW_SECONDS: Final = 60.0
+MAX_LINES: Final = 10
+"""NodeIds logged in one window, each once."""
+REASONS: Final[dict[int, str]] = {
+    CloseCode.NOT_ADMITTED: "it is not admitted; to admit it, use `broker invite` or add it to admission.allow",
+    CloseCode.BANNED: "it is banned",
+}
+"""By close code. Other refusals, such as those of a draining hub, say nothing about the peer and are not logged."""
+
+
+class RefusalLog:
+    """Logs which NodeIds the hub refused, and why."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._window_end = -math.inf
+        self._logged: set[str] = set()
+
+    def add(self, node_id: str, code: int, reason: str | None = None) -> None:
+        """Log a refusal, unless the rate limit forbids it. ``reason`` replaces the usual text for the close code."""
+        if code not in REASONS:
+            return
+        if (now := self._clock.monotonic()) >= self._window_end:
+            self._window_end, self._logged = now + WINDOW_SECONDS, set()
+        if node_id in self._logged or len(self._logged) > MAX_LINES:
+            return
+        self._logged.add(node_id)
+        if len(self._logged) <= MAX_LINES:
+            log.warning("refused a connection from %s: %s", node_id, reason or REASONS[code])
+        else:
+            log.warning(
+                "refused more than %d NodeIds; no more are logged for %d s, but broker_refused_total counts them",
+                MAX_LINES,
+                math.ceil(self._window_end - now),
+            )

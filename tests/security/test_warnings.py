@@ -1,0 +1,101 @@
+"""A hub says when it admits nobody, whom it refused, and when a scope restricts nothing."""
+
+import asyncio
+
+import pytest
+
+from broker import _gossip_ext as ext
+from broker import connect, keys
+from broker.errors import Refused
+from broker.hub.access.refusals import MAX_LINES, WINDOW_SECONDS, RefusalLog
+from broker.protocol.wire import CloseCode
+from tests.cli.processes import broker
+from tests.clock import ManualClock
+from tests.rig import a_hub, until
+
+SOMEBODY = ext.node_id(ext.generate_secret())
+READER = {"scopes": {"reader": {"subscribe": [">"]}}}
+
+
+def as_admin(hub):
+    return connect(hub.ticket, secret=keys.load(hub.config.data / "admin.key"))
+
+
+@pytest.mark.parametrize(
+    ("config", "warns"),
+    [
+        ({"open": False}, True),
+        ({"open": True}, False),
+        ({"open": False, "admission": {"allow": [SOMEBODY]}}, False),
+        ({"open": False, "admission": {"admins": [SOMEBODY]}}, False),
+    ],
+)
+async def test_a_hub_that_admits_nobody_says_so(config, warns, caplog):
+    async with a_hub(**config):
+        assert ("admits nobody: start it with --open" in caplog.text) == warns
+
+
+async def test_a_hub_with_an_unused_invite_does_not_say_that_it_admits_nobody(tmp_path, caplog):
+    async with a_hub(open=False, data=tmp_path) as hub, as_admin(hub) as admin:
+        assert "admits nobody but its administrator" in caplog.text
+        await admin.call("hub.invite")
+    caplog.clear()
+    async with a_hub(open=False, data=tmp_path):
+        assert "admits nobody" not in caplog.text
+
+
+@pytest.mark.parametrize("invites", [False, True], ids=["no invites", "invites"])
+@pytest.mark.parametrize("address", ["ticket", "url"])
+async def test_refused_node_ids_are_logged(address, invites, caplog):
+    stranger, banned = ext.generate_secret(), ext.generate_secret()
+    async with a_hub(open=False, http="127.0.0.1:0", admission={"deny": [ext.node_id(banned)]}) as hub:
+        if invites:  # then the transport lets strangers in, and the hub itself refuses them
+            hub.console_link()
+        for secret in (stranger, stranger, banned):
+            with pytest.raises(Refused):
+                async with connect(getattr(hub, address), secret=secret):
+                    pass
+        await until(lambda: f"from {ext.node_id(banned)}: it is banned" in caplog.text)
+    assert caplog.text.count(f"from {ext.node_id(stranger)}: it is not admitted") == 1
+
+
+def test_the_log_of_refusals_is_rate_limited(caplog):
+    clock = ManualClock()
+    refusals = RefusalLog(clock)
+    for number in range(1_000):
+        refusals.add(f"{number:064}", CloseCode.NOT_ADMITTED)
+    assert len(caplog.messages) == MAX_LINES + 1
+    assert "no more are logged for 60 s" in caplog.messages[-1]
+    clock.advance(WINDOW_SECONDS)
+    refusals.add(SOMEBODY, CloseCode.NOT_ADMITTED)
+    assert SOMEBODY in caplog.messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("access", "scopes", "warns"),
+    [({}, ["reader"], True), ({}, [], False), ({}, ["admin"], False), (READER, ["reader"], False)],
+)
+async def test_an_invite_with_a_scope_that_restricts_nothing_has_a_warning(access, scopes, warns, tmp_path, caplog):
+    async with a_hub(data=tmp_path, access=access) as hub, as_admin(hub) as admin:
+        assert ("warning" in await admin.call("hub.invite", {"scopes": scopes})) == warns
+        assert ("defines no scopes" in caplog.text) == warns
+        assert (await admin.call("hub.admissions"))["scopes"] == list(access.get("scopes", ()))
+
+
+async def test_broker_invite_prints_the_warning_beside_a_ticket_that_works(tmp_path):
+    async with a_hub(open=False, data=tmp_path) as hub:
+        arguments = "invite", hub.ticket, "--key", tmp_path / "admin.key", "--scopes", "readonly"
+        done = await asyncio.to_thread(broker, *arguments)
+        assert done.returncode == 0
+        assert "add [access.scopes.readonly]" in done.stderr
+        async with connect(done.stdout.strip()) as guest:
+            await guest.call("hub.topics")
+
+
+async def test_a_hub_that_lost_its_scopes_warns_at_the_start(tmp_path, caplog):
+    async with a_hub(open=False, data=tmp_path, access=READER) as hub, as_admin(hub) as admin:
+        invite = await admin.call("hub.invite", {"scopes": ["reader"]})
+        async with connect(invite["ticket"]):
+            assert "defines no scopes" not in caplog.text
+    async with a_hub(data=tmp_path):
+        assert "defines no scopes" in caplog.text
