@@ -30,6 +30,8 @@ HEADERS: Final = {
     # A page of a foreign origin gets as far as an error that names web.origins.
     "Access-Control-Allow-Origin": "*",
 }
+ICON_CACHING: Final = "max-age=86400"
+"""Chromium loads the icon again at each change of page, which without caching fails while the hub is unreachable."""
 
 
 def routes(status: Callable[[], str]) -> list[web.RouteDef]:
@@ -50,6 +52,8 @@ def routes(status: Callable[[], str]) -> list[web.RouteDef]:
 def _answer(request: web.Request, path: Path) -> web.Response:
     body, packed, tag = _read(path)
     headers = {**HEADERS, "ETag": tag}
+    if path.suffix == ".svg":
+        headers["Cache-Control"] = ICON_CACHING
     if request.headers.get("If-None-Match") == tag:
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
