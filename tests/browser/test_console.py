@@ -72,7 +72,7 @@ async def test_a_stranger_is_invited_and_banned(page, browser):
         await shows(other, "This browser needs an invite")
         await page.get_by_role("link", name="Access").click()
         await press(page, "Invite")
-        await other.get_by_label("Invite link").fill(await page.get_by_label("Link").input_value())
+        await other.get_by_label("Invite link").fill(await page.get_by_label("Link for another browser").input_value())
         await press(other, "Connect")
         await shows(other, "This browser is no administrator")
         await go(page, "spokes")
@@ -255,3 +255,12 @@ async def test_kept_topics_and_names(page, tmp_path):
             await worker.publish("jobs", number)
         await expect(page.locator("[data-title=Waiting]")).to_have_text("3")
         await expect(rows(page, "Topics").filter(has_text="jobs").locator("[data-title=Stored]")).to_have_text("3")
+
+
+async def test_changing_the_page_while_the_hub_is_unreachable_logs_no_error(page):
+    """Chromium loads the icon again at each change, at a moment of its own: possibly after the hub has stopped."""
+    async with console(page):
+        await page.wait_for_load_state("load")
+    await go(page, "spokes")
+    assert await run(page, "const image = new Image(); image.src = 'icon.svg'; await image.decode(); return true;")
+    await shows(page, "What you see is old")

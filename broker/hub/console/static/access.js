@@ -16,14 +16,15 @@ export function access({ hub, about, listing, whileOpen }) {
     { title: "State", value: row => STATES[row.list], tone: row => (row.list === "banned" ? "bad" : "") },
     { title: "Scopes", value: row => row.scopes?.join(", "), width: 2 },
     { title: "By", value: row => row.by },
-    { title: "Expires", value: row => row.expires, text: moment },
+    { title: "Link expires", value: row => row.expires, text: moment },
   ], { search, empty: "Nobody is on a list.", rank: row => row.list !== "admitted" });
-  const tools = h(".split", inviting(hub, refresh), removing(hub, about, refresh));
+  const invites = inviting(hub, refresh), tools = h(".split", invites, removing(hub, about, refresh));
   tools.hidden = true;
   async function refresh() {
     try {
-      const { rows, open, durable } = await listing("hub.admissions");
+      const { rows, open, durable, scopes } = await listing("hub.admissions");
       all.show(rows.map((row, at) => [`${row.list} ${row.node_id ?? at}`, row]));
+      if (scopes) invites.offer(scopes); // an older hub does not list them
       tools.hidden = false;
       set(policy, (open ? "This hub is open: everybody who is not banned may enter." : "Only those who are admitted may enter.") +
         (durable ? "" : " It has no data directory, and forgets invites and bans when it stops."));
@@ -49,16 +50,29 @@ function tool(title, action, refresh, ...fields) {
 function inviting(hub, refresh) {
   const scopes = h("input"), ttl = h("select", LIFETIMES.map(([text, value]) => h("option", { value }, text)));
   const toCopy = value => h("input.mono", { value, readOnly: true, onfocus: ({ target }) => target.select() });
+  const offered = h(".bar"), chosen = () => scopes.value.match(/[^\s,]+/g) ?? [];
+  const unrestricted = h("p.warn", { hidden: true }, "This hub’s config defines no scopes ([access.scopes]), so whoever you invite may call, offer, publish and subscribe to everything.");
+  function toggle(name) {
+    scopes.value = (chosen().includes(name) ? chosen().filter(one => one !== name) : [...chosen(), name]).join(", ");
+  }
+  /** Shows a button for each scope that the hub defines. */
+  function offer(defined) {
+    const button = name => h("button", { type: "button", onclick: () => toggle(name) }, name);
+    offered.replaceChildren(h("span.dim", "Available:"), ...[...defined, "admin"].map(button));
+    unrestricted.hidden = defined.length > 0;
+  }
   async function invite() {
-    const { ticket, secret } = await hub.call("hub.invite", { scopes: scopes.value.match(/[^\s,]+/g), ttl: +ttl.value });
+    const { ticket, secret, warning } = await hub.call("hub.invite", { scopes: chosen(), ttl: +ttl.value });
     return [
-      h("p.good", "It admits one NodeId, and is shown only now."),
+      ...(warning ? [h("p.warn", `Warning: ${warning}.`)] : []),
+      h("p.good", "The invite admits one NodeId, which stays admitted until it is banned. It is shown only now."),
       labelled("Link", "for another browser: in this one its scopes would replace yours", toCopy(new URL(`#invite=${secret}`, location).href)),
       labelled("Ticket", "for a program", toCopy(ticket)),
     ];
   }
-  const fields = h(".split", labelled("Scopes", "“admin” administers", scopes), labelled("Good for", "", ttl));
-  return tool("Let somebody in", invite, refresh, fields, h(".bar", h("button.primary", "Invite")));
+  const fields = h(".split", labelled("Scopes", "“admin” administers", scopes), labelled("Link expires in", "", ttl));
+  const submit = h(".bar", h("button.primary", "Invite"));
+  return Object.assign(tool("Let somebody in", invite, refresh, fields, offered, unrestricted, submit), { offer });
 }
 
 function removing(hub, value, refresh) {

@@ -2,6 +2,7 @@
 import { connect } from "./broker.js";
 import { explain, form, h, labelled, moment, set, short } from "./dom.js";
 import { access } from "./access.js";
+import { parseMessage } from "./json.js";
 import { now } from "./now.js";
 import { operations } from "./operations.js";
 import { spokes } from "./spokes.js";
@@ -105,7 +106,7 @@ function door(error) {
 async function enter(token) {
   main.replaceChildren(h("p.dim", "Connecting…"));
   try {
-    hub = await connect(undefined, { name: "console", invite, token });
+    hub = await connect(undefined, { name: "console", invite, token, parse: parseMessage });
   } catch (error) {
     return door(error);
   }

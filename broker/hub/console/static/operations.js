@@ -1,5 +1,6 @@
 // Operations: does this service answer? A form from its schema, the answer, the time.
 import { count, duration, explain, form, h, heading, labelled, link, numbers, pretty, searchField, set, table } from "./dom.js";
+import { parseInput, parseNumber } from "./json.js";
 
 const ITEMS = 100; // of a stream, that stay on the page
 
@@ -79,9 +80,9 @@ function field(key, schema, required) {
   function read() {
     if (input.value === "") return undefined;
     try {
-      return plain ? input.value : numeric && !choices ? input.valueAsNumber : JSON.parse(input.value);
+      return plain ? input.value : numeric && !choices ? parseNumber(input.value, type === "integer") : parseInput(input.value);
     } catch (error) {
-      throw new Error(`${key} is not JSON: ${error.message}`);
+      throw new Error(`${key} ${error instanceof RangeError ? "cannot be sent exactly" : "is not JSON"}: ${error.message}`);
     }
   }
   const hints = [!choices && (numeric || plain ? type : "JSON"), !required && "optional", description];

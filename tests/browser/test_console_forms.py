@@ -1,0 +1,86 @@
+"""The console sends and shows numbers exactly, and says what an invite grants."""
+
+from typing import Literal
+
+from playwright.async_api import expect
+
+from tests.browser.pages import IN_A_BROWSER
+from tests.browser.test_console import console, go, press, rows, shows
+from tests.rig import serving
+
+pytestmark = IN_A_BROWSER
+
+ID = 1234567890123456789
+
+
+def a_shop(hub, received):
+    async def cancel(order: int, lines: list[int] | None = None, till: Literal[ID, 1] = 1):
+        received.append([order, lines, till])
+        return {"cancelled": order}
+
+    return serving(hub.ticket, "shop", cancel=cancel)
+
+
+async def test_large_integers_are_sent_and_shown_exactly_or_refused(page):
+    received = []
+    async with console(page) as hub, a_shop(hub, received) as shop:
+        await go(page, "operations/cancel")
+        for order, lines, error in [
+            (str(2**64), "", "does not fit in 64 bits"),
+            ("1.234567890123456789e18", "", "write it with digits only"),
+            ("1", "[1e999]", "1e999 does not fit"),
+        ]:
+            await page.get_by_label("order").fill(order)
+            await page.get_by_label("lines").fill(lines)
+            await press(page, "Call")
+            await shows(page, error)
+        await page.get_by_label("order").fill(f"0{ID}")
+        await page.get_by_label("lines").fill(f"[{-(2**63)}, {2**64 - 1}]")
+        await page.get_by_label("till").select_option(str(ID))
+        await press(page, "Call")
+        await shows(page, f'"cancelled": {ID}')
+        assert received == [[ID, [-(2**63), 2**64 - 1], ID]]
+
+        await go(page, "tail/t")
+        await shows(page, "complete")
+        await page.get_by_role("searchbox").fill(str(ID))
+        for order in (ID + 1, ID):
+            await shop.publish("t", {"order": order})
+        await expect(page.locator("summary")).to_contain_text([f'{{"order":{ID}}}'])
+        await expect(page.locator("summary")).to_have_count(1)
+
+
+async def test_a_browser_that_rounds_refuses_large_integers_and_marks_them(page):
+    received = []
+    await page.add_init_script("delete JSON.rawJSON")
+    async with console(page) as hub, a_shop(hub, received) as shop:
+        await go(page, "operations/cancel")
+        await page.get_by_label("order").fill(str(ID))
+        await press(page, "Call")
+        await shows(page, "order cannot be sent exactly")
+        assert received == []
+        await go(page, "tail/t")
+        await shows(page, "complete")
+        await shop.publish("t", ID)
+        await shows(page, "rounded by this browser")
+
+
+async def test_an_invite_warns_when_the_hub_defines_no_scopes(page):
+    async with console(page):
+        await go(page, "access")
+        await shows(page, "whoever you invite may call, offer, publish and subscribe to everything")
+        await expect(page.get_by_label("Link expires in")).to_be_visible()
+        await page.get_by_label("Scopes “admin”").fill("readonly")
+        await press(page, "Invite")
+        await shows(page, "add [access.scopes.readonly]")
+
+
+async def test_an_invite_offers_the_defined_scopes(page):
+    async with console(page, access={"scopes": {"reader": {}, "shop": {}}}):
+        await go(page, "access")
+        for name in ("reader", "shop", "admin", "admin"):
+            await press(page, name)
+        await expect(page.get_by_label("Scopes “admin”")).to_have_value("reader, shop")
+        await press(page, "Invite")
+        await expect(rows(page, "Admissions").filter(has_text="invited")).to_contain_text("reader, shop")
+        await expect(page.get_by_text("defines no scopes")).to_be_hidden()
