@@ -167,7 +167,7 @@ class Hub:
 
     async def drain(self, timeout: float | None = None) -> dict[str, int]:
         """Stops accepting, lets calls and queues run empty, and returns what was left at the deadline:
-        ``calls`` and ``queued_bytes``."""
+        ``calls`` and ``queued_bytes``, and ``unstored_bytes`` if events wait for a store that fails."""
         self._draining = True
         router = self.router
         router.admission.drain([session.node_id for session in router.sessions.values()])
@@ -177,7 +177,8 @@ class Hub:
                     await asyncio.sleep(DRAIN_POLL)
         except TimeoutError:
             log.warning("not all was done in time: %s", self._left())
-        return self._left()
+        kept = router.topics.kept
+        return self._left() | ({"unstored_bytes": kept.waiting} if kept.failure and kept.waiting else {})
 
     def _left(self) -> dict[str, int]:
         router = self.router
