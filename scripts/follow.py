@@ -57,10 +57,10 @@ def _lose_one(subscription: Subscription) -> None:
     """The next event is dropped on its way to a subscription, as a connection that breaks does."""
     receive = subscription.receive
 
-    def drop(topic: str, author: str, epoch: str, first: int, events: Any, now: float) -> None:
+    def drop(topic: str, author: str, epoch: str, first: int, events: Any, now: float, size: int = 0) -> None:
         vars(subscription).pop("receive")
         if events[1:]:
-            receive(topic, author, epoch, first + 1, events[1:], now)
+            receive(topic, author, epoch, first + 1, events[1:], now, size)
 
     vars(subscription)["receive"] = drop
 
