@@ -87,6 +87,7 @@ async def test_a_hub_acknowledges_nothing_while_its_file_is_gone(tmp_path, caplo
         await until(lambda: "topics.db was removed or replaced" in caplog.text)
         with pytest.raises(CallTimeout):
             await pub.flush(0.05)
+        assert (await hub.drain(0))["unstored_bytes"]
         elsewhere.rename(path)
         await pub.flush(PATIENCE)
     async with a_hub(data=tmp_path) as hub:
