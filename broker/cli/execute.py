@@ -179,7 +179,7 @@ def _killed_with_this_process(group: int) -> Iterator[None]:
     Closing one end of a pipe signals the owner of the other end if that has O_ASYNC. Both ends are armed because the
     kernel may close them in either order. PR_SET_PDEATHSIG would not reach the command's own children."""
     with contextlib.ExitStack() as stack:
-        ends = os.pipe()
+        ends = os.pipe() if hasattr(fcntl, "F_SETSIG") else ()  # Linux only
         for end in ends:
             stack.callback(os.close, end)
         for end in ends:
