@@ -197,7 +197,8 @@ class Subscription {
   }
   _begin({ at, tag, mark, gap, asked, more }, hub) {
     const answer = this.#questions.has(tag), placed = !!this.#marks;
-    if (gap && (answer || !tag)) this.why ||= gap === "life" ? "the hub was killed or replaced" : "the hub forgot some events";
+    if (gap && (answer || !tag)) this.why ||= gap === "life" ? "the hub was killed or replaced"
+      : ["no_gossip", "no_swarm", "not_copied"].includes(gap) ? "events at another hub do not reach this one" : "the hub forgot some events";
     if (!answer && (!placed || (tag && at))) return;
     // After a gap, a sequence may have begun earlier than this hub knows.
     const missed = placed && (!!this.why || (!answer && this.#questions.size > 0));
