@@ -184,3 +184,26 @@ async def test_an_event_too_large_for_the_hub_is_reported_to_its_publisher():
             await spoke.flush()
         finally:
             await spoke.close()
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_a_topic_continues_after_its_permission_was_withdrawn_and_granted_again(carrier):
+    async with (
+        restricted() as (hub, spoke),
+        spokes(hub.ticket, "sub") as (sub,),
+        sub.subscribe("no.a", carrier="stream") as events,
+    ):
+        await events.settle()
+        grant_all(hub, spoke)
+        await spoke.publish("no.a", "before", carrier=carrier)
+        await spoke.flush()
+        secret, _ = hub.router.admission.invite(("app",), 60)
+        assert hub.router.admission.redeem(spoke.node_id, secret)
+        await spoke.publish("no.a", "refused", carrier="stream")
+        with pytest.raises(AccessDenied):
+            await spoke.flush()
+        grant_all(hub, spoke)
+        await spoke.publish("no.a", "after")
+        await spoke.flush()
+        assert details(await take(events, 2)) == ["before", "after"]
+        assert await events.settle() == "complete"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
+import time
 from contextlib import aclosing, asynccontextmanager
 from contextvars import ContextVar
 
 import pytest
+from pydantic import BaseModel, field_serializer
 
 from broker import Spoke, owner_loop
 from broker.errors import CallTimeout, Closed, HubAway, OperationNotFound
@@ -20,12 +21,16 @@ def elsewhere(coroutine):
     return asyncio.to_thread(asyncio.run, coroutine)
 
 
-@pytest.fixture
-def frequent_thread_switches():
-    before = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
-    yield
-    sys.setswitchinterval(before)
+class Numbered(BaseModel):
+    """A payload whose encoding lets other threads run, in the middle of ``publish``."""
+
+    thread: int
+    number: int
+
+    @field_serializer("number")
+    def switch_threads(self, number):
+        time.sleep(0)
+        return number
 
 
 @asynccontextmanager
@@ -71,13 +76,12 @@ class Endless:
             self.cancelled.set()
 
 
-@pytest.mark.usefixtures("frequent_thread_switches")
 async def test_every_event_published_from_threads_arrives_in_each_threads_order():
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub), sub.subscribe("t") as events:
         await events.settle()
 
         async def publish(thread):
-            numbers = [(await pub.publish("t", [thread, number])).seq for number in range(100)]
+            numbers = [(await pub.publish("t", Numbered(thread=thread, number=number))).seq for number in range(100)]
             await pub.flush(PATIENCE)
             return numbers
 
@@ -85,7 +89,7 @@ async def test_every_event_published_from_threads_arrives_in_each_threads_order(
         assert sorted(seq for some in numbers for seq in some) == list(range(1, 401))
         got = details(await take(events, 400))
         for thread in range(4):
-            assert [number for of, number in got if of == thread] == list(range(100))
+            assert [one["number"] for one in got if one["thread"] == thread] == list(range(100))
         assert await events.settle() == "complete"
 
 
@@ -254,3 +258,14 @@ async def test_a_thread_that_the_spokes_loop_waits_for_gets_an_error_and_publish
         assert "the call was not made" in errors[0]
         await spoke.call("hub.topics")
         assert spoke.counts()["published"] == 0
+
+
+async def test_a_handlers_thread_retries_and_acknowledges_its_event():
+    asyncio.get_running_loop().set_debug(True)  # the loop then raises when another thread schedules on it
+    async with a_hub() as hub, spokes(hub.ticket, "a") as (a,), a.subscribe("jobs", name="workers") as jobs:
+        await a.publish("jobs", 1)
+        await asyncio.to_thread((await anext(jobs)).retry, 0)
+        job = await anext(jobs)
+        assert job.tries == 1
+        await elsewhere(job.done())
+        assert await jobs.settle() == "complete"
