@@ -65,6 +65,6 @@ async def test_an_exception_in_a_callback_is_logged_with_its_traceback(callback,
         spoke = Spoke("browser")
         spoke.start(hub.url)
         try:
-            await until(lambda: "RuntimeError: a bug" in caplog.text)
+            await until(lambda: "RuntimeError: a bug" in caplog.text.partition("a WebSocket callback failed")[2])
         finally:
             await spoke.close()
