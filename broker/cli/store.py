@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ import typer
 from rich.console import Console
 
 from broker.cli.options import Json
-from broker.cli.output import dumps, table
+from broker.cli.output import dumps, table, tell
 from broker.errors import StoreError, UsageError
 from broker.keys import claim_data_dir, sync_directory
 
@@ -102,7 +103,7 @@ def _topic_faults(opened: SqliteStore, name: str, topic: Topic) -> Iterator[str]
 
 
 def _check_space(source: Path, state: State, target: Path) -> None:
-    """Raise UsageError if a copy on the hub's own disk would make the hub delete events."""
+    """Warn if a copy on the hub's own disk would make the hub delete events."""
     from broker.config import StoreConfig
     from broker.hub.store.policies import SETTINGS
     from broker.hub.store.retention import LEAST_BYTES
@@ -113,10 +114,11 @@ def _check_space(source: Path, state: State, target: Path) -> None:
         and source.stat().st_dev == target.parent.stat().st_dev
         and shutil.disk_usage(target.parent).free - source.stat().st_size < reserve
     ):
-        raise UsageError(
-            f"a copy at {target} would leave the hub's disk less than store.free_bytes ({reserve}), and the hub would "
-            "delete events to make room\ngive a file on another disk"
+        warning = (
+            f"a copy at {target} leaves the hub's disk less than store.free_bytes ({reserve}), so the hub will delete "
+            "events to make room; copy to another disk instead"
         )
+        tell(logging.WARNING, [warning])
 
 
 def _mark_restored(path: Path) -> None:
