@@ -14,6 +14,12 @@ from typing import Any, Protocol
 __all__ = ["Alarm", "Clock", "SystemClock", "Timer"]
 
 
+def _suspended() -> float:
+    """Return how long the machine has been suspended since it booted, which monotonic time omits. 0 if unknown."""
+    boot = getattr(time, "CLOCK_BOOTTIME", None)
+    return 0.0 if boot is None else time.clock_gettime(boot) - time.monotonic()
+
+
 class Timer(Protocol):
     def cancel(self) -> None: ...
 
@@ -37,6 +43,7 @@ class SystemClock:
 
     monotonic = staticmethod(time.monotonic)
     time = staticmethod(time.time)
+    suspended = staticmethod(_suspended)
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
         return asyncio.get_running_loop().call_later(delay, action, *args)

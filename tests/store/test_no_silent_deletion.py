@@ -126,6 +126,16 @@ async def test_events_keep_their_age_when_the_clock_is_set_right(start_hub, set_
         assert (await read(hub, "t"))[0] == []
 
 
+async def test_events_age_while_the_machine_is_suspended(tmp_path, set_clock, monkeypatch):
+    suspended = 0
+    monkeypatch.setattr(SystemClock, "suspended", staticmethod(lambda: suspended))
+    async with a_hub(data=tmp_path) as hub:
+        await say(hub, "t", ["short"], ttl=60)
+        await say(hub, "t", ["long"], ttl=DAY)
+        set_clock(suspended := 8 * 3_600)
+        assert await read(hub, "t") == (["long"], "lost([1, 1])")
+
+
 async def test_a_trusted_jump_ages_only_the_events_of_earlier_processes(tmp_path, set_clock, monkeypatch):
     monkeypatch.setattr(timeline, "TRUSTED_AFTER", 0)
     async with a_hub(data=tmp_path) as hub:
@@ -183,10 +193,10 @@ async def test_a_slow_backup_delays_publishers_and_costs_no_events(tmp_path, sma
         assert await read(hub, "orders") == (["x" * 100_000], "complete")
 
 
-async def test_a_backup_does_not_take_the_space_that_the_hub_keeps_free(tmp_path, small_disk, capsys):
+async def test_a_backup_that_takes_the_space_that_the_hub_keeps_free_warns(tmp_path, small_disk, capsys):
     async with a_hub(data=tmp_path, store=small_disk) as hub:
         await say(hub, "orders", ["x" * 600_000])
-    assert main(["store", str(tmp_path), "--copy", str(tmp_path / "backup.db")]) == 2
+    assert main(["store", str(tmp_path), "--copy", str(tmp_path / "backup.db")]) == 0
     assert "another disk" in capsys.readouterr().err
 
 

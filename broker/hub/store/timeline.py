@@ -63,7 +63,9 @@ class Timeline:
         self, clock: Clock, state: State, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
     ) -> None:
         self._clock, self._save, self._on_trusted = clock, save, on_trusted
-        self._offset = clock.time() - clock.monotonic()
+        self._suspended: Callable[[], float] = getattr(clock, "suspended", float)
+        """Seconds that the machine has been suspended: they pass for events too. A simulated clock has none."""
+        self._offset = clock.time() - clock.monotonic() - self._suspended()
         self.jump = 0.0
         """Seconds by which the system clock is ahead of this timeline."""
         self.jumped_at: float | None = None
@@ -89,7 +91,8 @@ class Timeline:
 
     def __call__(self) -> float:
         date, monotonic = self._clock.time(), self._clock.monotonic()
-        step, self._offset = date - monotonic - self._offset, date - monotonic
+        offset = date - monotonic - self._suspended()
+        step, self._offset = offset - self._offset, offset
         if abs(step) > MAX_STEP:
             self._on_jump(step, date, monotonic)
         elif self.jumped_at is not None and monotonic - self.jumped_at >= TRUSTED_AFTER:
