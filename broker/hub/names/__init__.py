@@ -5,5 +5,6 @@ names            all names: their members, and their way to and from the store
 index            finds the consumer groups of a topic
 administration   an operator's changes to consumer groups
 presence         who is online, and wills
+restarts         whether a new NodeId is a restarted program or another device
 author           the hub's own events
 """
