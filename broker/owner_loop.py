@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import math
 import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from broker.errors import CallTimeout, Closed
 
-__all__ = ["Caller", "ForeignCaller", "OwnerLoop"]
+__all__ = ["Caller", "ForeignCaller", "NotStarted", "OwnerLoop"]
 
 T = TypeVar("T")
 
@@ -42,6 +43,10 @@ class ForeignCaller(NamedTuple):
 
 Caller = asyncio.Task[Any] | ForeignCaller | None
 """The origin of a call: a task on the owning loop, a task elsewhere, or unknown."""
+
+
+class NotStarted(Exception):
+    """The owner did not start a call within its ``start_timeout``, and never will."""
 
 
 class OwnerLoop:
@@ -71,6 +76,11 @@ class OwnerLoop:
     def claimed(self) -> bool:
         return self._loop is not None
 
+    @property
+    def ended(self) -> bool:
+        """Whether no owner will take another call from this thread."""
+        return (loop := self._loop) is None or self._has_ended(loop)
+
     def is_foreign(self) -> bool:
         """Return whether the current call has to be handed to the owner."""
         loop = self._loop
@@ -87,12 +97,13 @@ class OwnerLoop:
         task = asyncio.current_task(self._loop)
         return self._callers.get(task, task)
 
-    async def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def run(self, function: Callable[[], Awaitable[T]], *, start_timeout: float = math.inf) -> T:
         """Await ``function()`` on the owner, in a copy of the caller's context. Cancelling the caller cancels it.
 
         Raises:
             Closed: The owner has ended, or ends before the call does.
             CallTimeout: The owner was blocked or stopped for `STALL_TIMEOUT` seconds.
+            NotStarted: The owner did not start the call within ``start_timeout`` seconds.
         """
         if (loop := self._loop) is None or not self.is_foreign():
             return await function()
@@ -105,21 +116,26 @@ class OwnerLoop:
         caller = ForeignCaller(asyncio.current_task(), threading.current_thread())
         try:
             handover.begin(lambda: handover.follow(self._start(function, caller)))
+            start_by = monotonic() + start_timeout
             while not (await asyncio.wait([done], timeout=CHECK_INTERVAL))[0]:
                 handover.check()
+                if monotonic() >= start_by and handover.outcome.cancel():
+                    raise NotStarted
         except BaseException:
             handover.cancel()
             raise
         result: T = handover.outcome.result()
         return result
 
-    async def run_anywhere(self, function: Callable[[], Awaitable[T]], *, may_wait: bool) -> T:
+    async def run_anywhere(
+        self, function: Callable[[], Awaitable[T]], *, may_wait: bool, start_timeout: float = math.inf
+    ) -> T:
         """Like `run`, but if the owner has ended, run the call on the caller's loop, one caller at a time.
 
         Nothing is received without the owner. Unless ``may_wait`` is set, a call that would wait raises Closed.
         """
         if (loop := self._loop) is None or not self._has_ended(loop):
-            return await self.run(function)
+            return await self.run(function, start_timeout=start_timeout)
         while not self._substitute_lock.acquire(blocking=False):  # noqa: ASYNC110 - the holder is another thread
             await asyncio.sleep(LOCK_INTERVAL)
         self._substitute = asyncio.current_task()
@@ -158,6 +174,11 @@ class OwnerLoop:
         loop = self._loop
         if loop is None or not (self.is_foreign() and loop.is_running() and _post(loop, function)):
             function()
+
+    def schedule(self, function: Callable[[], object]) -> None:
+        """Call a function at the owner's next turn, and never here. Raises Closed if the owner has ended."""
+        if (loop := self._loop) is None or not _post(loop, function):
+            raise _ended(self._subject)
 
     async def iterate(self, items: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
         """Yield the items of a generator that is advanced, and in the end closed, on the owner."""

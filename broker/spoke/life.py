@@ -38,6 +38,7 @@ from broker.spoke.options import SpokeOptions
 from broker.spoke.part import Complaint, Part, Welcome, controls_of
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.datagrams import Datagrams
+from broker.spoke.topics.deferred import DeferredEvents
 from broker.spoke.topics.listeners import Listeners
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.subscriptions import Subscriptions
@@ -86,6 +87,7 @@ class Life:
         )
         self.swarms: Swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
         self.publisher: Publisher = Publisher(link, self.swarms, caller=self.owner.caller)
+        self.deferred = DeferredEvents(self.owner, link, self.publisher)
         self.datagrams = Datagrams(link, self.subscriptions)
         self.repairs = Repairs(link, self.swarms, self.publisher)
         self.members: Members = Members(link, self.swarms, self.repairs)
@@ -102,6 +104,7 @@ class Life:
             self.reporter,  # after the subscriptions: the hub ignores reports on other topics
             self.calls,
             self.answers,
+            self.deferred,
             self.publisher,
             self.swarms,
             self.repairs,

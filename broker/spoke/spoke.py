@@ -42,7 +42,7 @@ from broker.spoke.topics.foreign_subscription import ForeignSubscription
 from broker.spoke.topics.listeners import Listener, Listeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
-from broker.ticket_file import TicketFile
+from broker.ticket_file import TicketFile, read_ticket
 from broker.transport import Stats
 
 __all__ = ["Spoke", "connect"]
@@ -193,7 +193,7 @@ class Spoke(Offering):
         is gone and another one has written its ticket there, this spoke goes to that one. It may also be a hub's
         ``wss://`` URL."""
         file = TicketFile.named(ticket)
-        parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(ticket)
+        parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
         self._live()
         hub = self._link.hubs.own
         if hub is None:
@@ -370,7 +370,8 @@ class Spoke(Offering):
             key: Ordering key. A consumer group processes events with the same key in order.
             ttl: Seconds from arrival at the hub until the stored event expires.
         Returns:
-            The event's epoch and sequence number; ``("", 0)`` for a datagram.
+            The event's epoch and sequence number; ``("", 0)`` for a datagram, and for an event that another thread
+            publishes while the spoke's loop is blocked.
         Raises:
             CallTimeout: The send buffer stayed full.
             EventTooLarge: The event exceeds the frame or datagram limit.
@@ -379,12 +380,19 @@ class Spoke(Offering):
             ValueError: An argument is invalid, such as key or ttl with a datagram.
             Closed: The spoke is closed.
         """
-        if self._owner.is_foreign():
-            again = partial(self.publish, topic, detail, carrier=carrier, timeout=timeout, id=id, key=key, ttl=ttl)
-            return await self._owner.run_anywhere(again, may_wait=False)
         self._alive()
         check_carrier(carrier)
         more = None if key is None and ttl is None else event_options(key, ttl, carrier)
+        deferred = self._life.deferred
+        if self._owner.is_foreign():
+            return await deferred.hand_over(topic, detail, partial(self._publish, topic, carrier, id, more), timeout)
+        if deferred.queue:
+            await deferred.wait(timeout)
+        return await self._publish(topic, carrier, id, more, detail, timeout)
+
+    async def _publish(
+        self, topic: str, carrier: str, id: str | None, more: dict[str, Any] | None, detail: Any, timeout: float | None
+    ) -> Published:
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail)
         if carrier == "gossip" and not self._swarms.was_heard(topic):
@@ -409,6 +417,7 @@ class Spoke(Offering):
         """
         if self._owner.is_foreign():
             return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
+        await self._life.deferred.wait(timeout)
         await self._publisher.flush(timeout)
 
     async def receipts(

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from contextvars import ContextVar
+from functools import partial
 
 import pytest
 from pydantic import BaseModel, field_serializer
 
 from broker import Spoke, owner_loop
-from broker.errors import CallTimeout, Closed, HubAway, OperationNotFound
+from broker.errors import CallTimeout, Closed, EventTooLarge, HubAway, OperationNotFound
+from broker.spoke.topics import deferred
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
 
 
@@ -241,8 +244,48 @@ async def test_when_the_spokes_loop_ends_nothing_waits_and_events_are_still_sent
             await spoke.flush(None)
 
 
-async def test_a_thread_that_the_spokes_loop_waits_for_gets_an_error_and_publishes_nothing(monkeypatch):
+def block_on(*functions):
+    """Run functions in threads, and block the running loop until they have returned."""
+    with ThreadPoolExecutor(len(functions)) as pool:
+        return list(pool.map(lambda function: function(), functions))
+
+
+@pytest.mark.parametrize("then", ["publish", "flush", "close", "idle"])
+async def test_threads_that_the_spokes_loop_waits_for_can_publish(then, monkeypatch):
+    monkeypatch.setattr(deferred, "DEFER_AFTER", 0)
+
+    def publish(name):
+        detail = {"thread": name}
+        for detail["n"] in range(100):
+            asyncio.run(spoke.publish("t", detail))
+        with pytest.raises(ValueError, match="nan"):
+            asyncio.run(spoke.publish("t", float("nan")))
+
+    async with a_hub() as hub, spokes(hub.ticket, "a", "b") as (spoke, reader), reader.subscribe("t") as events:
+        await events.settle()
+        block_on(partial(publish, "x"), partial(publish, "y"))
+        if then == "publish":
+            assert (await spoke.publish("t", None)).seq == 201
+        elif then != "idle":
+            await getattr(spoke, then)()
+            assert spoke.counts()["published"] == 200
+        received = details(await take(events, 200))
+        for name in "xy":
+            assert [one["n"] for one in received if one["thread"] == name] == list(range(100))
+
+
+async def test_a_queued_event_that_cannot_be_published_fails_the_next_flush(monkeypatch):
+    monkeypatch.setattr(deferred, "DEFER_AFTER", 0)
+    async with a_hub() as hub, spokes(hub.ticket, "a") as (spoke,):
+        block_on(lambda: asyncio.run(spoke.publish("t", "x" * (2**20 - 10))))
+        with pytest.raises(EventTooLarge):
+            await spoke.flush()
+        await spoke.flush()
+
+
+async def test_a_thread_that_the_spokes_loop_waits_for_gets_an_error_when_the_queue_is_full(monkeypatch):
     monkeypatch.setattr(owner_loop, "STALL_TIMEOUT", 0)
+    monkeypatch.setattr(deferred, "MAX_DEFERRED_BYTES", 0)
     errors = []
 
     def publish():

@@ -24,7 +24,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, TopicError
+from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, TopicError
 from broker.owner_loop import Caller
 from broker.protocol.messages import Ack
 from broker.protocol.topics.names import check_topic
@@ -173,6 +173,11 @@ class Publisher(Part):
             )
         if not settled:
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
+
+    def report_failure(self, topic: str, error: BrokerError) -> None:
+        """Have the next flush report that one event was not published, because its own caller has moved on."""
+        reason = error if isinstance(error, EventTooLarge) else str(error)
+        self._refusals.add(Refusal(topic, reason, Counter[Caller]([None])))
 
     def raise_unreported(self) -> None:
         """Raise for the refusals that the program has not been told of."""

@@ -1,0 +1,129 @@
+"""Events that another thread publishes while the spoke's event loop is blocked.
+
+That loop may be waiting for the very thread, as in ``Thread.join()``, so the thread must not wait for the loop. Its
+events are checked, copied and queued, and the loop publishes them in order at its next turn. Only the loop can number
+an event, so the caller gets no sequence number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from broker.errors import BrokerError, CallTimeout, EventTooLarge
+from broker.owner_loop import NotStarted, OwnerLoop
+from broker.protocol.topics.names import check_topic
+from broker.protocol.values import dumps
+from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.link.link import Link
+from broker.spoke.part import Part
+from broker.spoke.topics.publisher import Published, Publisher
+
+__all__ = ["DeferredEvents"]
+
+log = logging.getLogger("broker.spoke")
+
+DEFER_AFTER: Final = 1.0
+"""Seconds for which a thread waits for the spoke's loop before its event is queued instead."""
+MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
+"""Beyond this a thread waits for the loop, as any other call does."""
+ENTRY_BYTES: Final = 512
+"""Memory that a queued event takes besides its payload."""
+
+Send = Callable[[Any, float | None], Awaitable[Published]]
+"""Publishes a payload, with a timeout, on the spoke's loop."""
+
+
+class _Entry(NamedTuple):
+    topic: str
+    payload: bytes
+    send: Send
+
+
+class DeferredEvents(Part):
+    """The queue of one spoke. `hand_over` runs in the publishing thread, everything else on the spoke's loop."""
+
+    def __init__(self, owner: OwnerLoop, link: Link, publisher: Publisher) -> None:
+        self._owner, self._link, self._publisher = owner, link, publisher
+        self.queue: deque[_Entry] = deque()
+        """An event stays in here until it is published. Whatever must not overtake it calls `wait` first."""
+        self._lock = threading.Lock()
+        self._bytes = 0
+        self._blocked = False
+        """Whether the loop has had no turn since an event was queued."""
+        self._warned = False
+        self._task: asyncio.Task[None] | None = None
+
+    async def hand_over(self, topic: str, detail: Any, send: Send, timeout: float | None) -> Published:
+        """Publish from another thread: on the spoke's loop if that responds, otherwise through the queue."""
+
+        async def in_order() -> Published:
+            await self.wait(timeout)
+            return await send(detail, timeout)
+
+        if self._bytes >= MAX_DEFERRED_BYTES:
+            return await self._owner.run_anywhere(in_order, may_wait=False)
+        if not self._blocked or self._owner.ended:
+            with suppress(NotStarted):
+                return await self._owner.run_anywhere(in_order, may_wait=False, start_timeout=DEFER_AFTER)
+        self._add(topic, detail, send)
+        return Published("", 0)
+
+    def _add(self, topic: str, detail: Any, send: Send) -> None:
+        check_topic(topic)
+        if (size := len(payload := dumps(detail))) > (limit := self._link.max_frame_bytes):
+            raise EventTooLarge(
+                f"topic {topic!r}: an event of {size} bytes, the limit is {limit}", size=size, limit=limit
+            )
+        with self._lock:
+            if not self._blocked:
+                self._owner.schedule(self._start)
+            self.queue.append(_Entry(topic, payload, send))
+            self._bytes += size + ENTRY_BYTES
+            self._blocked = True
+        if not self._warned:
+            self._warned = True
+            log.warning(
+                "the spoke's event loop is blocked, so events from other threads are queued until its next turn. "
+                "If that loop waits for a thread, use `await asyncio.to_thread(...)` there"
+            )
+
+    async def wait(self, timeout: float | None) -> None:
+        """Wait until the queued events are published. Raises CallTimeout."""
+        if (task := self._start()) is not None and not (await asyncio.wait([task], timeout=timeout))[0]:
+            raise CallTimeout(f"no room within {timeout} s for {len(self.queue)} events that other threads published")
+
+    def _start(self) -> asyncio.Task[None] | None:
+        with self._lock:
+            self._blocked = False
+        if self.queue and (self._task is None or self._task.done()):
+            self._task = asyncio.create_task(self._publish_all(), name="broker-deferred-events")
+        return self._task if self.queue else None
+
+    async def _publish_all(self) -> None:
+        while self.queue:
+            topic, payload, send = self.queue[0]
+            try:
+                await send(orjson.Fragment(payload), None)
+            except BrokerError as error:
+                self._publisher.report_failure(topic, error)
+            with self._lock:
+                self.queue.popleft()
+                self._bytes -= len(payload) + ENTRY_BYTES
+
+    async def leave(self) -> None:
+        with suppress(CallTimeout):
+            await self.wait(LEAVE_TIMEOUT)
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        if self.queue:
+            log.warning("this spoke ends; %d events that other threads published were not sent", len(self.queue))
