@@ -607,12 +607,13 @@ async def connect(
     the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).
     ``direct`` is short for that of the options: False keeps all calls at the hub.
 
-    If the hub refused an event and the program has not been told, a normal exit from the block raises AccessDenied or
-    EventTooLarge, as :meth:`Spoke.flush` would. If the block ends with an ``Exception`` or a failing exit status, the
-    hub publishes the ``will``; after cancellation, Ctrl-C or SIGTERM it does not."""
+    If the hub refused an event and the program has not been told, a normal exit from the block (``sys.exit(0)`` too)
+    raises AccessDenied or EventTooLarge, as :meth:`Spoke.flush` would. If the block ends with an ``Exception`` or a
+    failing exit status, the hub publishes the ``will``; after cancellation, Ctrl-C or SIGTERM it does not."""
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
     spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)
+    succeeded = True
     try:
         begun = time.monotonic()
         if file := TicketFile.named(ticket):
@@ -622,7 +623,9 @@ async def connect(
         yield spoke
     except BaseException as error:
         spoke._life.attendance.crashed = is_crash(error)
+        succeeded = isinstance(error, SystemExit) and not error.code
         raise
     finally:
         await spoke.close(leave_timeout)
-    spoke._publisher.raise_unreported()
+        if succeeded:
+            spoke._publisher.raise_unreported()

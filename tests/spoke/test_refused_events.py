@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
 
-from broker import Spoke
+from broker import Spoke, connect
 from broker.errors import AccessDenied, EventTooLarge
 from broker.spoke.topics import refusals
 from tests.rig import FAST, a_hub, cut, details, spokes, take, until
@@ -137,14 +138,19 @@ async def test_events_of_ended_tasks_are_reported_to_the_flushes_that_wait_for_t
 
 
 async def test_a_task_that_only_flushes_hears_of_the_events_of_others():
+    published = asyncio.Event()
+
     async def flush_twice():
+        await published.wait()
         with pytest.raises(AccessDenied):
             await spoke.flush()
         await spoke.flush()
 
     async with restricted() as (_, spoke):
+        flusher = asyncio.create_task(flush_twice())
         await spoke.publish("no.a", 1)
-        await asyncio.create_task(flush_twice())
+        published.set()
+        await flusher
         with pytest.raises(AccessDenied):
             await spoke.flush()
 
@@ -207,3 +213,28 @@ async def test_a_topic_continues_after_its_permission_was_withdrawn_and_granted_
         await spoke.flush()
         assert details(await take(events, 2)) == ["before", "after"]
         assert await events.settle() == "complete"
+
+
+@pytest.mark.parametrize("on_another_loop", [False, True])
+async def test_a_flush_in_a_child_task_acts_for_the_task_that_published(on_another_loop):
+    """Up to Python 3.11, ``asyncio.wait_for`` runs its argument in such a task."""
+
+    async def request(topic):
+        await spoke.publish(topic, 1)
+        await asyncio.create_task(spoke.flush())
+
+    async def requests():
+        return await asyncio.gather(request("ok.a"), request("no.a"), return_exceptions=True)
+
+    async with restricted() as (_, spoke):
+        permitted, refused = await (asyncio.to_thread(asyncio.run, requests()) if on_another_loop else requests())
+    assert permitted is None
+    assert isinstance(refused, AccessDenied)
+
+
+@pytest.mark.parametrize(("status", "raised"), [(0, AccessDenied), (None, AccessDenied), (3, SystemExit)])
+async def test_a_successful_exit_inside_the_block_raises_an_unreported_refusal(status, raised):
+    with pytest.raises(raised):  # noqa: PT012
+        async with a_hub(access=ACCESS) as hub, connect(hub.ticket) as spoke:
+            await spoke.publish("no.a", 1)
+            sys.exit(status)

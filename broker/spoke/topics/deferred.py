@@ -25,6 +25,7 @@ from broker.spoke.link.draining import LEAVE_TIMEOUT
 from broker.spoke.link.link import Link
 from broker.spoke.part import Part
 from broker.spoke.topics.publisher import Published, Publisher
+from broker.spoke.topics.refusals import remember_publishing_task
 
 __all__ = ["DeferredEvents"]
 
@@ -68,6 +69,7 @@ class DeferredEvents(Part):
             await self.wait(timeout)
             return await send(detail, timeout)
 
+        remember_publishing_task()
         if self._bytes >= MAX_DEFERRED_BYTES:
             return await self._owner.run_anywhere(in_order, may_wait=False)
         if not self._blocked or self._owner.ended:

@@ -2,30 +2,40 @@
 
 An event belongs to the task that published it. When that task has ended, an event from another event loop belongs to
 its thread, since a thread may use one ``asyncio.run`` to publish and another to flush. When no owner is left, the next
-caller is told.
+caller is told. A task that has not published acts for the publishing task that created it, as under ``wait_for``.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
-from weakref import WeakSet
+from typing import Any, Final
+from weakref import WeakSet, ref
 
 from broker.errors import AccessDenied, BrokerError, EventTooLarge
 from broker.owner_loop import Caller, ForeignCaller
 from broker.protocol.topics.publication import UNACKED_EVENTS
 
-__all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for"]
+__all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]
 
 MAX_REFUSALS: Final = 1_024
 """Refusals that wait to be reported. Of older ones only the number of events is remembered."""
 MAX_LISTED: Final = 5
 """Refusals that one error describes; the rest are counted."""
 OTHER_TOPICS: Final = "other topics"
+
+_publishing_task: ContextVar[ref[asyncio.Task[Any]] | None] = ContextVar("publishing_task", default=None)
+
+
+def remember_publishing_task() -> None:
+    """Make the current task known, as one that publishes, to the tasks that it creates from now on."""
+    if (task := asyncio.current_task()) is not None:
+        _publishing_task.set(ref(task))
 
 
 class Origins(deque[tuple[int, Caller]]):
@@ -86,6 +96,7 @@ class Refusals:
             self._publishers.add(caller.thread)
         elif caller is not None:
             self._publishers.add(caller)
+            remember_publishing_task()
 
     def add(self, refusal: Refusal) -> None:
         self._pending[refusal] = None
@@ -117,6 +128,7 @@ class Refusals:
         """
         if not self._pending:
             return []
+        caller = _acting_for(caller)
         publisher = caller.thread if isinstance(caller, ForeignCaller) else caller
         for_others = topic is None and publisher not in self._publishers
         shares: list[Share] = []
@@ -153,6 +165,14 @@ def error_for(shares: list[Share]) -> BrokerError:
     if isinstance(first := shares[0][0].reason, EventTooLarge):
         return EventTooLarge("\n".join(lines), size=first.size, limit=first.limit)
     return AccessDenied("\n".join(lines))
+
+
+def _acting_for(caller: Caller) -> Caller:
+    """Return the running task that published in the current context: the caller itself or an ancestor, if any."""
+    known = _publishing_task.get()
+    if known is None or (task := known()) is None or task.done():
+        return caller
+    return caller._replace(task=task) if isinstance(caller, ForeignCaller) else task
 
 
 def _belongs_to(origin: Caller, caller: Caller) -> bool:
