@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping
 from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Final, NotRequired, Union, cast, get_args, get_origin, get_type_hints
@@ -32,6 +32,11 @@ UNRESOLVED: Final = (
     "%s: Depends is not supported, so nothing is passed for the parameter %s, and callers cannot set it; "
     "bind a value with functools.partial, or get it inside the function"
 )
+NOT_INPUT: Final = "%s: the parameter named call receives the Call, not the annotated %s; rename it to make it an input"
+NOT_FILTERED: Final = (
+    "%s: its items are not filtered, because %s is not JSON; annotate it with an iterator of their type"
+)
+NEW_TYPED_DICT: Final = "before Python 3.12, use typing_extensions.TypedDict in place of typing.TypedDict"
 
 
 class Arguments:
@@ -57,6 +62,8 @@ class Arguments:
         for name, parameter in taken.items():
             hint = hints.get(name, Any)
             if name in self._call_names:
+                if hint not in (Any, object) and not _is_call(hint, call_type):
+                    log.warning(NOT_INPUT, id, _type_name(hint))
                 continue
             if any(map(_is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
                 _usable(function, f"its parameter {name} is", hint)
@@ -110,12 +117,12 @@ def output_of(function: Function, id: str, *, streams: bool) -> tuple[Callable[[
     """What writes a result, or an item of a stream, and its schema, if the function tells."""
     hint = _hints(function).get("return", inspect.Parameter.empty)
     told = hint is not inspect.Parameter.empty
-    if streams:
-        hint = (get_args(hint) or (Any,))[0]
-    elif not told:
+    if not told:
         hint = Any
-    elif inspect.isgeneratorfunction(function.inner) and (items := get_args(hint)):
-        hint = list[items[0]]  # type: ignore[valid-type]
+    elif streams:
+        hint = _item_type(hint, id)
+    elif inspect.isgeneratorfunction(function.inner):
+        hint = list[_item_type(hint, id)]  # type: ignore[misc]
     try:
         try:  # of Any pydantic would make null of NaN, which the codec refuses
             adapter = TypeAdapter(hint, config=ConfigDict(ser_json_inf_nan="constants"))
@@ -125,7 +132,28 @@ def output_of(function: Function, id: str, *, streams: bool) -> tuple[Callable[[
     except PydanticUserError:
         _usable(function, "it returns", hint)
         raise
-    return OutputWriter(adapter, id).write, schema
+    return OutputWriter(adapter, hint, id).write, schema
+
+
+def _item_type(hint: Any, id: str) -> Any:
+    """Return the type of a generator's items. It is annotated with an iterable of that type, or with the type."""
+    kind, first = get_origin(hint) or hint, (get_args(hint) or (Any,))[0]
+    is_container = isinstance(kind, type) and kind.__module__ in ("builtins", "collections", "collections.abc")
+    if (
+        is_container
+        and issubclass(kind, Iterable | AsyncIterable)
+        and not issubclass(kind, Mapping | tuple | str | bytes)
+    ):
+        return first
+    if hint is type(None):
+        return Any
+    try:
+        TypeAdapter(hint).json_schema()
+    except PydanticUserError:  # such as the application's own stream class
+        if first is Any:
+            log.warning(NOT_FILTERED, id, _type_name(hint))
+        return first
+    return hint
 
 
 def _hints(function: Function) -> dict[str, Any]:
@@ -171,7 +199,11 @@ def _usable(function: Function, what: str, hint: Any) -> None:
     """TypeError when pydantic knows nothing of a type."""
     try:
         TypeAdapter(hint).json_schema()
-    except PydanticUserError:
-        name = getattr(hint, "__name__", None) or str(hint)
-        kinds = "give it a type that is: JSON's, a pydantic model, a dataclass"
-        raise TypeError(f"{function.name}: {what} {name}, which is not JSON; {kinds}") from None
+    except PydanticUserError as error:
+        advice = "give it a type that is: JSON's, a pydantic model, a dataclass"
+        advice = NEW_TYPED_DICT if error.code == "typed-dict-version" else advice
+        raise TypeError(f"{function.name}: {what} {_type_name(hint)}, which is not JSON; {advice}") from None
+
+
+def _type_name(hint: Any) -> str:
+    return getattr(hint, "__name__", None) or str(hint)

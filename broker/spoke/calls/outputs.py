@@ -4,22 +4,28 @@ Pydantic leaves undeclared fields out only while a value matches its type; a dic
 So the written JSON is filtered, by a tree of nodes built from pydantic's core schema. It is not validated: that would
 convert values, fill in defaults and run validators, and would give no result at all when one field is invalid.
 
-What a custom serializer writes cannot be told from what was passed through, so a type that has one gets a second pass:
-the plain dicts and lists of the result are filtered before they are written.
+An earlier pass prepares the mappings and sequences of the result; it does not look inside instances. Each mapping
+becomes a dict, since pydantic would read the attributes of any other. If the type has custom serializers, that pass
+also filters, because what they write cannot be told from what they passed through, and it applies them to the fields
+of a dict, which pydantic does only for an instance.
 
-Not here: parameters and schemas (arguments.py).
+Not here: parameters and schemas (arguments.py), and building serializers (serializers.py).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Flag
-from typing import Any, Final, NamedTuple
+from operator import is_
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
-from pydantic import TypeAdapter
-from pydantic_core import to_jsonable_python
+from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
+from pydantic_core import SchemaSerializer, to_jsonable_python
+
+from broker.spoke.calls.serializers import FieldWriter, Schema, has_custom, is_custom, is_secret, with_any_base_model
 
 __all__ = ["OutputWriter"]
 
@@ -48,25 +54,28 @@ MAPS: Final = ("dict", "frozendict", "ordered-dict")
 INNER: Final = {"json-or-python": "json_schema", "lax-or-strict": "lax_schema"}
 """The key of the schema that a wrapping schema serializes by, where that is not ``schema``."""
 
-Schema = Mapping[str, Any]
-
 
 class OutputWriter:
     """Converts the results of one operation to JSON, and logs where they differ from the declared type."""
 
-    def __init__(self, adapter: TypeAdapter[Any], operation: str) -> None:
-        self._dump, self._operation = adapter.serializer.to_python, operation
-        builder = _Builder(written=True)
-        self._root = builder.build(adapter.core_schema)
-        self._unwritten = _Builder(written=False).build(adapter.core_schema) if builder.has_serializers else None
+    def __init__(self, adapter: TypeAdapter[Any], hint: Any, operation: str) -> None:
+        schema, self._operation = adapter.core_schema, operation
+        builder = _Builder(written=True, removes=True)
+        self._root = builder.build_annotated(schema, hint)
+        self._unwritten = _Builder(written=False, removes=has_custom(schema, {})).build_annotated(schema, hint)
+        self._dump = adapter.serializer.to_python
+        if builder.has_base_model:
+            self._dump = SchemaSerializer(with_any_base_model(schema), {"ser_json_inf_nan": "constants"}).to_python
         self._logged: set[str] = set()
 
     def write(self, result: Any) -> Any:
         """Return ``result`` as JSON without undeclared fields. Any other mismatch is logged and left as it is."""
-        if self._unwritten is not None:
-            result = self._unwritten.filter(result, "the result", findings := _Findings({}))
-            self._log(problem for problem, is_removal in findings.problems.items() if is_removal)
+        before = None
+        if type(result) not in self._unwritten.accepts:
+            result = self._unwritten.filter(result, "the result", before := _Findings({}))
         value = self._dump(result, mode="json", by_alias=True, warnings=False)
+        if before is not None and before.problems:
+            self._log(problem for problem, is_final in before.problems.items() if is_final)
         if type(value) in self._root.accepts:
             return value
         findings = _Findings({})
@@ -85,10 +94,11 @@ class OutputWriter:
 class _Findings:
     """What filtering a value has found. Problems name fields and types, never values, which may be secret."""
 
-    unions: dict[tuple[int, int], tuple[Any, _Findings]]
-    """The outcome for each union and container, by id. Without it a recursive union takes exponential time."""
+    unions: dict[tuple[int, int], tuple[Any, _Findings, Any]]
+    """The outcome for each union and container, by id, with the container so that its id is not reused. Without it a
+    recursive union takes exponential time."""
     problems: dict[str, bool] = field(default_factory=dict)
-    """Each description, and whether it is of a removed field."""
+    """Each description, and whether to log it before writing, because the written JSON does not show it."""
     misplaced: int = 0
     """Objects and arrays where the type declares something else."""
     wrong_tags: int = 0
@@ -142,6 +152,30 @@ class _Literal(_Node):
         return value
 
 
+class _Secret(_Node):
+    """A secret type, before writing. A bare value is wrapped, so that it is masked."""
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        if value is None or hasattr(value, "get_secret_value"):
+            return value
+        findings.problems[f"{where} must be a secret, and is masked like one"] = True
+        findings.mismatches += 1
+        findings.misplaced += type(value) in (dict, list)
+        return SecretStr(value)
+
+
+class _AnyModel(_Node):
+    """A bare ``BaseModel``, after writing. It stands for any model, so nothing is removed."""
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        if type(value) is not dict:
+            findings.mismatch(where, "an object", value)
+        elif not value:
+            advice = "in a model's field, declare the class or SerializeAsAny[BaseModel]"
+            findings.problems[f"{where} is a bare BaseModel and is sent without fields; {advice}"] = False
+        return value
+
+
 class _Array(_Node):
     """``first`` are the types of the leading items of a tuple, ``rest`` is the type of all others."""
 
@@ -151,39 +185,51 @@ class _Array(_Node):
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         first, rest = self._first, self._rest
-        if type(value) is not list:
+        if not isinstance(value, list | tuple | deque | Iterator):
             findings.mismatch(where, "an array", value)
-            return rest.filter(value, where, findings) if type(value) is dict else value  # one row in place of many
-        where, accepts = "an item of " + where.removeprefix("an item of "), rest.accepts
-        if not first and set(map(type, value)).issubset(accepts):
+            return rest.filter(value, where, findings) if isinstance(value, Mapping) else value  # one row for many
+        where = "an item of " + where.removeprefix("an item of ")
+        if isinstance(value, Iterator):  # lazily: another member of a union may still need its items
+            return (rest.filter(item, where, findings) for item in value)
+        if not first and set(map(type, value)).issubset(rest.accepts):
             return value
         items = []
         for index, item in enumerate(value):
             items.append((first[index] if index < len(first) else rest).filter(item, where, findings))
-        return items
+        if all(map(is_, items, value)):  # a custom serializer may need the sequence's own class
+            return value
+        if isinstance(value, list):
+            return items
+        return deque(items) if isinstance(value, deque) else getattr(value, "_make", tuple)(items)
 
 
 class _Field(NamedTuple):
     node: _Node
     label: str
+    name: str = ""
+    writer: FieldWriter | None = None
+    """Set before writing, for a field of a model or dataclass that has a custom serializer."""
 
 
 class _Object(_Node):
     """A model, dataclass or TypedDict; or a dict, which has no fields but ``extra`` ones."""
 
-    def __init__(self, name: str, extra: _Node | None = None) -> None:
+    def __init__(self, name: str, extra: _Node | None = None, *, keeps_class: bool = False) -> None:
         super().__init__()
+        self.keeps_class = keeps_class
+        """Whether a mapping that needs no change is returned as it is: a custom serializer may need its class."""
         self.name, self.extra = name, extra
         self.fields: dict[str, _Field | None] = {}
         """By name and by alias. None: the field is excluded from serialization."""
         self.required: dict[str, set[str]] = {}
         """The key under which each required field is written, with all the keys that may stand for it."""
+        self.has_writers = False
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
-        if type(value) is not dict:
+        if type(value) is not dict and not isinstance(value, Mapping):
             findings.mismatch(where, "an object", value)
-            if type(value) is list:  # many rows in place of one
-                return [self.filter(item, where, findings) for item in value]
+            if type(value) in (list, tuple):  # many rows in place of one
+                return type(value)([self.filter(item, where, findings) for item in value])
             return value
         fields, kept = self.fields, {}
         extra = None if self.extra is None else _Field(self.extra, "a value of " + where.removeprefix("a value of "))
@@ -200,7 +246,26 @@ class _Object(_Node):
                 if keys.isdisjoint(kept):
                     findings.problems[f"{self.name}.{key} is missing"] = False
                     findings.mismatches += 1
-        return kept
+        if self.keeps_class and all(map(is_, kept.values(), value.values())):
+            return value
+        return self._write_fields(kept, findings) if self.has_writers else kept
+
+    def _write_fields(self, row: dict[str, Any], findings: _Findings) -> dict[str, Any]:
+        """Apply the custom serializers of the fields to ``row``, in place."""
+        declared = {key: one for key in row if (one := self.fields.get(key)) is not None}
+        values = {one.name: row[key] for key, one in declared.items()}
+        for key, one in declared.items():
+            if one.writer is None:
+                continue
+            # A value of another type has probably been serialized already, as by model_dump().
+            if type(row[key]) in (str, int, float, bool) and type(row[key]) not in (one.node.accepts or JSON_NAMES):
+                findings.problems[f"{one.label} has another type, and is sent without its serializer"] = True
+                continue
+            try:
+                row[key] = one.writer.write(values)
+            except Exception:  # the serializer is the application's, and its message may hold the value
+                findings.problems[f"the serializer of {one.label} failed, and the value is sent without it"] = True
+        return row
 
 
 class _Optional(_Node):
@@ -226,7 +291,7 @@ class _Union(_Node):
                 found = _Findings(findings.unions)
                 filtered = member.filter(value, where, found)
                 if best is None or found.rank() < best[1].rank():
-                    best = filtered, found
+                    best = filtered, found, value
                 if not found.problems:
                     break
             assert best is not None
@@ -243,30 +308,44 @@ class _Builder:
     """Builds the nodes for a core schema. What it does not know is treated as ``Any``.
 
     ``written``: the nodes describe the output of custom serializers; otherwise their input.
+    ``removes``: they remove undeclared fields.
     """
 
-    def __init__(self, *, written: bool) -> None:
-        self._written = written
-        self.has_serializers = False
+    def __init__(self, *, written: bool, removes: bool) -> None:
+        self._written, self._removes = written, removes
+        self.has_base_model = False
         self._definitions: dict[str, Schema] = {}
         self._built: dict[str, _Node] = {}
+        self._uses_bounds = False
+
+    def build_annotated(self, schema: Schema, hint: Any) -> _Node:
+        """Build the node of a result or a field. Pydantic gives a bound TypeVar the same schema as ``SerializeAsAny``,
+        so only the annotation ``hint`` tells them apart."""
+        outer, self._uses_bounds = self._uses_bounds, _uses_bounds(hint)
+        node = self.build(schema)
+        self._uses_bounds = outer
+        return node
 
     def build(self, schema: Schema | None) -> _Node:
         if schema is None:
             return ANY
         kind, serializer = schema["type"], schema.get("serialization")
-        if serializer is not None and serializer["type"] == "any":  # SerializeAsAny
+        if serializer is not None and serializer["type"] == "any" and not self._uses_bounds:
             return ANY
-        if serializer is not None and self._written and not _is_transparent(serializer):
-            self.has_serializers = True
+        if serializer is not None and self._written and is_custom(serializer):
             return _Optional(self.build(serializer.get("return_schema")))  # the serializer decides what is written
+        if is_secret(serializer):
+            return _Secret(SecretStr)
+        if schema.get("cls") is BaseModel:
+            self.has_base_model = True
+            return _AnyModel() if self._written else ANY
         if kind in SCALARS:
-            return _Node(*SCALARS[kind])
+            return _Node(*SCALARS[kind]) if self._removes else ANY
         if kind in ARRAYS:
             return _Array(self.build(schema.get("items_schema")))
         if kind in MAPS:
             values = self.build(schema.get("values_schema"))
-            return _Node(dict) if values is ANY else _Object("dict", values)
+            return _Node(dict) if values is ANY else _Object("dict", values, keeps_class=True)
         match kind:
             case "definitions":
                 self._definitions |= {one["ref"]: one for one in schema["definitions"]}
@@ -288,7 +367,9 @@ class _Builder:
             case "named-tuple":
                 items = tuple(self.build(one["schema"]) for one in schema["fields"])
                 return _Array(_Union([*items, _Node()]), items)
-            case "model" | "dataclass" if not schema.get("root_model"):
+            case "model" if schema.get("root_model"):
+                return self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))
+            case "model" | "dataclass":
                 fields = schema["schema"]
                 while "fields" not in fields and "schema" in fields:  # validators wrap it
                     fields = fields["schema"]
@@ -311,10 +392,12 @@ class _Builder:
     def _object(self, schema: Schema, inner: Schema) -> _Node:
         config = schema.get("config", {})
         allows_extra = (inner.get("extra_behavior") or config.get("extra_fields_behavior")) == "allow"
-        is_open = allows_extra or config.get("polymorphic_serialization")
+        is_open = allows_extra or config.get("polymorphic_serialization") or not self._removes
         name = getattr(schema.get("cls"), "__name__", "the return type")
         node = _Object(name, self.build(inner.get("extras_schema")) if is_open else None)
-        fields = inner["fields"]
+        fields, hints = inner["fields"], _annotations(schema.get("cls"))
+        is_class = schema is not inner and not self._written  # a TypedDict is a dict, and is written as declared
+        node.accepts = (schema["cls"],) if is_class else ()
         named = list(fields.items()) if isinstance(fields, dict) else [(one["name"], one) for one in fields]
         named += [(one["property_name"], one) for one in inner.get("computed_fields") or ()]
         written: dict[str, _Field | None] = {}
@@ -322,9 +405,12 @@ class _Builder:
             written_key = one.get("serialization_alias") or one.get("alias") or key
             keys = {key, written_key, *_alias_keys(one.get("validation_alias"))}
             if one.get("serialization_exclude") or one.get("init_only"):
-                node.fields |= dict.fromkeys(keys)
+                node.fields |= dict.fromkeys(keys if self._removes else ())
                 continue
-            written[written_key] = _Field(self.build(one.get("schema") or one["return_schema"]), f"{name}.{key}")
+            declared, writer = one.get("schema") or one["return_schema"], None
+            if is_class and "schema" in one and has_custom(declared, self._definitions):
+                writer, node.has_writers = FieldWriter(schema, key, declared, self._definitions), True
+            written[written_key] = _Field(self.build_annotated(declared, hints.get(key)), f"{name}.{key}", key, writer)
             node.fields |= dict.fromkeys(keys, written[written_key])
             if _is_required(one):
                 node.required[written_key] = keys
@@ -332,10 +418,27 @@ class _Builder:
         return node
 
 
-def _is_transparent(serializer: Schema) -> bool:
-    """Whether this is one of pydantic's own wrapping serializers, which write what the schema itself describes."""
-    module = getattr(serializer.get("function"), "__module__", None) or ""
-    return serializer["type"] == "function-wrap" and module.startswith("pydantic.")
+def _annotations(cls: Any) -> dict[str, Any]:
+    """Return the annotations of the fields of a model, dataclass or TypedDict, as far as they can be resolved."""
+    if (fields := getattr(cls, "__pydantic_fields__", None)) is not None:
+        return {name: one.rebuild_annotation() for name, one in fields.items()}
+    try:
+        return get_type_hints(cls, include_extras=True)
+    except (NameError, TypeError):
+        return dict(getattr(cls, "__annotations__", {}))
+
+
+def _uses_bounds(hint: Any) -> bool:
+    """Whether ``hint`` has a TypeVar whose bound limits the fields, and no ``SerializeAsAny``.
+
+    A model without fields, such as an application's common base class, limits nothing.
+    """
+    parts = [hint]
+    for part in parts:
+        parts += get_args(part)
+    bounds = [part.__bound__ for part in parts if isinstance(part, TypeVar) and part.__bound__ is not None]
+    limits = any(bound is not BaseModel and getattr(bound, "__pydantic_fields__", True) for bound in bounds)
+    return limits and not any(type(part) is cast("Any", SerializeAsAny) for part in parts)
 
 
 def _is_required(field: Schema) -> bool:

@@ -1,0 +1,90 @@
+"""Finds the custom serializers in a pydantic core schema, and builds the serializers that pydantic lacks.
+
+Not here: which values they are applied to (outputs.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any, cast
+
+from pydantic import BaseModel
+from pydantic_core import SchemaSerializer, core_schema
+
+__all__ = ["FieldWriter", "Schema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
+
+Schema = Mapping[str, Any]
+
+
+class FieldWriter:
+    """Writes one field of a dict as the model or dataclass that the dict stands for would write it."""
+
+    def __init__(self, owner: Schema, name: str, schema: Schema, definitions: Mapping[str, Schema]) -> None:
+        self._owner, self._name, self._schema, self._definitions = owner, name, schema, definitions
+
+    @cached_property
+    def _serializer(self) -> SchemaSerializer:
+        fields = core_schema.model_fields_schema({self._name: core_schema.model_field(self._schema)})
+        config: Any = {**self._owner.get("config", {}), "extra_fields_behavior": "ignore"}
+        # With the owner's class pydantic would reuse that class's serializer, which writes all fields.
+        model = core_schema.model_schema(SimpleNamespace, fields, config=config)
+        return SchemaSerializer(core_schema.definitions_schema(model, [*self._definitions.values()]), config)
+
+    def write(self, values: dict[str, Any]) -> Any:
+        """Return the field as JSON. ``values`` has all fields by name: a serializer may read them from ``self``."""
+        construct = cast("Callable[..., Any]", getattr(self._owner["cls"], "model_construct", SimpleNamespace))
+        return self._serializer.to_python(construct(**values), mode="json", by_alias=True, warnings=False)[self._name]
+
+
+def is_custom(serializer: Schema | None) -> bool:
+    """Whether a serializer may write something other than its schema describes. Pydantic's own wrappers do not."""
+    if serializer is None or serializer["type"] == "any":
+        return False
+    return not (serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."))
+
+
+def is_secret(serializer: Schema | None) -> bool:
+    """Whether this is the serializer of ``SecretStr``, ``SecretBytes`` or ``Secret``."""
+    return serializer is not None and _module(serializer) == "pydantic.types" and "secret" in _name(serializer)
+
+
+def has_custom(schema: Schema, definitions: Mapping[str, Schema]) -> bool:
+    """Whether there is a custom serializer at any depth of ``schema``."""
+    parts: list[Any] = [schema]
+    seen = set()
+    for part in parts:
+        if type(part) not in (dict, list, tuple) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if type(part) is dict and isinstance(part.get("type"), str):
+            if is_custom(part.get("serialization")):
+                return True
+            parts.append(definitions.get(part.get("schema_ref", "")))
+            parts += [value for key, value in part.items() if key not in ("default", "metadata")]
+        else:
+            parts += part.values() if type(part) is dict else part
+    return False
+
+
+def with_any_base_model(schema: Any) -> Any:
+    """Return a copy of ``schema`` with ``Any`` in place of a bare ``BaseModel``, which pydantic writes as ``{}``.
+
+    This has no effect on the fields of a model, for which pydantic reuses the serializer of the model's class.
+    """
+    if type(schema) in (list, tuple):
+        return type(schema)(map(with_any_base_model, schema))
+    if type(schema) is not dict:
+        return schema
+    if schema.get("cls") is BaseModel:
+        return core_schema.any_schema(ref=schema.get("ref"), serialization=schema.get("serialization"))
+    return {key: with_any_base_model(value) for key, value in schema.items()}
+
+
+def _module(serializer: Schema) -> str:
+    return getattr(serializer.get("function"), "__module__", None) or ""
+
+
+def _name(serializer: Schema) -> str:
+    return getattr(serializer.get("function"), "__name__", "")
