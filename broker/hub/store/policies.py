@@ -1,7 +1,8 @@
 """The retention policies and limits in force: those of the config, and those that it has lost since the last start.
 
 A hub that is started without its config must not delete what that config kept. So the store records the settings, and
-one that is missing stays in force until the config replaces it. Not here: the deleting (retention.py).
+one that is missing stays in force until the config replaces it: a rule, by one that is at least as specific.
+Not here: the deleting (retention.py).
 """
 
 from __future__ import annotations
@@ -85,14 +86,13 @@ class Policies:
     def _compare(self, last: Rules, topics: Iterable[str]) -> None:
         """Find the stored topics for which the config is stricter than the ``last`` rules, and why."""
         configured, missing, changed = self._configured, Counter[str](), Counter[str]()
-        shortened = []
+        shortened, both = [], {**last, **configured}
         for topic in topics if last != configured else ():
             old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
             old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
             if old is None or (new is not None and _loosest(old, new) == new):
                 continue
-            is_explicit = new_rule is not None and (new_rule not in last or last[new_rule] != new)
-            if old_rule is not None and old_rule not in configured and not is_explicit:
+            if old_rule is not None and old_rule not in configured and _effective_rule(both, topic) == old_rule:
                 missing[old_rule] += 1
             elif new_rule is not None:
                 changed[new_rule] += 1
