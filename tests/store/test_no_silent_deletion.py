@@ -65,10 +65,37 @@ async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub
             await retention_has_run(hub)
             assert await read(hub, "audit.>") == ([0, 1, 2], "complete")
         assert 'no longer has the rule "audit.>"' in caplog.text
-    async with start_hub({">": {"age": DAY}}) as hub:
+    async with start_hub({"audit.>": {"age": DAY}}) as hub:
         await until(lambda: "deleted 3 events: 3 of audit.login (age)" in caplog.text)
         assert await read(hub, "audit.>") == ([], "lost([1, 3])")
     assert "shortens the retention" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({}, {"age": DAY}), ({">": {"age": 9 * DAY}}, {"age": DAY}), ({}, False)]
+)
+async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set_clock, caplog, before, after):
+    async with a_hub(data=tmp_path, topics={"keep": {**before, "audit.>": FOREVER}}) as hub:
+        for topic in ("audit.login", "audit.debug", "other"):
+            await say(hub, topic, [topic])
+    set_clock(8 * DAY)
+    async with a_hub(data=tmp_path, topics={"keep": {">": after, "audit.debug": {}, "probe": {}}}) as hub:
+        await retention_has_run(hub)
+        assert [(await read(hub, pattern))[0] for pattern in ("audit.>", "other")] == [["audit.login"], []]
+    assert 'no longer has the rule "audit.>"' in caplog.text
+
+
+@pytest.mark.parametrize(("old", "is_logged"), [(1, False), (5, True)])
+async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clock, caplog, old, is_logged):
+    keep = {"audit": FOREVER}
+    async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+        await say(hub, "audit", range(20))
+        await say(hub, "jobs", range(old))
+    set_clock(30 * DAY)
+    async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+        await retention_has_run(hub)
+        assert (f"deleted {old} of {20 + old} stored events" in caplog.text) == is_logged
+        assert (f"{old} of jobs (age)" in caplog.text) == is_logged
 
 
 async def test_a_missing_exception_to_an_unchanged_rule_stays_in_force(tmp_path):

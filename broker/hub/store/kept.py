@@ -116,7 +116,7 @@ class Kept:
         """The time by which runs age and expire."""
         self._reader = CorrectedReader(self._store, self.now)
         most = self.limits.bytes if self.lasting else min(self.limits.bytes, config.topics.log_bytes_total)
-        self.retention: Retention = Retention(self, most, self._policies.shortened, clock)
+        self.retention: Retention = Retention(self, most, state.topics, self._policies.shortened, clock)
         self._next, self._writing = _Changes(), _Changes()
         self._alarm = Alarm(clock, self._commit)
         self._due: float | None = None

@@ -7,12 +7,12 @@ import heapq
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from broker.clock import Alarm, Clock
-from broker.hub.store import Reader, Run
+from broker.hub.store import Reader, Run, Topic
 from broker.hub.store.topic import KeptTopic
 from broker.protocol.wire import DEAD
 
@@ -34,19 +34,30 @@ MAX_SLEEP: Final = 10.0
 REPORT_EVERY: Final = 60.0
 """Seconds between log lines about deleted events."""
 MAX_REPORTED: Final = 5
-"""Topics that such a line names."""
+"""Topics or consumer groups that such a line names."""
+MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
+"""Events found too old at a start are logged from this count, or from this share of all stored events."""
 
 
 class Retention:
-    """``most``: bytes of all topics. ``shortened``: topics whose policy may be stricter than at the last start.
-    ``removed``: events, by why."""
+    """``most``: bytes of all topics. ``stored``: the topics at the start. ``shortened``: those whose policy may be
+    stricter than at the last start. ``removed``: events, by why."""
 
-    def __init__(self, kept: Kept, most: int, shortened: Iterable[str], clock: Clock) -> None:
+    def __init__(
+        self, kept: Kept, most: int, stored: Mapping[str, Topic], shortened: Iterable[str], clock: Clock
+    ) -> None:
         self._kept, self._most, self._clock = kept, most, clock
         self._shortened = set(shortened)
         """Until each is within its policy."""
-        self._unreported = Counter[tuple[str, str]]()
+        self._unreported = Counter[str]()
         """Deleted events that the operator may not expect, by topic and reason."""
+        self._unacknowledged = Counter[str]()
+        """Deleted events that a consumer group had not acknowledged, by group; not logged yet."""
+        self._unchecked = set(stored)
+        """Topics whose events from before the start have not all been checked yet."""
+        self._overdue = Counter[str]()
+        """Their events that were too old or had expired, by topic and reason."""
+        self._stored_at_start = sum(row.next - row.first for row in stored.values())
         self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)
         self._soon: dict[str, None] = {}
@@ -73,6 +84,12 @@ class Retention:
         """Check every topic again, because the age of its events has changed."""
         self._soon |= dict.fromkeys(self._kept.topics)
         self.wake()
+
+    def count_unacknowledged(self, group: str, events: int) -> None:
+        """Note for the log that a consumer group had not acknowledged some deleted events."""
+        if events:
+            self._unacknowledged[group] += events
+            self.wake()
 
     def wake(self, after: float | None = None) -> None:
         self.alarm.set(self._clock.monotonic() + (EVERY if after is None else after))
@@ -106,6 +123,9 @@ class Retention:
                 self._trim(topic, [run for run in runs if run.end <= topic.stored], least)
                 if topic.name not in self._soon:
                     self._shortened.discard(topic.name)
+                    self._unchecked.discard(topic.name)
+        if self._unchecked.isdisjoint(self._soon):
+            self._report_overdue()
         if over:
             # Room is measured again when the disk has heard of all this.
             self._over = self._over if 0 < self._over < over else 0
@@ -117,20 +137,33 @@ class Retention:
         self._over = max(0, kept.size - most)
         if self._soon or self._over:
             self.wake(0)
-        elif self._later or self._unreported:
+        elif self._later or self._unreported or self._unacknowledged:
             due = self._later[0][0] if self._later else math.inf
             self.wake(min(max(due - kept.now(), EVERY), MAX_SLEEP))
-        if self._clock.monotonic() >= self._report_at and not (self._over or (self._shortened and self._soon)):
+        if self._clock.monotonic() >= self._report_at and not (self._over or self._unchecked):
             self.report()
 
     def report(self) -> None:
-        """Log the deletions that no unchanged policy asked for, and those of dead letters."""
+        """Log the deletions that no unchanged policy asked for, and those of dead letters or unacknowledged events."""
+        self._report_overdue()
         deleted, self._unreported = self._unreported, Counter()
-        if deleted:
+        groups, self._unacknowledged = self._unacknowledged, Counter()
+        if deleted or groups:
             self._report_at = self._clock.monotonic() + REPORT_EVERY
-            parts = [f"{count} of {topic} ({why})" for (topic, why), count in deleted.most_common(MAX_REPORTED)]
-            more = ", and others" if len(deleted) > MAX_REPORTED else ""
-            log.warning("retention deleted %d events: %s%s", deleted.total(), ", ".join(parts), more)
+        if deleted:
+            log.warning("retention deleted %d events: %s", deleted.total(), _largest(deleted))
+        if groups:
+            log.warning("retention deleted events that consumer groups had not acknowledged: %s", _largest(groups))
+
+    def _report_overdue(self) -> None:
+        """End the check after the start, and log it if it deleted much: the date may be wrong."""
+        overdue, self._overdue, self._unchecked = self._overdue, Counter(), set()
+        if overdue and overdue.total() >= min(MANY_EVENTS, LARGE_SHARE * self._stored_at_start):
+            log.warning(
+                "retention deleted %d of %d stored events, which were too old when the hub started: %s. If you did not "
+                "expect that, check the system date",
+                *(overdue.total(), self._stored_at_start, _largest(overdue)),
+            )
 
     def _trim(self, topic: KeptTopic, runs: list[Run], least: int) -> None:
         """``least``: bytes below which it is the turn of larger topics to make room."""
@@ -150,8 +183,11 @@ class Retention:
                 why, end = "size", min(end, topic.stored - keep.events) if keep.events else 0
             if (count := end - max(topic.first, run.place)) > 0:
                 self.removed[why] += count
+                label = f"{topic.name} ({why})"
                 if why == "room" or topic.name.startswith(DEAD) or (why != "expired" and topic.name in self._shortened):
-                    self._unreported[topic.name, why] += count
+                    self._unreported[label] += count
+                elif why != "size" and topic.name in self._unchecked:
+                    self._overdue[label] += count
                 topic.remove(run, end, why)
             if end < run.end:
                 self._look_at(min(old, run.expires or math.inf), topic.name)
@@ -171,3 +207,9 @@ class Retention:
             self._later = sorted((at, name) for name, at in self._due.items())
         else:
             heapq.heappush(self._later, (due, name))
+
+
+def _largest(counts: Counter[str]) -> str:
+    """List the largest counts for a log line."""
+    listed = ", ".join(f"{count} of {label}" for label, count in counts.most_common(MAX_REPORTED))
+    return f"{listed}, and others" if len(counts) > MAX_REPORTED else listed
