@@ -72,7 +72,7 @@ end
 function own.cut(runs, index, place)
   repeat
     local entry = redis.call('XRANGE', runs, '-', place, 'COUNT', 1)[1]
-    if entry then redis.call('ZREM', index, entry[2][4]); redis.call('XDEL', runs, entry[1]) end
+    if entry then redis.call('ZREM', index, entry[2][4] or ''); redis.call('XDEL', runs, entry[1]) end
   until not entry
   if redis.call('XLEN', runs) == 0 then redis.call('DEL', runs) end
 end
@@ -86,22 +86,31 @@ redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', ARGV[1], 'commit', ARGV[
 return {{'done', commit}}
 """
 # Without a sequence it goes along the stream, with one along the index. No bytes: heads alone.
+# Any entry may be damaged, or missing from the stream. Returns where to go on, and each entry's id, head and frames.
 _RUNS: Final = """#!lua flags=no-writes
 local found, from, sequence, bytes = {}, ARGV[1], ARGV[2], tonumber(ARGV[3])
 repeat
-  local entry
-  if sequence == '' then entry = redis.call('XRANGE', KEYS[1], from, '+', 'COUNT', 1)[1]
+  local entry, at
+  if sequence == '' then
+    entry = redis.call('XRANGE', KEYS[1], from, '+', 'COUNT', 1)[1]
+    at = entry and entry[1]
   else
-    local member = redis.call('ZRANGE', KEYS[2], from, '(' .. sequence .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
-    entry = member and redis.call('XRANGE', KEYS[1], member:match('%d+$'), member:match('%d+$'))[1]
+    at = redis.call('ZRANGE', KEYS[2], from, '(' .. sequence .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
+    local id = at and at:match('%d+$')
+    entry = id and redis.pcall('XRANGE', KEYS[1], id, id)[1]
   end
-  if not entry then break end
-  found[#found + 1] = {entry[2][2], bytes and entry[2][6] or ''}
-  from = '(' .. (sequence == '' and entry[1] or entry[2][4])
-  bytes = bytes and bytes - cjson.decode(entry[2][2])[6]
+  if not at then break end
+  local id, fields = unpack(entry or {'', {}})
+  local head, frames = fields[2] or '', bytes and fields[6] or ''
+  found[#found + 1], from = {id, head, frames}, '(' .. at
+  if bytes then
+    local decoded, rest = pcall(function() return bytes - cjson.decode(head)[6] end)
+    bytes = decoded and rest or bytes - #frames
+  end
 until #found >= tonumber(ARGV[4]) or (bytes and bytes <= 0)
-return found
+return {from, found}
 """
+_HEAD_TYPES: Final = (int, str, str, int, int, int, int, int | float, int | float)
 _SNAPSHOT: Final = "return {redis.call('HGET', KEYS[1], ARGV[1]), redis.call('HGETALL', KEYS[2])}"
 _OR: Final = "`store.unsafe = true` accepts that acknowledged events may be lost"
 _SAFE: Final = {
@@ -157,8 +166,16 @@ class History:
         return await self._runs(topic, b"[%b%020d" % (sequence, first), sequence, most, MOST_RUNS if most else 1)
 
     async def _runs(self, topic: str, begin: str | bytes, sequence: bytes, most: int | None, count: int) -> list[Run]:
-        found = await self._server.ask(script(_RUNS, self.keys(topic), begin, sequence, most or "", count))
-        return [unpack(Run._make([topic, *orjson.loads(head), []]), packed) for head, packed in found]
+        """Read on past entries with a damaged head. They leave gaps, which readers report as lost."""
+        runs: list[Run] = []
+        while True:
+            size = most - sum(run.size for run in runs) if most else ""
+            begin, found = await self._server.ask(script(_RUNS, self.keys(topic), begin, sequence, size, count))
+            intact = [run for entry in found if (run := _decode_run(topic, *entry))]
+            runs += intact
+            count -= len(intact)
+            if len(intact) == len(found) or (most and sum(run.size for run in runs) >= most):
+                return runs
 
     async def _hash(self, *words: str) -> Iterable[tuple[bytes, bytes]]:
         return _pairs(await self._server.ask(("HGETALL", self.key(*words))))
@@ -186,7 +203,13 @@ class RedisStore:
         """The lease's while this hub deals names; set from the hub's loop. Records of any other term are left out."""
 
     def load(self) -> State:
-        return self._do(self._load())
+        try:
+            return self._do(self._load())
+        except (ValueError, TypeError) as error:
+            raise StoreError(
+                f"{self._server.name} has a damaged record under {self._history.key('*')} ({error})\n"
+                "restore Redis from a backup"
+            ) from None
 
     def write(self, batch: Batch) -> None:
         self._do(self._write(batch))
@@ -325,6 +348,16 @@ class RedisStore:
 
 def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:
     return ("HDEL", key, orjson.dumps(pair)) if value is None else ("HSET", key, orjson.dumps(pair), value)
+
+
+def _decode_run(topic: str, entry_id: bytes, head: bytes, packed: bytes) -> Run | None:
+    """Return the run of a stream entry, or None if its head is damaged."""
+    try:
+        run = Run._make([topic, *orjson.loads(head), []])
+    except (ValueError, TypeError):
+        return None
+    is_intact = all(map(isinstance, run[1:-1], _HEAD_TYPES)) and run.events > 0 and entry_id == b"%d-0" % run.end
+    return unpack(run, packed) if is_intact else None
 
 
 def _topic(row: bytes | None) -> Topic:
