@@ -17,8 +17,8 @@ from rich.console import Console
 
 from broker.cli.options import Json
 from broker.cli.output import dumps, table, tell
-from broker.errors import StoreError, UsageError
-from broker.keys import claim_data_dir, sync_directory
+from broker.errors import ConfigError, StoreError, UsageError
+from broker.keys import claim_data_dir, read_state, sync_directory
 
 if TYPE_CHECKING:
     from broker.hub.store import State, Topic
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["store"]
 
 READ_BYTES = 1 << 20
+ON_REDIS = "this hub has stored events in Redis: check and back those up with the tools of Redis"
 
 
 def store(
@@ -40,20 +41,27 @@ def store(
     json: Json = False,
 ) -> None:
     """Lists, checks or copies the topics that a data directory keeps."""
+    from broker.hub.store import witness
     from broker.hub.store.sqlite import FILE, SqliteStore
 
     def say(text: str, **facts: object) -> None:
         typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
 
     path = directory / FILE
+    has_used_redis = (directory / witness.FILE).exists()
     if not path.is_file():
-        raise UsageError(f"there is no {path}\ngive the directory of `broker hub --data DIR`")
+        advice = ON_REDIS if has_used_redis else "give the directory of `broker hub --data DIR`"
+        raise UsageError(f"there is no {path}\n{advice}")
     if restored:
         with claim_data_dir(directory):
             _mark_restored(path)
         say(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
+        if not restored and _is_stale(directory, state):
+            advice = ON_REDIS if has_used_redis else "it was restored since, or the hub ran with another store.engine"
+            warning = f"{path} is not the store that the hub last ran with, and may lack newer events; {advice}"
+            tell(logging.WARNING, [warning])
         if check:
             fault = None
             for fault in _faults(opened, state):
@@ -67,6 +75,18 @@ def store(
             say(f"copied to {copy}", event="copied", file=str(copy))
     if not check and not restored and copy is None:
         _list(state, json)
+
+
+def _is_stale(directory: Path, state: State) -> bool:
+    """Return whether the directory's last hub recorded another incarnation id than this store has."""
+    from broker.hub.topics.marks import LIFE
+
+    try:
+        last = read_state(directory)
+        incarnation = orjson.loads(state.records.get(LIFE, b"{}")).get("life", "")
+    except (ConfigError, orjson.JSONDecodeError):  # such damage must not prevent a check or a backup
+        return False
+    return last.port is not None and last.life != incarnation
 
 
 def _list(state: State, json: bool) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from broker.hub.store import Run, unpack
 
-__all__ = ["copy_intact_rows", "intact_runs", "is_corrupt"]
+__all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
 
 CHUNK_ROWS: Final = 4_096
 """Row ids that one statement copies."""
@@ -24,6 +24,12 @@ ROW_TYPES: Final = (str, int, str, str, int, int, int, int, int | float, int | f
 def is_corrupt(error: BaseException) -> bool:
     """Return whether SQLite found a page unreadable."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CORRUPT
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return whether an error comes from the file's content: a page, its header, or text that is not UTF-8."""
+    code = getattr(error, "sqlite_errorcode", None)  # Python's own error about text has none
+    return is_corrupt(error) or (isinstance(error, sqlite3.DatabaseError) and code in (None, sqlite3.SQLITE_NOTADB))
 
 
 def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, frames: bool) -> Iterator[Run]:
@@ -44,7 +50,7 @@ def _columns(db: sqlite3.Connection, columns: str, rowid: int) -> Any:
     try:
         return db.execute(f"SELECT {columns} FROM run WHERE rowid = ?", (rowid,)).fetchone()
     except sqlite3.DatabaseError as error:
-        if is_corrupt(error) or not hasattr(error, "sqlite_errorcode"):  # the latter: text that is not UTF-8
+        if is_damage(error):
             return None
         raise
 

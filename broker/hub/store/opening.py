@@ -40,8 +40,7 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         try:
             state = await worker.run(store.load)
         except StoreError as error:
-            advice = 'with store.engine = "memory" the hub runs without it, and leaves it as it is'
-            raise StoreError(f"the store cannot be opened: {error}\n{advice}") from None
+            raise StoreError(f"the store cannot be opened: {error}") from None
         yield Opened(store, worker, state)
     finally:
         with contextlib.suppress(TimeoutError, StoreError):

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from broker.hub.store import Batch, Run, Sequence, State, StoreError, Topic, pack, unpack
-from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt
+from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt, is_damage
 from broker.hub.store.memory import up_to
 from broker.keys import sync_directory
 
@@ -65,6 +65,13 @@ SPARE_PAGES: Final = 4_096
 """Free pages that stay in the file, and the most that are given back at a time: 16 MiB."""
 LARGE_WAL: Final = 8 << 20
 """Bytes of the write-ahead log beyond which a reader may be blocking checkpoints, which begin at half of that."""
+FULL_DISK: Final = 1 << 20
+"""Free bytes below which a failure to write is put down to a full disk."""
+RESTORE: Final = (
+    "the file is damaged: move topics.db* out of the data directory, and put a backup there as topics.db "
+    "(`broker store DIR --copy FILE` makes backups)\n"
+    "without a backup the hub then starts empty, and subscribers and consumer groups report `unknown`"
+)
 
 BY_PLACE: Final = "topic = ? AND next > ? ORDER BY next"
 BY_NUMBER: Final = "topic = ? AND author = ? AND epoch = ? AND last >= ? ORDER BY last"
@@ -92,14 +99,25 @@ class SqliteStore:
         """By topic, the index up to which runs stay in the file because a page among them is damaged."""
 
     @contextlib.contextmanager
-    def _opened(self) -> Iterator[sqlite3.Connection]:
-        """After a failure the file is opened anew: what is cached of it may not be on the disk."""
+    def _opened(self, advice: str = "") -> Iterator[sqlite3.Connection]:
+        """After a failure the file is opened anew: what is cached of it may not be on the disk.
+
+        ``advice`` is appended to the error if the file is damaged."""
         try:
             yield self._db or self._open()
         except (sqlite3.Error, OSError, ValueError, TypeError) as error:  # the last two: a damaged row
             if self._inodes[0] in (None, _stat(self.path)[0]):  # else only this connection still has the file
                 self.close()
-            raise StoreError(f"{self.path.name}: {getattr(error, 'strerror', error)}") from None
+            raise StoreError(f"{self.path.name}: {self._describe(error)}{advice if is_damage(error) else ''}") from None
+
+    def _describe(self, error: Exception) -> str:
+        """Return the cause of a failure. SQLite reports a full disk as an I/O error when it cannot create a file."""
+        cause = str(getattr(error, "strerror", error))
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        with contextlib.suppress(OSError):
+            if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and self._free_bytes() < FULL_DISK:
+                return f"the disk is full ({cause}): free some space on it, but do not delete {self.path.name}*"
+        return cause
 
     def _repairing(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Do some work. If a damaged page stops it, rebuild the file and do it again."""
@@ -136,7 +154,7 @@ class SqliteStore:
         return db
 
     def load(self) -> State:
-        with self._opened() as db:
+        with self._opened(f"\n{RESTORE}") as db:
             return State(
                 {row[0]: Topic(*row[1:]) for row in db.execute("SELECT * FROM topic")},
                 {row[:3]: Sequence(*row[3:]) for row in db.execute("SELECT * FROM sequence")},
