@@ -12,14 +12,11 @@ from typing import Annotated, Any, Generic, TypeVar
 import pytest
 from pydantic import (
     BaseModel,
-    Field,
     PlainSerializer,
     RootModel,
     Secret,
     SecretStr,
     SerializeAsAny,
-    field_serializer,
-    model_serializer,
 )
 from typing_extensions import TypedDict
 
@@ -30,7 +27,6 @@ from broker.testing import in_memory
 PUBLIC = {"name": "sam"}
 ROW = {"name": "sam", "hash": "s3cret"}
 MASK = "*" * 10
-Masked = Annotated[str, PlainSerializer(lambda value: MASK)]
 
 
 class Base(BaseModel):
@@ -85,34 +81,12 @@ class Keyed(TypedDict):
 class Login(BaseModel):
     token: SecretStr | None = None
     pin: Secret[int] | None = None
-    codes: list[Masked] = []
-
-
-class Card(BaseModel):
-    number: str = Field(serialization_alias="no")
-    shown: int = 2
-
-    @field_serializer("number")
-    def mask(self, number):
-        return "*" + number[-self.shown :]
-
-
-class Wallet(BaseModel):
-    cards: list[Card]
-
-    @model_serializer(mode="wrap")
-    def envelope(self, write):
-        return {"data": write(self)}
-
-
-@dataclass(slots=True)
-class Record:
-    code: Masked
 
 
 class Price(BaseModel):
     cents: Annotated[int, PlainSerializer(lambda cents: cents / 100)]
     day: Annotated[date, PlainSerializer(lambda day: day.strftime("%d.%m."))]
+    label: Annotated[str, PlainSerializer(lambda label: f"#{label}")]
 
 
 class Stream:
@@ -173,12 +147,6 @@ HIDDEN = {
     "wrapped and absent secrets": (Login, {"token": SecretStr("s3cret"), "pin": None}, {"token": MASK, "pin": None}),
     "secret alone": (SecretStr, "s3cret", MASK),
     "secret in a union": (SecretStr | User, ROW, PUBLIC),
-    "serializer of items": (Login, {"codes": ["s3cret"]}, {"codes": [MASK]}),
-    "serializer that reads self": (Card, {"number": "s3cret"}, {"number": "*et"}),
-    "serializer and alias": (list[Card], ({"no": "s3cret", "shown": 1},), [{"no": "*t", "shown": 1}]),
-    "nested serializers": (Wallet, {"cards": [{"no": "s3cret"}]}, {"data": {"cards": [{"no": "*et"}]}}),
-    "serializer in a dataclass": (Record, OrderedDict(code="s3cret"), {"code": MASK}),
-    "serializer in an iterator": (Iterable[Record], iter([{"code": "s3cret"}]), [{"code": MASK}]),
 }
 
 
@@ -188,11 +156,9 @@ async def test_what_the_type_hides_is_not_sent_or_logged(declared, result, sent,
     assert "s3cret" not in caplog.text
 
 
-async def test_a_value_that_its_serializer_cannot_take_is_logged_and_sent(caplog):
-    dumped = Price(cents=1250, day=date(2000, 1, 2)).model_dump()
-    assert await returned(Price, dumped) == {"cents": 12.5, "day": "02.01."}
-    assert "Price.cents has another type" in caplog.text
-    assert "the serializer of Price.day failed" in caplog.text
+async def test_a_dumped_model_is_not_serialized_twice():
+    dumped = Price(cents=1250, day=date(2000, 1, 2), label="a").model_dump()
+    assert await returned(Price, dumped) == {"cents": 12.5, "day": "02.01.", "label": "#a"}
 
 
 ORDERED = OrderedDict(PUBLIC)

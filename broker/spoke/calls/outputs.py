@@ -6,10 +6,10 @@ convert values, fill in defaults and run validators, and would give no result at
 
 An earlier pass prepares the mappings and sequences of the result; it does not look inside instances. Each mapping
 becomes a dict, since pydantic would read the attributes of any other. If the type has custom serializers, that pass
-also filters, because what they write cannot be told from what they passed through, and it applies them to the fields
-of a dict, which pydantic does only for an instance.
+also filters, because what they write cannot be told from what they passed through. A field's serializer is not applied
+to a dict: that may come from ``model_dump()``, and would be serialized twice.
 
-Not here: parameters and schemas (arguments.py), and building serializers (serializers.py).
+Not here: parameters and schemas (arguments.py), and finding serializers (serializers.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hin
 from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
 from pydantic_core import SchemaSerializer, to_jsonable_python
 
-from broker.spoke.calls.serializers import FieldWriter, Schema, has_custom, is_custom, is_secret, with_any_base_model
+from broker.spoke.calls.serializers import Schema, has_custom, is_custom, is_secret, with_any_base_model
 
 __all__ = ["OutputWriter"]
 
@@ -62,7 +62,7 @@ class OutputWriter:
         schema, self._operation = adapter.core_schema, operation
         builder = _Builder(written=True, removes=True)
         self._root = builder.build_annotated(schema, hint)
-        self._unwritten = _Builder(written=False, removes=has_custom(schema, {})).build_annotated(schema, hint)
+        self._unwritten = _Builder(written=False, removes=has_custom(schema)).build_annotated(schema, hint)
         self._dump = adapter.serializer.to_python
         if builder.has_base_model:
             self._dump = SchemaSerializer(with_any_base_model(schema), {"ser_json_inf_nan": "constants"}).to_python
@@ -206,9 +206,6 @@ class _Array(_Node):
 class _Field(NamedTuple):
     node: _Node
     label: str
-    name: str = ""
-    writer: FieldWriter | None = None
-    """Set before writing, for a field of a model or dataclass that has a custom serializer."""
 
 
 class _Object(_Node):
@@ -223,7 +220,6 @@ class _Object(_Node):
         """By name and by alias. None: the field is excluded from serialization."""
         self.required: dict[str, set[str]] = {}
         """The key under which each required field is written, with all the keys that may stand for it."""
-        self.has_writers = False
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if type(value) is not dict and not isinstance(value, Mapping):
@@ -248,24 +244,7 @@ class _Object(_Node):
                     findings.mismatches += 1
         if self.keeps_class and all(map(is_, kept.values(), value.values())):
             return value
-        return self._write_fields(kept, findings) if self.has_writers else kept
-
-    def _write_fields(self, row: dict[str, Any], findings: _Findings) -> dict[str, Any]:
-        """Apply the custom serializers of the fields to ``row``, in place."""
-        declared = {key: one for key in row if (one := self.fields.get(key)) is not None}
-        values = {one.name: row[key] for key, one in declared.items()}
-        for key, one in declared.items():
-            if one.writer is None:
-                continue
-            # A value of another type has probably been serialized already, as by model_dump().
-            if type(row[key]) in (str, int, float, bool) and type(row[key]) not in (one.node.accepts or JSON_NAMES):
-                findings.problems[f"{one.label} has another type, and is sent without its serializer"] = True
-                continue
-            try:
-                row[key] = one.writer.write(values)
-            except Exception:  # the serializer is the application's, and its message may hold the value
-                findings.problems[f"the serializer of {one.label} failed, and the value is sent without it"] = True
-        return row
+        return kept
 
 
 class _Optional(_Node):
@@ -407,10 +386,8 @@ class _Builder:
             if one.get("serialization_exclude") or one.get("init_only"):
                 node.fields |= dict.fromkeys(keys if self._removes else ())
                 continue
-            declared, writer = one.get("schema") or one["return_schema"], None
-            if is_class and "schema" in one and has_custom(declared, self._definitions):
-                writer, node.has_writers = FieldWriter(schema, key, declared, self._definitions), True
-            written[written_key] = _Field(self.build_annotated(declared, hints.get(key)), f"{name}.{key}", key, writer)
+            declared = one.get("schema") or one["return_schema"]
+            written[written_key] = _Field(self.build_annotated(declared, hints.get(key)), f"{name}.{key}")
             node.fields |= dict.fromkeys(keys, written[written_key])
             if _is_required(one):
                 node.required[written_key] = keys

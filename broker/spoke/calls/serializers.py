@@ -1,41 +1,19 @@
-"""Finds the custom serializers in a pydantic core schema, and builds the serializers that pydantic lacks.
+"""Finds the custom serializers in a pydantic core schema, and adapts it for a bare ``BaseModel``.
 
 Not here: which values they are applied to (outputs.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import cached_property
-from types import SimpleNamespace
-from typing import Any, cast
+from collections.abc import Mapping
+from typing import Any
 
 from pydantic import BaseModel
-from pydantic_core import SchemaSerializer, core_schema
+from pydantic_core import core_schema
 
-__all__ = ["FieldWriter", "Schema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
+__all__ = ["Schema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
 
 Schema = Mapping[str, Any]
-
-
-class FieldWriter:
-    """Writes one field of a dict as the model or dataclass that the dict stands for would write it."""
-
-    def __init__(self, owner: Schema, name: str, schema: Schema, definitions: Mapping[str, Schema]) -> None:
-        self._owner, self._name, self._schema, self._definitions = owner, name, schema, definitions
-
-    @cached_property
-    def _serializer(self) -> SchemaSerializer:
-        fields = core_schema.model_fields_schema({self._name: core_schema.model_field(self._schema)})
-        config: Any = {**self._owner.get("config", {}), "extra_fields_behavior": "ignore"}
-        # With the owner's class pydantic would reuse that class's serializer, which writes all fields.
-        model = core_schema.model_schema(SimpleNamespace, fields, config=config)
-        return SchemaSerializer(core_schema.definitions_schema(model, [*self._definitions.values()]), config)
-
-    def write(self, values: dict[str, Any]) -> Any:
-        """Return the field as JSON. ``values`` has all fields by name: a serializer may read them from ``self``."""
-        construct = cast("Callable[..., Any]", getattr(self._owner["cls"], "model_construct", SimpleNamespace))
-        return self._serializer.to_python(construct(**values), mode="json", by_alias=True, warnings=False)[self._name]
 
 
 def is_custom(serializer: Schema | None) -> bool:
@@ -50,7 +28,7 @@ def is_secret(serializer: Schema | None) -> bool:
     return serializer is not None and _module(serializer) == "pydantic.types" and "secret" in _name(serializer)
 
 
-def has_custom(schema: Schema, definitions: Mapping[str, Schema]) -> bool:
+def has_custom(schema: Schema) -> bool:
     """Whether there is a custom serializer at any depth of ``schema``."""
     parts: list[Any] = [schema]
     seen = set()
@@ -61,7 +39,6 @@ def has_custom(schema: Schema, definitions: Mapping[str, Schema]) -> bool:
         if type(part) is dict and isinstance(part.get("type"), str):
             if is_custom(part.get("serialization")):
                 return True
-            parts.append(definitions.get(part.get("schema_ref", "")))
             parts += [value for key, value in part.items() if key not in ("default", "metadata")]
         else:
             parts += part.values() if type(part) is dict else part
