@@ -27,12 +27,14 @@ __all__ = ["app", "main"]
 TIMED_OUT = 3
 ADVICE = {
     "OPERATION_NOT_FOUND": "`broker ls TICKET operations` lists what is offered now",
-    "TIMEOUT": "--timeout S waits longer; `broker ls TICKET` tells who is slow",
+    "TIMEOUT": "`broker ls TICKET` tells who is slow",
     "ACCESS_DENIED": "whoever runs the hub decides that",
     "VALIDATION_ERROR": "`broker ls TICKET operations --json` has the schema of its input",
     "EXECUTION_ERROR": "whoever runs the spoke that offers it finds more in its log",
 }
 """What to do about a remote's answer; it knows what happened, but not that it is read here."""
+WITH_TIMEOUT = ("call", "pub")
+"""The commands that have ``--timeout``."""
 
 HELP = {"help_option_names": ["-h", "--help"]}
 
@@ -87,12 +89,14 @@ app.add_typer(lab.app, rich_help_panel="Tools")
 
 def main(args: Sequence[str] | None = None) -> int:
     """Runs a command line and returns its exit status."""
+    args = list(sys.argv[1:] if args is None else args)
+    command = args[0] if args else ""
     try:
-        status = app(args=list(sys.argv[1:] if args is None else args), prog_name="broker", standalone_mode=False)
+        status = app(args=args, prog_name="broker", standalone_mode=False)
         sys.stdout.flush()
         return status if isinstance(status, int) else 0
     except BaseException as error:
-        return _failed(_innermost(error))
+        return _failed(_innermost(error), command)
 
 
 def _innermost(error: BaseException) -> BaseException:
@@ -104,7 +108,7 @@ def _innermost(error: BaseException) -> BaseException:
     return error
 
 
-def _failed(error: BaseException) -> int:
+def _failed(error: BaseException, command: str) -> int:
     if logging.getLogger("broker").getEffectiveLevel() <= logging.DEBUG:
         traceback.print_exception(error)
     match error:
@@ -122,7 +126,10 @@ def _failed(error: BaseException) -> int:
             return _wrong_usage(error)
         case BrokerError():
             code = _remotes_code(error)
-            _complain("\n".join(filter(None, [str(error), ADVICE.get(code or "")])), code)
+            advice = ADVICE.get(code or "", "")
+            if code == "TIMEOUT" and command in WITH_TIMEOUT:
+                advice = f"--timeout S waits longer; {advice}"
+            _complain("\n".join(filter(None, [str(error), advice])), code)
             return TIMED_OUT if isinstance(error, CallTimeout) else error.exit_status
         case OSError():
             _complain(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}")

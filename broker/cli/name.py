@@ -22,6 +22,9 @@ __all__ = ["name"]
 
 SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 WHEN = "start, now, so long ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
+RELEASED_USAGE = "the input has name, and one of"
+"""How a hub that does not know ``acceptLoss`` begins its error."""
+TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group's members and use --rewind"
 
 
 @client_command
@@ -48,7 +51,8 @@ def name(
         bool,
         typer.Option(
             "--accept-loss",
-            help="End the verdict `unknown` after the hub's store was lost or restored; progress is unchanged. "
+            help="End the verdict `unknown` after the hub's store was lost or restored, or a group's topics were not "
+            "durable; progress is unchanged. "
             "Without NAME: for all groups, future ones included.",
         ),
     ] = False,
@@ -93,6 +97,8 @@ async def _change(common: Common, ticket: str, input: dict[str, Any]) -> int:
         try:
             answer = await spoke.call("hub.name", input)
         except ValidationFailed as error:  # it says what to do, and no schema would
+            if "acceptLoss" in input and error.message.startswith(RELEASED_USAGE):
+                raise BrokerError(TOO_OLD) from None
             raise BrokerError(error.message) from None
     if common.plain(writer):
         await writer.json({"event": "name", **answer})

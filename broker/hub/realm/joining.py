@@ -12,6 +12,7 @@ from typing import Any, Final
 from broker import _gossip_ext as ext
 from broker.border import attach, explain
 from broker.errors import ConnectError, FrameError, Refused, Unreachable
+from broker.hub.names.part import ONE_HUB
 from broker.hub.realm.links import MAX_TOLD
 from broker.protocol.chunks import Gathered
 from broker.protocol.codec import decode, encode
@@ -86,14 +87,13 @@ class _Asking:
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if conn == self._conn:
             self._conn = None
-            self._fail(
-                Refused(
-                    f"the realm's hub refused this one: {reason}\n"
-                    "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator",
-                    close_code=code or 0,
-                    reason=reason,
-                )
+            advice = (
+                "give all hubs one Redis as their store.engine, or delete that hub's consumer groups"
+                if reason == ONE_HUB
+                else "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
             )
+            message = f"the realm's hub refused this one: {reason}\n{advice}"
+            self._fail(Refused(message, close_code=code or 0, reason=reason))
 
     def drained(self, conn: int) -> None: ...
 
