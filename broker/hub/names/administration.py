@@ -37,7 +37,7 @@ def change(names: Names, input: Any) -> Future[dict[str, Any]]:
 
     match input:
         case {"acceptLoss": True, **rest} if not rest:
-            finish(accepted=names.accept_loss(names.kept.loss))
+            finish(accepted=names.accept_all_losses())
         case {"name": str(name), "acceptLoss": True, **rest} if not rest:
             finish(accepted=names.accept_loss_for(_existing(names, name)))
         case {"name": str(name), "forget": True, **rest} if not rest:

@@ -26,6 +26,7 @@ from broker.hub.store.kept import KeptTopic, Listener
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode
 from broker.protocol.names.dealing import Rules, Seat
+from broker.protocol.names.durability import hides_events, rules_for
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, describe_skipped, work_frames
 from broker.protocol.names.name import KIND, Name, restore
 from broker.protocol.names.progress import Stored, Wanted
@@ -42,9 +43,17 @@ STORE: Final = KIND, ""
 """The record that tells this store from any other, and how far it is. A backup lacks it."""
 ACCEPTED_LOSS: Final = "loss", "accepted"
 """The record of the latest `Kept.loss` that an operator has accepted for all groups, future ones included."""
-UNACCEPTED_LOSS: Final = (
-    "the hub's store was lost or restored from a backup, so acknowledged events may be missing; "
+LOST_STORE: Final = (
+    "the hub's store was lost, restored from a backup or out of use for a run, so acknowledged events may be missing; "
     "`broker name TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
+)
+UNUSED_STORE: Final = (
+    'the hub runs with store.engine = "memory", so its stored events and consumer groups are not in use; '
+    "`broker name TICKET --accept-loss` accepts that for this run"
+)
+NOT_DURABLE: Final = (
+    "topics.keep has stopped storing topics of this group, now or in an earlier run, so it may miss acknowledged "
+    "events; `broker name TICKET {} --accept-loss` accepts that"
 )
 MAX_MEMBERS: Final = 1_000
 """Of one name, with those that are expected back; and on one connection."""
@@ -106,6 +115,8 @@ class Names(Part, Listener):
         self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
         self._rules = Rules(*(getattr(config.names, rule) for rule in Rules._fields))
         self._most, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
+        self._loss_reason = LOST_STORE if self.kept.lasting else UNUSED_STORE
+        self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
         self._store, self._commit, self._writing = "", 0, 0
         self._leapt = range(0)
         """Each start leaps to the time, so that the numbers of commits that the store has lost are not given again."""
@@ -121,6 +132,11 @@ class Names(Part, Listener):
         """The reports that the commit under way answers."""
         self.kept.listen(self)
 
+    @property
+    def lacks_gossip(self) -> bool:
+        """Whether some hub of the cluster cannot connect to this one, because one of them has gossip disabled."""
+        return self._missing.has_hub("no_gossip")
+
     def __len__(self) -> int:
         return len(self._all)
 
@@ -131,6 +147,7 @@ class Names(Part, Listener):
         self._leapt = range(last + 1, self._commit)
         for name, members in restore(records, self._rules, now, self.kept.now()):
             self._add(name)
+            self._check_durability(name)
             for topic in filter(partial(_follows, name), self._given_up):
                 name.progress.grow(name.track(topic), self._given_up[topic])
             for topic in [topic for topic in name.progress.tracks if topic not in self.kept.topics]:
@@ -143,6 +160,15 @@ class Names(Part, Listener):
             self._name_store()
         self._given_up.clear()
         self._warn_of_loss()
+
+    def _check_durability(self, name: Name) -> None:
+        """Make a restored group's verdict `unknown` if the present retention rules hide events from it."""
+        rules = self.kept.rules
+        old, name.durable = rules if name.durable is None else name.durable, rules_for(rules, name.patterns)
+        name.bypassed |= any(hides_events(old, rules, pattern) for pattern in name.patterns)
+        name.bypassed |= any(_follows(name, topic) for topic in self._given_up)
+        if name.bypassed:
+            log.warning("consumer group %s reports `unknown`: %s", name.name, NOT_DURABLE.format(name.name))
 
     def _name_store(self) -> None:
         self._store = self._store or self._chance.randbytes(8).hex()
@@ -220,7 +246,7 @@ class Names(Part, Listener):
             raise TopicError(f"the hub has {self._most} names, which is names.most", code="LIMIT")
         self._name_store()
         if not self.kept.lasting:
-            log.warning("name %s is in memory and ends with this hub: give it --data", join.name)
+            log.warning("name %s is in memory and ends with this hub: %s", join.name, self._memory_advice)
         name = self.create(join.name, join.topics, in_order=join.in_order)
         since = "start" if join.store else join.since  # who comes from another store has missed all of this one
         topics = self.topics_of(name)
@@ -253,6 +279,7 @@ class Names(Part, Listener):
     def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> Name:
         """Add a group without progress. The caller sets where it starts in each topic, then calls `catch_up`."""
         group = Name(name, patterns, self._rules, self._chance.getrandbits(40), in_order=in_order)
+        group.durable = rules_for(self.kept.rules, patterns)
         self._add(group)
         return group
 
@@ -392,9 +419,18 @@ class Names(Part, Listener):
             self._notify_members(served)
         return True
 
+    def accept_all_losses(self) -> bool:
+        """Accept all losses so far for all groups. Return False if none was open."""
+        bypassed = [served.name for served in self._all.values() if served.name.bypassed]
+        for name in bypassed:
+            self.accept_loss_for(name)
+        return self.accept_loss(self.kept.loss) or bool(bypassed)
+
     def accept_loss_for(self, name: Name) -> bool:
         """Accept all losses so far for one group. Return False if none was open."""
-        was_unknown, name.accepted = self._is_unknown(name), self.kept.loss
+        was_unknown, name.accepted = self._is_unknown(name), max(name.accepted, self.kept.loss)
+        if name.bypassed:  # a member ends its `unknown` when this number rises
+            name.bypassed, name.accepted = False, self._accepted_for(name) + 1e-6
         self._notify_members(self._all[name.name])
         return was_unknown
 
@@ -402,11 +438,11 @@ class Names(Part, Listener):
         return max(name.accepted, self._accepted)
 
     def _is_unknown(self, name: Name) -> bool:
-        return self._accepted_for(name) < self.kept.loss
+        return name.bypassed or self._accepted_for(name) < self.kept.loss
 
     def _warn_of_loss(self) -> None:
         if self._accepted < self.kept.loss:
-            log.warning("consumer groups report `unknown`: %s", UNACCEPTED_LOSS)
+            log.warning("consumer groups report `unknown`: %s", self._loss_reason)
 
     def _notify_members(self, served: _Served) -> None:
         for member in served.members.values():
@@ -463,7 +499,9 @@ class Names(Part, Listener):
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
         if not_copied := self._missing.lacks(name.patterns, "not_copied"):
             reasons.append("events at another hub are not copied from Redis to the hub that dispatches this group")
-        why = "; ".join([*reasons, UNACCEPTED_LOSS] if unknown else reasons)
+        if name.bypassed:
+            reasons.append(NOT_DURABLE.format(name.name))
+        why = "; ".join([*reasons, self._loss_reason] if accepted < self.kept.loss else reasons)
         said = Standing(
             member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why,
             commit=member.commit, unsure=unknown or not_copied or member.lost_commit > _commit_at(accepted),

@@ -7,6 +7,7 @@ who deals (terms.py).
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -31,7 +32,13 @@ from broker.protocol.wire import CloseCode
 
 __all__ = ["Dealers"]
 
+log = logging.getLogger("broker.hub")
+
 TYPE: Final = "hub.dealer"
+NO_GOSSIP: Final = (
+    "this hub cannot connect to the hub that coordinates consumer groups, because one of the two has "
+    "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
+)
 WINDOW: Final = 1_048_576
 """Bytes for one connection at another hub that its lane has not taken yet; and one frame."""
 MAX_TEXT: Final = 64 * 1_048_576
@@ -100,6 +107,7 @@ class Dealers(Part):
         self._way: _Link | None = None
         self._rows: dict[str, dict[str, Any]] = {}
         """The names as the last dealer had them."""
+        self._warned_of_gossip = False
         self._count = count()
         self._numbers: dict[Peer, int] = {}
         self._peers: dict[int, Peer] = {}
@@ -144,7 +152,7 @@ class Dealers(Part):
         if anew or way is not self._way:
             for peer in list(self._numbers):
                 self._rejoin(peer)
-            self._way = way
+            self._way, self._warned_of_gossip = way, False
             while self._asked:
                 why = "another hub deals the names now: look whether it was done"
                 self._asked.popitem()[1].set_exception(ExecutionFailed(why, retryable=True))
@@ -155,6 +163,9 @@ class Dealers(Part):
         self._pass(peer, "join", join)
         if self._moved:
             self._names.join(peer, join)
+        elif self._way is None and self._names.lacks_gossip and not self._warned_of_gossip:
+            self._warned_of_gossip = True
+            log.warning("members of consumer groups wait, the first of them for %s: %s", join.name, NO_GOSSIP)
 
     def handled(self, peer: Peer, report: Report) -> None:
         self._pass(peer, "handled", report)
@@ -174,6 +185,8 @@ class Dealers(Part):
 
     def change(self, input: Any) -> Future[dict[str, Any]]:
         if self._moved is None and self._way is None:
+            if self._names.lacks_gossip:
+                raise ExecutionFailed(NO_GOSSIP, retryable=True)
             raise ExecutionFailed("no hub deals the names now: Redis is away, or one takes them over", retryable=True)
         if len(self._asked) >= MAX_ASKED:
             raise ExecutionFailed(f"{MAX_ASKED} changes of names wait for the store", retryable=True)

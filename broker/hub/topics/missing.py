@@ -65,9 +65,13 @@ class MissingTopics:
 
     def lacks(self, patterns: Sequence[str], reason: Reason) -> bool:
         """Return whether events that match valid patterns may be missing for one reason."""
-        if reason in self._hubs.values() and any(self._affects(reason, pattern) for pattern in patterns):
+        if self.has_hub(reason) and any(self._affects(reason, pattern) for pattern in patterns):
             return True
         return bool(self._topics) and any(map(self._indexes[reason].covered_by, patterns))
+
+    def has_hub(self, reason: Reason) -> bool:
+        """Return whether a reason concerns a whole hub."""
+        return reason in self._hubs.values()
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
         """Record that a hub's events on valid topics do not arrive, and notify their subscribers."""

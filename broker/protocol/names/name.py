@@ -28,6 +28,10 @@ class Name:
         self.accepted = 0.0
         """The latest loss of the store that an operator accepted for this group alone, or rewound it after. A new
         group has none: it may be one that was lost."""
+        self.durable: dict[str, bool] | None = None
+        """The retention rules that it last ran with (`durability.rules_for`); None if an earlier release stored it."""
+        self.bypassed = False
+        """Its topics were not durable for some time, and no operator has accepted that."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> Track:
@@ -72,6 +76,8 @@ class Name:
             "members": list(self.dealer.seats),
             "dead": self.dead,
             "accepted": self.accepted,
+            "durable": self.durable,
+            "bypassed": self.bypassed,
             "lost": progress.lost,
             "losses": list(map(list, progress.losses)),
         }
@@ -98,6 +104,7 @@ def restore(records: Mapping[str, Any], rules: Rules, now: float, wall: float) -
             case [name], head:
                 one = names[name] = Name(name, head["patterns"], rules, head["generation"], in_order=head["inOrder"])
                 one.dead, one.progress.lost, one.accepted = head["dead"], head["lost"], head["accepted"]
+                one.durable, one.bypassed = head.get("durable"), head.get("bypassed", False)
                 one.progress.losses.extend(Loss(*loss) for loss in head["losses"])
             case [name, topic], [generation, edges, end, dealt]:
                 names[name].progress.add(Track(topic, generation, Places(edges), end, dealt))
