@@ -41,6 +41,7 @@ from broker.hub.sharing.terms import sharing
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.store.opening import all_stored, open_store
 from broker.hub.store.redis import RedisStore
+from broker.hub.store.witness import FILE as WITNESS_FILE
 from broker.hub.web import Web
 from broker.hub.whereabouts import looked_up, watch_places
 from broker.hub.wiring import HubRouter
@@ -79,6 +80,10 @@ LAST_WORD = 0.5
 DRAIN_POLL = 0.02
 """Seconds between looks at what is still in flight while draining: queues belong to the extension, which has no event
 for it."""
+HISTORY_TIMEOUT = 10.0
+"""Seconds for which a hub that has just joined a cluster waits to learn its history, before it reports its start."""
+STORE_FILES = ("topics.db", WITNESS_FILE)
+"""In the data directory, the signs of a persistent store."""
 REFUSAL_POLL = 1.0
 """Seconds between requests for the peers that the transports refused: a refused handshake does not wake Python."""
 
@@ -99,6 +104,8 @@ class Hub:
         self._draining = False
         self._last = HubState()
         """What the hub before this one left."""
+        self._bypassed: tuple[HubState, int] | None = None
+        """While a persistent store is not in use: the state that the last run left, and this run's first watermark."""
         self._relay_watch: RelayWatch | None = None
         self._done = asyncio.Event()
 
@@ -240,6 +247,7 @@ class Hub:
         )
         if self._last.port is not None:
             router.topics.reservations.expect(RETURN_TIME)
+        self._report_unused_store()
         self._stack.callback(router.stop)
         self._stack.callback(self._keep_mark)
         if isinstance(store.store, RedisStore):
@@ -275,10 +283,35 @@ class Hub:
             )
             self.url = web.url(self.http_address)
         self._dial_listed()  # what is wrong there shows before anybody is told of this hub
-        self._announce(endpoint)
+        self._write_state(endpoint)
         router.links.start()
+        if not realm.restored:
+            await self._learn_history()
+        self._announce()
         router.watch.start()
         router.admission.log_warnings()
+
+    def _report_unused_store(self) -> None:
+        """Make consumer groups report `unknown` if the memory engine runs in place of a persistent store."""
+        topics, data = self.router.topics, self.config.data
+        if topics.kept.lasting or data is None:
+            return
+        if found := next((data / name for name in STORE_FILES if (data / name).exists()), None):
+            log.error(
+                'store.engine is "memory", so the stored events and consumer groups of earlier runs are not in use. '
+                "Set store.engine as before to use them, or remove %s to give them up",
+                found,
+            )
+            topics.kept.doubt(topics.kept.now())
+            self._bypassed = self._last, topics.marks.now()
+
+    async def _learn_history(self) -> None:
+        """Wait until a hub that has joined knows which events the others have, or that they do not reach it."""
+        topics = self.router.topics
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HISTORY_TIMEOUT):
+                while topics.marks.inherited.gap([">"]) == "joining" and not topics.missing.has_hub("no_gossip"):  # noqa: ASYNC110
+                    await asyncio.sleep(DRAIN_POLL)
 
     async def _log_refusals(self) -> None:
         while True:
@@ -396,9 +429,12 @@ class Hub:
         """Nothing comes in any more."""
         if self.config.data is not None:
             mark = self.router.topics.marks.last()
-            write_state(self.config.data, replace(self._last, mark=mark))
+            state = replace(self._last, mark=mark)
+            if self._bypassed is not None and self._bypassed[1] == mark[1]:  # no event came, so the store lacks none
+                state = replace(state, mark=self._bypassed[0].mark, life=self._bypassed[0].life)
+            write_state(self.config.data, state)
 
-    def _announce(self, endpoint: ext.Endpoint) -> None:
+    def _write_state(self, endpoint: ext.Endpoint) -> None:
         config = self.config
         if config.data is not None:
             port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a router's
@@ -407,6 +443,9 @@ class Hub:
                 port=port, node_id=self.node_id, life=topics.marks.life if topics.kept.lasting else None
             )
             write_state(config.data, self._last)
+
+    def _announce(self) -> None:
+        config = self.config
         try:
             self._write_ticket()
         except OSError as error:

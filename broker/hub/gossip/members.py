@@ -8,7 +8,7 @@ who hears a swarm (protocol/gossip/overlay.py), and which topics have one (swarm
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -69,6 +69,7 @@ class SwarmMembers(Part):
         self._denied = self._admission.policy.deny
         self._invites: dict[tuple[str, int], overlay.Tell] = {}
         """By topic and peer, the invitations that wait."""
+        self._after_invitations: list[Callable[[], None]] = []
 
     # -- who may what
 
@@ -214,6 +215,11 @@ class SwarmMembers(Part):
         self._invites[swarm.topic, tell.peer] = tell
         self._swarms.touch()
 
+    def after_invitations(self, then: Callable[[], None]) -> None:
+        """Call a function once all waiting invitations have been sent."""
+        self._after_invitations.append(then)
+        self._swarms.touch()
+
     def dismiss(self, swarm: TopicSwarm, peer: int) -> None:
         self._invites.pop((swarm.topic, peer), None)
         detail = {"topic": swarm.topic, "id": None, "generation": swarm.overlay.generation}
@@ -237,6 +243,8 @@ class SwarmMembers(Part):
                     detail = self._invitation(swarm, tell)
                     for frame in chunks("topic.swarm", detail, self._frame_bytes, cut=("bootstrap",)):
                         self._sessions.queue(peer, frame)
+        while self._after_invitations and not self._invites:
+            self._after_invitations.pop()()
 
     def _invitation(self, swarm: TopicSwarm, tell: overlay.Tell) -> dict[str, Any]:
         swarms, generation = self._swarms, swarm.overlay.generation

@@ -18,6 +18,7 @@ from broker.errors import FrameError, TicketError
 from broker.hub.access.admission import Admission
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.part import Part
+from broker.hub.realm.history import HISTORY, HistoryExchange
 from broker.hub.realm.realm import MAX_KEPT, Realm, ticket_at
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -63,7 +64,8 @@ class RealmLinks(Part):
         self._dialling, self._registrations, self._swarms = dialling, registrations, swarms
         self._relays, self._on_change, self._alone = relays, on_change, alone
         self._dialled: set[str] = set()
-        self.controls = {"hub.realm": self._told}
+        self._history = HistoryExchange(sessions, swarms)
+        self.controls = {"hub.realm": self._told, HISTORY: self._history.on_message}
 
     def start(self) -> None:
         """The hubs that were there when this one last ran."""
@@ -89,12 +91,15 @@ class RealmLinks(Part):
             if session.node_id in self._realm.others and HUB_CAPABILITY in registration.capabilities:
                 self._swarms.topics.missing.add_hub(session.node_id, "no_gossip")
                 why = "hubs of a cluster connect to each other only if both have gossip.enabled = true"
-                raise FrameError(why, close_code=CloseCode.BAD_REGISTRATION)
+                self._dialling.slow_down(session.node_id, True)
+                self._sessions.close(session.peer, CloseCode.NORMAL, why)  # add_hub has warned, once
+                return True
             return False  # a program that has the hub's key
         if session.node_id not in self._realm.others and (why := self._alone()):
             raise FrameError(why, close_code=CloseCode.NOT_ADMITTED)
         session.registration, session.registered, session.hub = registration, True, True
         self._dialling.registered(session)
+        self._dialling.slow_down(session.node_id, not self._swarms.enabled)
         if (place := ticket_at(detail.get("join"))) is not None:
             self._learn(place)
             self._tell(session, secret=True)
@@ -110,6 +115,7 @@ class RealmLinks(Part):
         self._swarms.members.registered(session)
         self._tell(session)
         self._swarms.share(session)
+        self._history.on_hub_connected(session)
         log.info("hub %s of this realm is here", session.node_id[:10])
 
     def _doubled(self, session: Session) -> bool:
@@ -133,6 +139,7 @@ class RealmLinks(Part):
         for node_id, place in self._realm.others.items():
             if not self._swarms.enabled:
                 self._swarms.topics.missing.add_hub(node_id, "no_gossip")
+                self._dialling.slow_down(node_id, True)
             if node_id not in self._dialled and node_id not in self._sessions.by_node:
                 self._dialled.add(node_id)
                 self._dialling.keep(place)

@@ -74,6 +74,7 @@ class Dialling(Part):
         self._relays, self._lookup = config.relays, config.lookup is not None
         self._dialled: dict[str, _Dialled] = {}
         self._tokens: dict[int, str] = {}
+        self._slowed: set[str] = set()
         self._stopped = False
 
     # What is decided.
@@ -122,6 +123,13 @@ class Dialling(Part):
         if dialled.conn is not None:
             self._sessions.close(dialled.conn, CloseCode.NORMAL, "this hub dials it no more")
         return True
+
+    def slow_down(self, node_id: str, slow: bool) -> None:
+        """Set whether a hub is dialled only every `BACKOFF_MOST` seconds, because the connection would be refused."""
+        if slow:
+            self._slowed.add(node_id)
+        else:
+            self._slowed.discard(node_id)
 
     def rows(self) -> list[dict[str, Any]]:
         """Whom it dials, and what has come of it."""
@@ -182,6 +190,8 @@ class Dialling(Part):
         attempts = dialled.attempts
         dialled.attempts = min(attempts + 1, MOST_ATTEMPTS)
         delay = self._chance.uniform(0, min(BACKOFF_FIRST * 2**attempts, self._most(dialled)))
+        if dialled.place.node_id in self._slowed:
+            delay = BACKOFF_MOST
         log.info("dialling %s again in %.1f s: %s", dialled.place.node_id[:10], delay, failure)
         self._later(delay, dialled)
 

@@ -16,6 +16,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.part import Part
+from broker.hub.realm.history import HISTORY
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_SHOWN, Sessions
 from broker.hub.spokes.dialling import Dialling
@@ -42,6 +43,7 @@ __all__ = ["Registrations"]
 log = logging.getLogger("broker.hub")
 
 CAPABILITIES = ("topic.ack", "topic.repair", SYNC, BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING, REPORTS)
+WITH_GOSSIP = (GOSSIP, MANAGED_GOSSIP, REALM, HISTORY)
 
 
 class Registrations(Part):
@@ -119,7 +121,7 @@ class Registrations(Part):
             operations=self._calls.offered(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, GOSSIP, MANAGED_GOSSIP, REALM) if self._swarms.enabled else CAPABILITIES,
+            capabilities=(*CAPABILITIES, *WITH_GOSSIP) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
             patience=self._patience,
             addrs=tuple(endpoint.addrs())[:MAX_ADDRS],

@@ -16,6 +16,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from broker.clock import Clock
+from broker.hub.realm.inherited import InheritedHistory, UnknownHistory
 from broker.hub.store.kept import Kept
 from broker.hub.topics.channel import Channel, begin_frame
 from broker.hub.topics.fan_out import FanOut
@@ -27,6 +28,7 @@ from broker.protocol.names.name import KIND as GROUP_RECORDS
 from broker.protocol.topics.keeping import keeps_all
 from broker.protocol.topics.names import Subscriptions
 from broker.protocol.topics.positions import MARKS, Beginning, RingSince
+from broker.protocol.wire import HUB_TOPICS
 
 __all__ = ["LIFE", "Marks"]
 
@@ -90,6 +92,7 @@ class Marks:
         """Keep rules, the present ones last, each with the mark up to which what it did not keep is forgotten."""
         self._ended: dict[str, int] = {}
         """The last mark before the newest event of topics that were ended for room."""
+        self.inherited = InheritedHistory()
         self._evicting: dict[Channel, list[Beginning]] = {}
         """Evicted topics whose deletion is not committed yet, with where their sequences end. A crash would bring their
         events back, so a new subscriber is told that it begins after them."""
@@ -146,7 +149,23 @@ class Marks:
         self._kept.doubt(max(self._kept.now(), self._kept.loss + 0.001))
 
     def _save(self) -> None:
-        self._kept.put(*LIFE, {"life": self.life, "number": self._number, "forgot": self._forgot, "eras": self._eras})
+        forgot = max(self._forgot, 0) if self.inherited.unknown else self._forgot
+        self._kept.put(*LIFE, {"life": self.life, "number": self._number, "forgot": forgot, "eras": self._eras})
+
+    def unknown_history(self) -> UnknownHistory:
+        """Return the topics of which this hub itself may have forgotten or lost events."""
+        crowded = [topic for topic, one in self._fan_out.channels.items() if one.ring.authors.forgot >= 0]
+        return UnknownHistory(
+            all=self._forgot >= 0,
+            rules=[rules for rules, forgot in self._eras if forgot >= 0 and not all(rules.values())],
+            topics=[topic for topic in (*self._ended, *crowded) if not topic.startswith(HUB_TOPICS)],
+        )
+
+    def inherit(self, unknown: UnknownHistory) -> bool:
+        """Take over another hub's unknown history. Return whether any of it is new."""
+        if (is_new := self.inherited.add(unknown)) and self._kept.lasting:
+            self._save()
+        return is_new
 
     # -- numbers
 
@@ -248,6 +267,8 @@ class Marks:
             detail["gap"] = "refused"
         elif since is not None and (known is None or self._forgot_since(peer, patterns, whole, known)):
             detail["gap"] = "life" if known is None else "forgot"
+        elif since is not None and known == 0 and (gap := self.inherited.gap(patterns)):
+            detail["gap"] = gap
         self.owe(peer)
         self._fan_out.answers.setdefault(peer, []).extend(
             chunks("topic.begin", detail, self._most, cut=("at",), first=MORE)
