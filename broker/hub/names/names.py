@@ -152,7 +152,9 @@ class Names(Part, Listener):
                 name.progress.grow(name.track(topic), self._given_up[topic])
             for topic in [topic for topic in name.progress.tracks if topic not in self.kept.topics]:
                 name.ended(topic)
+            lost = name.progress.lost
             self.catch_up(name)
+            self.kept.retention.count_unacknowledged(name.name, name.progress.lost - lost)
             if not self._store or last < _commit_at(self.kept.loss):
                 name.from_backup(self._chance.getrandbits(40))
             name.dealer.expect(members, now, self._reconnects_until)
@@ -349,7 +351,9 @@ class Names(Part, Listener):
 
     def removed(self, topic: str) -> None:
         for served in self._tracking(topic):
+            lost = served.name.progress.lost
             served.name.removed(topic, self.kept.topics[topic].first, self.kept.topics[topic].why)
+            self.kept.retention.count_unacknowledged(served.name.name, served.name.progress.lost - lost)
             self._touch(served)
 
     def ended(self, topic: str) -> None:
