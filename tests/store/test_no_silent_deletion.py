@@ -98,6 +98,18 @@ async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clo
         assert (f"{old} of jobs (age)" in caplog.text) == is_logged
 
 
+async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_clock, caplog):
+    async with start_hub({"audit": FOREVER}) as hub, spokes(hub.ticket, "worker") as (worker,):
+        await say(hub, "audit", range(50))
+        async with worker.subscribe("jobs", name="g") as events:
+            await say(hub, "jobs", [0])
+            await (await take(events, 1))[0].done(PATIENCE)
+        await say(hub, "jobs", [1, 2])
+    set_clock(30 * DAY)
+    async with start_hub({"audit": FOREVER}):
+        await until(lambda: "consumer groups had not acknowledged: 2 of g" in caplog.text)
+
+
 async def test_a_missing_exception_to_an_unchanged_rule_stays_in_force(tmp_path):
     for keep in ({">": False, "audit.>": {}}, {">": False}):
         async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
