@@ -240,6 +240,9 @@ class Spoke(Offering):
         self.start(ticket)
         try:
             await life.link.wait_closed(insist)
+        except asyncio.CancelledError as error:
+            life.attendance.crashed |= not life.closing and is_crash(error)
+            raise
         finally:
             if life.closing or life.closed.is_set():
                 await life.closed.wait()
@@ -609,7 +612,8 @@ async def connect(
 
     If the hub refused an event and the program has not been told, a normal exit from the block (``sys.exit(0)`` too)
     raises AccessDenied or EventTooLarge, as :meth:`Spoke.flush` would. If the block ends with an ``Exception`` or a
-    failing exit status, the hub publishes the ``will``; after cancellation, Ctrl-C or SIGTERM it does not."""
+    failing exit status, the hub publishes the ``will``. It also does if the block is cancelled because another task
+    ends ``asyncio.run`` in that way. After any other cancellation, Ctrl-C or SIGTERM it does not."""
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
     spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)

@@ -16,6 +16,7 @@ from broker.protocol.topics.names import check_topic
 from broker.protocol.wire import LASTING
 from broker.spoke.calls.calls import Calls
 from broker.spoke.link.link import Link
+from broker.spoke.names.exits import error_in_progress
 from broker.spoke.part import Part, Welcome
 
 __all__ = ["Attendance", "Will", "is_crash"]
@@ -29,7 +30,11 @@ ORDERLY_STATUSES: Final = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 
 
 def is_crash(error: BaseException) -> bool:
-    """Return whether a program that ends with ``error`` has failed, as opposed to finished or been stopped."""
+    """Return whether a program that ends with ``error`` has failed, as opposed to finished or been stopped.
+
+    A cancellation at the end of ``asyncio.run`` is judged by the exception that caused it."""
+    if isinstance(error, asyncio.CancelledError):
+        error = error_in_progress() or error
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_crash, error.exceptions))
     if isinstance(error, SystemExit):
