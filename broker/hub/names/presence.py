@@ -1,14 +1,16 @@
 """Who is online, of the spokes that want that known, and their wills.
 
 One rule: a NodeId is offline when the last of its connections that said ``hub.presence`` has said goodbye, or has been
-gone for ``after`` seconds; then, and without a goodbye only, its will is published. After its own start the hub waits
-at least until every live spoke has had time to reconnect. Other hubs of the realm are asked first: who has moved to one
-of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and ``since="last"``
-leaves out the presence of its past runs.
+gone for ``after`` seconds; then, and without a goodbye only, its will is published. After its own start or pause the
+hub waits at least until every live spoke has had time to reconnect. Other hubs of the realm are asked first: who has
+moved to one of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and
+``since="last"`` leaves out the presence of its past runs.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -24,12 +26,15 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.names.messages import MAX_WILL, Presence
+from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.names import check_topic
 from broker.protocol.wire import PRESENCE
 from broker.transport import Transport
 
 __all__ = ["Presences"]
+
+log = logging.getLogger("broker.hub")
 
 KIND: Final = "presence"
 LAST_RUN: Final = "last_run"
@@ -71,6 +76,7 @@ class Presences(Part):
         self._topics, self._transport, self._clock = topics, transport, clock
         self._present: dict[str, _Present] = {}
         self._away: dict[str, float] = {}
+        self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
         self._restarts = Restarts()
         self._watched: dict[str, list[tuple[int, float]]] = {}
         """Connected spokes that have a successor, with the readings of their connections when it arrived."""
@@ -188,7 +194,8 @@ class Presences(Part):
         for node_id, before in list(self._watched.items()):
             if self._readings(node_id) not in (before, []):  # none: its end is about to be reported
                 self._on_alive(node_id)
-        overdue = [node_id for node_id, due in self._away.items() if due <= now]
+        self._check_pause(now)
+        overdue = [node_id for node_id, due in self._away.items() if max(due, self._no_expiry_until) <= now]
         hubs = self._sessions.hubs() if overdue else []
         for node_id in overdue:
             if not hubs or self._present[node_id].asked:
@@ -199,7 +206,17 @@ class Presences(Part):
                 self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
 
     def settle(self, now: float) -> float | None:
-        return earliest(min(self._away.values(), default=None), now + CHECK_INTERVAL if self._watched else None)
+        self._check_pause(now)
+        return earliest(
+            max(min(self._away.values()), self._no_expiry_until) if self._away else None,
+            now + CHECK_INTERVAL if self._watched else None,
+            self._pauses.next_check(needed=bool(self._present)),
+        )
+
+    def _check_pause(self, now: float) -> None:
+        if pause := self._pauses.check(now, self._clock.time()):
+            log.warning("the hub was paused for %.0f s: it publishes no will for %.0f s", pause, RECONNECT_TIME)
+            self._no_expiry_until = now + RECONNECT_TIME
 
     def _offline(self, node_id: str, *, will: bool) -> None:
         one = self._present.pop(node_id)

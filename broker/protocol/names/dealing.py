@@ -11,6 +11,7 @@ Rules:
    no other event.
 5. A restarted hub deals nothing until the members that it had have said what they hold, or their grace is over.
    While one may still be reconnecting, the keys that it may hold stay reserved: see `Dealer.expect`.
+6. After a pause of the hub itself no member is lost until all have had time to reconnect: see `Dealer.defer_expiry`.
 
 ``now`` is for deadlines, ``wall`` is seconds since 1970. Not here: places and reading (progress.py), connections.
 """
@@ -18,6 +19,7 @@ Rules:
 from __future__ import annotations
 
 import heapq
+import math
 from bisect import insort
 from collections import deque
 from collections.abc import Iterable
@@ -83,6 +85,8 @@ class Seat:
     """What it holds, by the parts of a report so far."""
     suspects: dict[Id, bool] = field(default_factory=dict)
     """The suspects in ``out``, and whether each is isolated."""
+    was_removed: bool = False
+    """The member has returned after it was lost, and has not been told yet; set and cleared by the shell."""
 
     @property
     def spare(self) -> bool:
@@ -139,6 +143,7 @@ class Dealer:
         self._expected: set[str] = set()
         self._paused_until: float | None = None
         self._reserved_until = 0.0
+        self._no_expiry_until = -math.inf
         self._reserved: dict[Track, int] = {}
         """While members are expected: where each topic ended at the restart."""
         self._claimed: set[str | None] = set()
@@ -218,9 +223,18 @@ class Dealer:
         seat.ready = False
         seat.until = min(seat.until, now + self._rules.grace)
 
+    def defer_expiry(self, until: float) -> None:
+        """Declare no member lost before ``until``. Members keep what they hold, and other events are dispatched."""
+        self._no_expiry_until = until
+        if self._expected:
+            self._reserved_until = max(self._reserved_until, until)
+
+    def _expiry(self, seat: Seat) -> float:
+        return max(seat.until, self._no_expiry_until)
+
     def expire(self, now: float) -> list[Seat]:
         """Members that are lost by now."""
-        lost = [seat for seat in self.seats.values() if seat.until <= now]
+        lost = [seat for seat in self.seats.values() if self._expiry(seat) <= now]
         for seat in lost:
             firsts: dict[_Line, _Item] = {}
             for item in seat.out.values():
@@ -233,7 +247,7 @@ class Dealer:
 
     def next_due(self) -> float | None:
         """When `expire` or `deal` has something to do."""
-        dues = [*(seat.until for seat in self.seats.values()), *(due for due, _ in self._delayed[:1])]
+        dues = [*map(self._expiry, self.seats.values()), *(due for due, _ in self._delayed[:1])]
         return min(dues if self._paused_until is None else [*dues, self._paused_until], default=None)
 
     def _unseat(self, seat: Seat) -> None:

@@ -126,7 +126,8 @@ class Standing(Shape):
     ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection.
     ``commit``: how far the store is; ``unsure``: it has lost what nobody can name.
     ``accepted``: when the hub found the latest loss of the store that an operator has accepted for this group.
-    ``skipped``: stored events that the group left out when this member created it."""
+    ``skipped``: stored events that the group left out when this member created it.
+    ``removed``: the hub had dropped this member before it joined again, and released its events to others."""
 
     TYPE = "topic.standing"
     member: str
@@ -141,6 +142,7 @@ class Standing(Shape):
     unsure: bool = False
     accepted: float | None = None
     skipped: Count | None = None
+    removed: bool | None = None
 
 
 @dataclass(frozen=True)
