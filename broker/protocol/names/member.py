@@ -244,6 +244,11 @@ class Member:
         """The hub has stored that."""
         return self._leaves and self.standing is not None and self.standing.ref >= self._since
 
+    @property
+    def unconfirmed(self) -> int:
+        """The number of jobs that have begun and whose outcome the hub has not confirmed."""
+        return len(self.running) + len(self._fresh) + len(self._unstored)
+
     def ask(self) -> int:
         """A report is due now. Its ``ref``: when that is answered, all so far is stored."""
         self._due = -math.inf

@@ -1,4 +1,4 @@
-"""Tracks the executor calls of a consumer group's job that go on after their caller was cancelled.
+"""Tracks the executor calls of a consumer group's job that go on after the job has failed or was cancelled.
 
 Cancelling ``asyncio.to_thread`` or ``loop.run_in_executor`` does not stop a function that has started, and asyncio has
 no way to ask whether it has ended. This module therefore wraps the running loop's ``run_in_executor``. Calls made
@@ -22,13 +22,15 @@ _wrapped_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 class ExecutorWork:
-    """The executor calls of one job."""
+    """The executor calls of one job. ``on_call_end`` is called on the event loop after each has ended."""
 
-    __slots__ = ("_calls",)
+    __slots__ = ("_calls", "_failed", "_on_call_end")
 
-    def __init__(self) -> None:
+    def __init__(self, on_call_end: Callable[[], object]) -> None:
+        self._on_call_end = on_call_end
         self._calls: dict[asyncio.Future[Any], Future[Any]] = {}
         """Maps the future that the job awaits to one that ends when the function does."""
+        self._failed = False
 
     def track(self) -> None:
         """Attribute the calls of the current task, and of tasks that it creates from now on, to this job."""
@@ -39,14 +41,14 @@ class ExecutorWork:
                 loop.run_in_executor = _Wrapper(loop.run_in_executor)  # type: ignore[method-assign,assignment]
         _current.set(self)
 
-    def abandoned(self) -> list[Future[Any]]:
-        """Return the calls that still run although their caller was cancelled."""
-        return [call for awaited, call in self._calls.items() if awaited.cancelled() and not call.done()]
+    def on_failure(self) -> None:
+        """Count all calls as abandoned. A failure need not cancel them: ``asyncio.gather`` does not."""
+        self._failed = True
 
-    async def wait(self) -> None:
-        """Wait until every abandoned call has ended."""
-        for call in self.abandoned():
-            await asyncio.gather(asyncio.wrap_future(call), return_exceptions=True)
+    def abandoned(self) -> list[Future[Any]]:
+        """Return the calls that still run although the job has failed or their caller was cancelled."""
+        calls = self._calls.items()
+        return [call for awaited, call in calls if (self._failed or awaited.cancelled()) and not call.done()]
 
     def add(self, awaited: asyncio.Future[Any], call: Future[Any]) -> None:
         self._calls[awaited] = call
@@ -55,15 +57,19 @@ class ExecutorWork:
     def _on_done(self, awaited: asyncio.Future[Any]) -> None:
         call = self._calls[awaited]
         if call.cancel() or call.done():  # it has not started and never will, or it has ended
-            del self._calls[awaited]
+            self._forget(awaited)
             return
         loop = awaited.get_loop()
 
         def forget(_: object) -> None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._calls.pop, awaited)
+                loop.call_soon_threadsafe(self._forget, awaited)
 
         call.add_done_callback(forget)
+
+    def _forget(self, awaited: asyncio.Future[Any]) -> None:
+        del self._calls[awaited]
+        awaited.get_loop().call_soon(self._on_call_end)  # after the task that awaited it, which may make another call
 
 
 class _Wrapper:

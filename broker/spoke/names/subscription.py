@@ -9,14 +9,15 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+import textwrap
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import Final, Protocol, Self
+from typing import Final, NamedTuple, Protocol, Self
 
-from broker.clock import Alarm, Clock
+from broker.clock import Alarm, Clock, Timer
 from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
 from broker.owner_loop import OwnerLoop
@@ -40,8 +41,8 @@ TELL_AGAIN: Final = 60.0
 """Seconds between two lines in the log about losses."""
 THREAD_WAIT_ON_FAILURE: Final = 30.0
 THREAD_WAIT_ON_LEAVE: Final = 600.0
-"""Seconds for which a key stays held for a thread that outlives its cancellation. The first is short because a handler
-may use a timeout to get past a thread that hangs."""
+"""Seconds for which a key stays held for a thread that outlives its job. The first is short because a handler may
+use a timeout to get past a thread that hangs."""
 
 _handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
 
@@ -66,6 +67,19 @@ def _is_failure(error: BaseException | None) -> bool:
     )
 
 
+def _describe(error: BaseException) -> str:
+    """Return the reason that the hub stores for a failed attempt."""
+    try:
+        return str(error) if isinstance(error, Retry) else f"{type(error).__name__}: {error}"
+    except Exception:
+        return f"{type(error).__name__}: <exception str() failed>"
+
+
+def _list_jobs(jobs: Iterable[Job]) -> str:
+    listed = ", ".join(f"{job.event.type} (key {job.key!r})" if job.key else job.event.type for job in jobs)
+    return textwrap.shorten(listed, 500, placeholder=" ...") or "none"
+
+
 def _exit_caused_by(job: Job) -> SystemExit | None:
     """Return the SystemExit that is ending the program, if the job's handler started the task that raised it."""
     if (found := exit_in_progress()) is None:
@@ -78,6 +92,13 @@ class Owner(Protocol):
     def begin(self, subscription: NamedSubscription) -> None: ...
     def end(self, subscription: NamedSubscription) -> None: ...
     def report(self, report: Report) -> None: ...
+
+
+class _HeldFailure(NamedTuple):
+    """A failed attempt that is reported when the job's executor calls have ended, or at its deadline."""
+
+    error: BaseException
+    deadline: Timer
 
 
 class _Dealt(Event):
@@ -97,11 +118,11 @@ class _Dealt(Event):
     async def done(self, timeout: float | None = 30.0) -> None:
         if self._of._owner_loop.is_foreign():
             return await self._of._owner_loop.run(partial(self.done, timeout))
-        self._of._end_early(self._job, None)
+        self._of.ended(self._job, None)
         await self._of.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        self._of._owner_loop.call(partial(self._of._end_early, self._job, Retry(after=after)))
+        self._of._owner_loop.call(partial(self._of.ended, self._job, Retry(after=after)))
 
 
 class _Loop:
@@ -137,9 +158,12 @@ class NamedSubscription:
         self._tasks: set[asyncio.Task[None]] = set()
         self._executor_work: dict[int, ExecutorWork] = {}
         """The executor calls of the running jobs that have a key, by `Job.order`."""
+        self._held_failures: dict[int, _HeldFailure] = {}
+        self._in_handler: set[int] = set()
+        """The jobs whose handler has not returned."""
         self._dispatcher: asyncio.Task[object] | None = None
         """The task that runs `handle`."""
-        self._entered = self._reading = False
+        self._entered = self._reading = self._waits_to_leave = False
         self._last_verdict = ""
         """Empty until it has ended."""
         self._error: Exception | None = None
@@ -180,11 +204,9 @@ class NamedSubscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            if self._current is not None and error is not None and _is_failure(error):
-                await self._fail(self._current, error)
-        finally:
-            await self.leave()
+        if self._current is not None and _is_failure(error):
+            self.ended(self._current, error)
+        await self.leave()
 
     def __aiter__(self) -> AsyncIterator[Event]:
         if self._at_once > 1:
@@ -200,7 +222,7 @@ class NamedSubscription:
         try:
             check_handler(function)
             self._dispatcher = asyncio.current_task()
-            await self._end_current(self, self)
+            self._end_current(self, self)
             while (job := await self._next()) is not None:
                 task = asyncio.create_task(self._run(function, job), name=f"broker-name-{self.name}")
                 self._tasks.add(task)
@@ -249,8 +271,7 @@ class NamedSubscription:
         try:
             self.member.drain()
             await self._cancel()  # before others get their keys
-            if not self._last_verdict:  # a member that has ended holds no keys
-                await self._wait_for_threads(list(self._executor_work.values()), THREAD_WAIT_ON_LEAVE)
+            await self._wait_for_threads()
             self.member.leave()
             self.moved()
             async with asyncio.timeout(LEAVE_TIMEOUT):
@@ -273,23 +294,35 @@ class NamedSubscription:
         if not self._last_verdict:
             self._last_verdict, self._error = self.verdict, error
             self._alarm.cancel()
+            while self._held_failures:
+                self._held_failures.popitem()[1].deadline.cancel()
             self.member.disconnected()
             self._owner.end(self)
             self.moved()
 
     def ended(self, job: Job, error: BaseException | None) -> None:
-        self._executor_work.pop(job.order, None)
-        if error is None:
-            self.member.done(job, self._clock.monotonic())
-        elif isinstance(error, Retry):
-            self.member.failed(job, str(error), error.after)
-        else:
-            self.member.failed(job, f"{type(error).__name__}: {error}")
-        self.moved()
+        """Record a job's outcome; only the first counts. A failure is held back while the job's executor calls run,
+        so that they cannot overlap with the next attempt."""
+        if job.order in self._held_failures:
+            return
+        if error is not None and not self._last_verdict and (work := self._executor_work.get(job.order)) is not None:
+            work.on_failure()
+            if count := len(work.abandoned()):
+                self._warn_of_threads(count, THREAD_WAIT_ON_FAILURE)
+                deadline = self._clock.call_later(THREAD_WAIT_ON_FAILURE, self._release_failure, job)
+                self._held_failures[job.order] = _HeldFailure(error, deadline)
+                return
+        self._record(job, error)
 
     def answered(self, standing: Standing) -> None:
         if standing.skipped and self.member.standing is None:
             log.warning("%s", describe_skipped(self.name, standing.skipped))
+        if standing.removed and (count := self.member.unconfirmed):
+            log.warning(
+                "consumer group %s: the hub removed this member while it was out of contact, so other members may "
+                "have run %d of its jobs, and later events of their keys, at the same time. Still running here: %s",
+                self.name, count, _list_jobs(self.member.running.values()),
+            )  # fmt: skip
         was_unsure = self.member.unsure
         self.member.answered(standing)
         if self.member.unsure and not was_unsure:
@@ -352,19 +385,24 @@ class NamedSubscription:
 
     async def _advance(self, reader: object, source: object) -> Event:
         """End the previous event and return the next one to ``reader``, an iterator that was made from ``source``."""
-        await self._end_current(reader, source)
+        self._end_current(reader, source)
         if (job := await self._next()) is None:
             raise StopAsyncIteration
         self._current, self._current_reader = job, reader
         return self._start(job)
 
-    def _end_early(self, job: Job, error: BaseException | None) -> None:
-        """Record an outcome that the program states itself. A handler keeps its slot until it returns."""
-        if self._dispatcher is not None:
+    def _record(self, job: Job, error: BaseException | None) -> None:
+        """Report an outcome, which frees the job's key. A handler keeps its slot until it returns."""
+        self._executor_work.pop(job.order, None)
+        if job.order in self._in_handler:
             self.member.retain_slot(job)
-        self.ended(job, error)
+        if error is None:
+            self.member.done(job, self._clock.monotonic())
+        else:
+            self.member.failed(job, _describe(error), error.after if isinstance(error, Retry) else None)
+        self.moved()
 
-    async def _end_current(self, reader: object, source: object) -> None:
+    def _end_current(self, reader: object, source: object) -> None:
         """Acknowledge the previous event if its iterator continues; otherwise fail it.
 
         An iterator cannot see whether its loop ended by ``break`` or by an exception. Both count an attempt, or an
@@ -373,39 +411,60 @@ class NamedSubscription:
             return
         if self._current_reader is reader or self._current_reader is source:
             self.ended(job, None)
-        elif job.order in self.member.running:
+        elif job.order in self.member.running and job.order not in self._held_failures:
             log.warning(
                 "consumer group %s: a loop ended at an event of %s without acknowledging it, so attempt %d has failed. "
                 "If the event was finished, call `await event.done()` before leaving the loop",
                 self.name, job.event.type, job.tries + 1,
             )  # fmt: skip
-            await self._fail(job, Retry("the loop ended without acknowledging the event"))
+            self.ended(job, Retry("the loop ended without acknowledging the event"))
         self._current = None
 
-    async def _fail(self, job: Job, error: BaseException) -> None:
-        """Count a failed attempt, once the job's cancelled threads can no longer overlap with the next attempt."""
-        if (work := self._executor_work.get(job.order)) is not None:
-            await self._wait_for_threads([work], THREAD_WAIT_ON_FAILURE)
-        self.ended(job, error)
+    def _on_call_end(self, job: Job) -> None:
+        if job.order in self._held_failures and not self._executor_work[job.order].abandoned():
+            self._release_failure(job)
+        elif self._waits_to_leave:
+            self.moved()
 
-    async def _wait_for_threads(self, works: list[ExecutorWork], timeout: float) -> None:
-        if not (count := sum(len(work.abandoned()) for work in works)):
-            return
+    def _release_failure(self, job: Job) -> None:
+        held = self._held_failures.pop(job.order)
+        held.deadline.cancel()
+        if self._executor_work[job.order].abandoned():
+            self._warn_of_release()
+        self._record(job, held.error)
+
+    async def _wait_for_threads(self) -> None:
+        """Hold the keys of a leaving member while executor calls work on them. Several callers may wait at once."""
+
+        def count_cancelled() -> int:
+            works = self._executor_work.items()
+            return sum(len(work.abandoned()) for order, work in works if order not in self._held_failures)
+
+        first, self._waits_to_leave = not self._waits_to_leave, True
+        if first and not self._last_verdict and (count := count_cancelled()):
+            self._warn_of_threads(count, THREAD_WAIT_ON_LEAVE)
+        try:
+            async with asyncio.timeout(THREAD_WAIT_ON_LEAVE):
+                while not self._last_verdict and (self._held_failures or count_cancelled()):
+                    await self._change.wait()
+        except TimeoutError:
+            if first:
+                self._warn_of_release()
+
+    def _warn_of_threads(self, count: int, timeout: float) -> None:
         log.warning(
-            "consumer group %s: %d cancelled executor calls still run; holding their keys for up to %.0f s",
+            "consumer group %s: %d executor calls of failed or cancelled jobs still run; "
+            "holding their keys for up to %.0f s",
             self.name, count, timeout,
         )  # fmt: skip
-        try:
-            async with asyncio.timeout(timeout):
-                for work in works:
-                    await work.wait()
-        except TimeoutError:
-            log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
+
+    def _warn_of_release(self) -> None:
+        log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
 
     def _start(self, job: Job) -> Event:
         """Return the job's event. Call it in the task that will process the event."""
         if job.key is not None:
-            work = self._executor_work[job.order] = ExecutorWork()
+            work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()
         event = _Dealt(*job.event)
         event._job, event._of = job, self
@@ -414,12 +473,16 @@ class NamedSubscription:
     async def _run(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
         _handler_job.set(job)
         try:
-            work: object = function(self._start(job))
-            if not inspect.isawaitable(work):
-                self._error = _no_handler(function)
-                await self.drain(0)
-                return
-            await work
+            self._in_handler.add(job.order)
+            try:
+                work: object = function(self._start(job))
+                if not inspect.isawaitable(work):
+                    self._error = _no_handler(function)
+                    await self.drain(0)
+                    return
+                await work
+            finally:
+                self._in_handler.remove(job.order)
         except (KeyboardInterrupt, Stopped, GeneratorExit):
             raise  # the program is being stopped; the event comes again and counts no attempt
         except SystemExit as error:
@@ -435,7 +498,7 @@ class NamedSubscription:
                 return  # without an outcome, the event comes again when this member has left
             if not isinstance(error, Retry):
                 log.exception("name %s: try %d of an event of %s failed", self.name, job.tries + 1, job.event.type)
-            await self._fail(job, error)
+            self.ended(job, error)
         else:
             self.ended(job, None)
         finally:
