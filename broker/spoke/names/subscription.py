@@ -251,7 +251,10 @@ class NamedSubscription:
                         raise self._error or Closed(f"this member has left the name {self.name}")
                     await self._change.wait()
         except TimeoutError:
-            raise CallTimeout(f"name {self.name}: the hub is away, or has stored nothing for {timeout} s") from None
+            raise CallTimeout(
+                f"name {self.name}: no confirmation for {timeout} s: the hub is away, its store fails, or it cannot "
+                "reach the hub that coordinates consumer groups (see its log)"
+            ) from None
 
     async def drain(self, timeout: float) -> int:
         """Takes no more, and finishes what it has begun. Returns how many are not finished at the deadline."""
