@@ -242,7 +242,7 @@ class Hub:
             book=book,
             roster=roster,
             admins=self._admins(),
-            on_realm_changed=self._write_ticket,
+            on_realm_changed=self._update_ticket,
             not_ready=self._not_ready,
         )
         if self._last.port is not None:
@@ -460,7 +460,12 @@ class Hub:
         self.router.registrations.moved()
         self.router.links.changed()
         self.router.settle()
-        self._write_ticket()
+        self._update_ticket()
+
+    def _update_ticket(self) -> None:
+        """Write the ticket again, unless the hub is still starting."""
+        if self.ticket:
+            self._write_ticket()
 
     def _write_ticket(self) -> None:
         self.ticket = self._ticket(None).encode()
@@ -490,7 +495,7 @@ class Hub:
     def _not_ready(self) -> str | None:
         if self._draining:
             return "draining"
-        if not self.ready:
+        if not self.ready or not self.ticket:
             return "starting or stopping"
         return self._relay_watch.not_ready() if self._relay_watch is not None else None
 

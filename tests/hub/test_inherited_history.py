@@ -5,6 +5,7 @@ import pytest
 from broker import connect, keys
 from broker.errors import Refused
 from broker.hub.gossip.members import SwarmMembers
+from broker.hub.realm.history import HistoryExchange
 from broker.hub.spokes import registrations
 from tests.hub.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.names.test_store_loss import replace_store, store_command
@@ -22,6 +23,7 @@ async def test_a_hub_that_joins_takes_over_the_loss_of_a_store(tmp_path, caplog,
     async with a_hub(data=data) as first, joined(first, tmp_path) as second:
         async with connect(second.ticket) as spoke, spoke.subscribe("jobs.*", since="start") as events:
             assert await events.settle(PATIENCE) == "unknown"
+            assert "another hub" in events.why
         assert await verdict(second, "jobs.lost", since="last") == "unknown"
         assert await verdict(second, "other") == "complete"
         assert f"hub {first.node_id[:10]} cannot tell whether earlier events" in caplog.text
@@ -67,6 +69,19 @@ async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, 
             first.router.settle()
             await until(lambda: not second.router.topics.marks.inherited.joining)
             assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
+
+
+async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_path, monkeypatch):
+    take, written = HistoryExchange._take, []
+
+    def take_and_look(*arguments):
+        written.append((tmp_path / "ticket").exists())
+        take(*arguments)
+
+    monkeypatch.setattr(HistoryExchange, "_take", take_and_look)
+    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, ticket_file=tmp_path / "ticket"):
+        assert written[0] is False
+        assert (tmp_path / "ticket").exists()
 
 
 async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplog):
