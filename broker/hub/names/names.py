@@ -30,6 +30,7 @@ from broker.protocol.names.durability import hides_events, rules_for
 from broker.protocol.names.messages import REJOIN, Join, Report, Standing, dead_letter, describe_skipped, work_frames
 from broker.protocol.names.name import KIND, Name, restore
 from broker.protocol.names.progress import Stored, Wanted
+from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.keeping import keeps_some
 from broker.protocol.topics.names import matches
@@ -124,6 +125,7 @@ class Names(Part, Listener):
         self._accepted: float = self.kept.records(kind).get(key, 0.0)
         self._all: dict[str, _Served] = {}
         self._index = GroupIndex()
+        self._pauses = PauseDetector()
         self._peers: dict[Peer, dict[str, _Member]] = {}
         self._moved: dict[_Served, None] = {}
         self._unwritten: dict[_Served, None] = {}
@@ -203,7 +205,9 @@ class Names(Part, Listener):
         except TopicError as error:
             peer.send([Standing(join.member, code=error.code, why=str(error)).frame()])
             return
+        was_removed = bool(join.store) and id not in served.name.dealer.seats
         seat = served.name.dealer.join(id, join.at_once, self._clock.monotonic())
+        seat.was_removed |= was_removed
         if seat in served.members:  # on a connection whose end has not been noticed
             self._detach(served.members[seat])
         served.members[seat] = self._peers.setdefault(peer, {})[join.member] = _Member(peer, join.member, served, seat)
@@ -465,10 +469,19 @@ class Names(Part, Listener):
                 self._moved[served] = None
 
     def settle(self, now: float) -> float | None:
+        self._check_pause(now)
         moved, self._moved = self._moved, {}
         for served in moved:
             self._serve(served, now)
-        return earliest(*(served.due for served in self._all.values()))
+        due = earliest(*(served.due for served in self._all.values()))  # a group with members always has one
+        return earliest(due, self._pauses.next_check(needed=due is not None))
+
+    def _check_pause(self, now: float) -> None:
+        if pause := self._pauses.check(now, self._clock.time()):
+            log.warning("the hub was paused for %.0f s: it removes no group member for %.0f s", pause, RECONNECT_TIME)
+            self._reconnects_until = now + RECONNECT_TIME
+            for served in self._all.values():
+                served.name.dealer.defer_expiry(self._reconnects_until)
 
     def _serve(self, served: _Served, now: float) -> None:
         name, members = served.name, served.members
@@ -509,9 +522,10 @@ class Names(Part, Listener):
         said = Standing(
             member.id, member.stored, self._store, self._rules.silence, progress.waiting, progress.lost, why,
             commit=member.commit, unsure=unknown or not_copied or member.lost_commit > _commit_at(accepted),
-            accepted=accepted or None, skipped=member.skipped or None,
+            accepted=accepted or None, skipped=member.skipped or None, removed=member.seat.was_removed or None,
         )  # fmt: skip
         member.owed, member.idle = not member.peer.send([said.frame()]), not said.waiting
+        member.seat.was_removed &= member.owed
         if not member.owed and not _seated(member) and member.stored == member.seat.heard:
             self._detach(member)
 
