@@ -5,6 +5,7 @@ Not here: what a message means (connection.py).
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import struct
@@ -19,7 +20,7 @@ from broker.clock import Alarm, Clock
 __all__ = ["QUIET", "Socket", "joined", "masked"]
 
 PING_SECONDS: Final = 20.0
-"""Proxies cut what is silent for 60 s. Who shows no life from one ping to the next is dead."""
+"""Proxies cut what is silent for 60 s. A peer that neither sends nor takes bytes between two pings is dead."""
 CLOSE_SECONDS: Final = 1.0
 MOST_SMALL_TALK: Final = 1_000
 """Pings, pongs and empty fragments from one ping of ours to the next: no other limit sees them."""
@@ -86,6 +87,9 @@ class Socket(WSListener):
         self._pinged: float | None = None
         self._small_talk = 0
         self._lives = True
+        self._read_space = self._unsent = 0
+        """Free bytes of the read buffer and bytes in the write buffer, at the last ping."""
+        self._heartbeat = Alarm(clock, self._send_heartbeat)
         self.paused = False
 
     def message(self, data: bytes, text: bool) -> None:
@@ -132,6 +136,7 @@ class Socket(WSListener):
 
     def on_ws_disconnected(self, transport: WSTransport) -> None:
         self._alarm.cancel()
+        self._heartbeat.cancel()
         if self._end is None and transport.is_close_frame_sent and (sent := transport.close_handshake.sent):
             self._end = (sent.code.value, sent.reason, False)  # picows has found the fault
         self._end = self._end or (None, "the connection broke", False)
@@ -191,10 +196,31 @@ class Socket(WSListener):
             self._whole(bytes(whole), text)
 
     def _look(self) -> None:
-        if self._end is not None or not self._lives:
+        wire = self.ws.underlying_transport
+        if self._end is not None or wire.is_closing() or not (self._lives or self._has_progressed()):
             self._end = self._end or (None, "idle timeout", False)
             self.abort()
             return
         self._lives, self._small_talk = False, 0
         self.ping()
-        self._alarm.set(self._clock.monotonic() + PING_SECONDS)
+        now, read_space = self._clock.monotonic(), self._free_read_space()
+        if read_space != self._read_space:
+            self._heartbeat.set(now + PING_SECONDS / 2)
+        self._read_space, self._unsent = read_space, wire.get_write_buffer_size()
+        self._alarm.set(now + PING_SECONDS)
+
+    def _has_progressed(self) -> bool:
+        """Return whether part of a frame has arrived or left since the last ping. Pings and pongs wait behind it."""
+        unsent = self.ws.underlying_transport.get_write_buffer_size()
+        return self._free_read_space() != self._read_space or unsent < self._unsent
+
+    def _free_read_space(self) -> int:
+        """Return the free bytes of picows's read buffer. It reports only whole frames, but this changes sooner."""
+        protocol = cast(asyncio.BufferedProtocol, self.ws.underlying_transport.get_protocol())
+        return len(memoryview(protocol.get_buffer(-1)))
+
+    def _send_heartbeat(self) -> None:
+        """Send an extra ping while a frame may be arriving. If a proxy has buffered that frame, our pings are its
+        sender's only sign of life, and one per interval could just miss the sender's interval."""
+        if self._end is None:
+            self.ws.send_ping()
