@@ -25,7 +25,8 @@ from broker.protocol.wire import CloseCode
 __all__ = [
     "LENIENT",
     "Ack", "Begin", "Contact", "Flag", "Head", "HubError", "Invitation", "Lost", "Mode", "Pause", "PeerList",
-    "Progress", "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Sync", "Unsubscribe",
+    "Pending", "Progress", "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Sync",
+    "Unsubscribe",
 ]  # fmt: skip
 
 MAX_PATTERNS_A_MESSAGE: Final = 10_000
@@ -175,6 +176,7 @@ class Progress(Shape):
     first: Annotated[Seq, LENIENT] = 1
     acked: Annotated[Number | None, LENIENT] = None
     gossip: Annotated[Number, LENIENT] = 0
+    last: Annotated[Number | None, LENIENT] = None
 
 
 @dataclass(frozen=True)
@@ -214,6 +216,12 @@ class Question(_Range):
 class Lost(_Range):
     TYPE = "topic.lost"
     why: Annotated[str | None, LENIENT] = None
+
+
+class Pending(_Range):
+    """From a hub, in answer to ``topic.repair``: the publisher is still sending these events to the hub."""
+
+    TYPE = "topic.pending"
 
 
 @dataclass(frozen=True)

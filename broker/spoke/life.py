@@ -18,7 +18,7 @@ from broker.protocol.names.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PROTOCOL_VERSION
+from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION
 from broker.spoke.calls.answers import Answers, Ended
 from broker.spoke.calls.calls import Calls
 from broker.spoke.calls.operations import Offer, fitted
@@ -47,7 +47,7 @@ __all__ = ["Life"]
 
 log = logging.getLogger("broker.spoke")
 
-CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS)
+CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS, PENDING)
 INVITE_BYTES: Final = 512
 """Of a hub.register, for the secret of an invite."""
 

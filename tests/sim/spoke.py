@@ -24,7 +24,7 @@ from broker.protocol.registration import GossipPlace, Operation, Registration, p
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, RESERVED_PREFIXES, SYNC, CloseCode
+from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, PENDING, RESERVED_PREFIXES, SYNC, CloseCode
 from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
 from broker.spoke.link.hubs import KnownHubs
@@ -49,7 +49,7 @@ BACKOFF_FIRST, BACKOFF_MOST = 0.1, 5.0
 REFUSED = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 ANSWERS = ("call.responded", "call.completed", "call.error")
 QUESTIONS = ("call.requested", "call.aborted", "call.credit")
-UNRELEASED = (MANAGED_GOSSIP, SYNC)
+UNRELEASED = (MANAGED_GOSSIP, PENDING, SYNC)
 """Capabilities that released spokes do not know."""
 RETRY = 0.02
 """Seconds until a program that found no room tries again."""
@@ -275,7 +275,7 @@ class SimSpoke(Process):
         registration = Registration(
             operations=operations,
             name=self.name,
-            capabilities=self._known((BEGIN, GOSSIP, MANAGED_GOSSIP) if gossips else (BEGIN,)),
+            capabilities=self._known((BEGIN, PENDING, GOSSIP, MANAGED_GOSSIP) if gossips else (BEGIN, PENDING)),
             gossip=GossipPlace(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))

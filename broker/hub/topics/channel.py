@@ -3,7 +3,8 @@ topics.py change them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from broker import _gossip_ext as ext
@@ -16,7 +17,7 @@ from broker.protocol.topics.positions import Beginning, RingSince
 from broker.protocol.topics.ring import MAX_READERS, Ring
 from broker.transport import Group
 
-__all__ = ["Channel", "Feed", "Found", "Intake", "begin_frame", "head_frames", "lost_frame"]
+__all__ = ["Channel", "Feed", "Found", "Intake", "Resend", "begin_frame", "head_frames", "lost_frame"]
 
 
 class Feed(NamedTuple):
@@ -28,6 +29,22 @@ class Feed(NamedTuple):
 
 Found = tuple[list[bytes], list[tuple[int, int]], int]
 """Events of a range, what of it is gone, and where to go on."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Resend:
+    """The events ``first..last`` that a publisher has announced over the connection ``peer`` (resends.py)."""
+
+    peer: int
+    first: int
+    last: int
+    gossiped: int
+    """The newest sequence number that the publisher has given to a swarm."""
+    only_source: bool
+    """Whether nobody else can supply the events before ``first``."""
+    received: int
+    """The hub's newest sequence number when ``deadline`` was set."""
+    deadline: float
 
 
 class Intake:
@@ -95,6 +112,7 @@ class Channel:
         "published",
         "published_bytes",
         "replicated",
+        "resends",
         "ring",
         "swarm_first",
         "topic",
@@ -125,6 +143,8 @@ class Channel:
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
         """(author, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
         what subscribers that were here may be taken to have had."""
+        self.resends: dict[tuple[str, str], Resend] = {}
+        """By (author, epoch). An entry counts only while its key is in ``announced``."""
         self.intake = intake
         self.kept: KeptTopic | None = None
         self.durable = False
@@ -183,6 +203,19 @@ class Channel:
             begins, newest = found[key][2:] if key in found else (_number(since), 0)
             found[key] = Beginning(*key, begins, max(known, newest))
         return list(found.values())
+
+    def without_unsent(self, rows: Sequence[Beginning]) -> Sequence[Beginning]:
+        """Shorten rows by the announced events that have never left their publisher."""
+        if not (self.resends and self.announced):
+            return rows
+        ahead, shortened = self.intake.ahead(), []
+        for row in rows:
+            key, newest = (row.author, row.epoch), row.newest
+            if key in self.announced and (resend := self.resends.get(key)):
+                _, acked, _ = self.announced[key]
+                newest = min(newest, max(self.ring.newest(*key), acked, resend.gossiped, ahead.get(key, 0)))
+            shortened.append(row._replace(newest=newest))
+        return shortened
 
     def from_last(self) -> list[Beginning]:
         """The same for who begins with the topic's newest event."""

@@ -21,7 +21,7 @@ from broker.protocol.messages import Pause, Progress, Question, Resume, Subscrib
 from broker.protocol.topics.keeping import ttl_of
 from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
 from broker.protocol.topics.sequence import parse_since
-from broker.protocol.wire import BEGIN, RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
 
 __all__ = ["TopicMessages"]
 
@@ -170,6 +170,8 @@ class TopicMessages(Part):
         options = SubscribeOptions(policy=policy, patience=float(patience))
         patterns = self._limits.subscriptions(session, self.subscribable(session, patterns))
         begins, again = BEGIN in session.registration.capabilities, said.again
+        if PENDING in session.registration.capabilities:
+            self.topics.readers.understands_pending.add(session.peer)
         taken = self.topics.subscribe(
             session.peer,
             patterns,
@@ -211,6 +213,7 @@ class TopicMessages(Part):
         hole = Question.read(detail).range
         if session.grant.may("subscribe", hole.topic):
             self.topics.readers.repair(session.peer, *hole)
+            self.topics.resends.answer(session.peer, hole)
         else:
             self._sessions.deny(session, "subscribe", hole.topic)
 
@@ -227,10 +230,8 @@ class TopicMessages(Part):
         elif not session.grant.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
         else:
-            # What is passed on must be right: a subscriber ends a connection that tells it nonsense.
-            acked = seq if said.acked is None else min(said.acked, seq)
             try:
-                self.topics.announced(session.peer, topic, session.node_id, epoch, seq, acked, said.first, said.gossip)
+                self.topics.announced(session.peer, session.node_id, said)
             except TopicError as error:
                 self._sessions.complain(session.peer, error.code, str(error), topic)
 

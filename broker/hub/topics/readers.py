@@ -61,6 +61,8 @@ class Readers:
         self._clock = clock
         self.marked: dict[int, int] = {}
         """Subscribers that are told where sequences begin, each with its last mark (marks.py). Others know heads."""
+        self.understands_pending: set[int] = set()
+        """Subscribers with the capability ``topic.pending``."""
         self._hungry: dict[int, set[str]] = {}
         """Topics that have something for a peer."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
@@ -245,9 +247,17 @@ class Readers:
         sequences."""
         if not rows:
             return
-        frame, heads = [begin_frame(channel.topic, rows)], head_frames(channel.topic, rows, begins=begins, comes=True)
+        topic, sent = channel.topic, channel.without_unsent(rows)
+        whole, shortened = [begin_frame(topic, rows)], [begin_frame(topic, sent)]
+        heads = head_frames(topic, sent, begins=begins, comes=True)
         for peer in peers:
-            self.tell_in_turn(peer, frame if peer in self.marked else heads)
+            frames = whole if peer in self.understands_pending else shortened
+            self.tell_in_turn(peer, frames if peer in self.marked else heads)
+
+    def rows_for(self, channel: Channel, peer: int, rows: Sequence[Beginning]) -> Sequence[Beginning]:
+        """Return rows as a subscriber is sent them. One without ``topic.pending`` would give up an event that is slow
+        to reach the hub, so it is not told of events that have never left their publisher."""
+        return rows if peer in self.understands_pending else channel.without_unsent(rows)
 
     def _lost_frames(self, channel: Channel, peer: int, ranges: Sequence[tuple[str, str, int, int]]) -> list[bytes]:
         """What names to a reader the ranges that it will not get. They travel in order with the events."""
@@ -375,6 +385,7 @@ class Readers:
         """A connection ended; the extension has taken it out of its groups already."""
         self._hungry.pop(peer, None)
         self.marked.pop(peer, None)
+        self.understands_pending.discard(peer)
         self._repairs.pop(peer, None)
         self._words.pop(peer, None)
         self._syncs.discard(peer)

@@ -32,10 +32,12 @@ from broker.hub.topics.channel import Channel, Intake, begin_frame, head_frames,
 from broker.hub.topics.fan_out import ACK_DELAY, FanOut
 from broker.hub.topics.marks import Marks, Start
 from broker.hub.topics.missing import MissingTopics
+from broker.hub.topics.resends import Resends
 from broker.hub.topics.reservations import Reservations
 from broker.keys import HubState
 from broker.protocol.calls.table import HUB
 from broker.protocol.codec import encode
+from broker.protocol.messages import Progress
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
@@ -139,6 +141,7 @@ class Topics(Part, Listener):
             chance,
         )
         self.missing = MissingTopics(self.readers, subscriptions, realm, self.kept, clock, frame_bytes // 2)
+        self.resends = Resends(self._fan_out, self.readers, sessions, clock)
         self.reservations = Reservations(self._fan_out, self.readers, subscriptions, agenda, clock, self)
         self.channels = self._fan_out.channels
         self._names = NameIndex()
@@ -199,20 +202,22 @@ class Topics(Part, Listener):
         is_spoke = author in self._sessions.by_node and author not in self._realm.others
         return is_spoke or author == self._transport.node_id
 
-    def announced(
-        self, peer: int, topic: str, author: str, epoch: str, seq: int, acked: int, first: int = 1, gossiped: int = 0
-    ) -> None:
-        """An author that (re)connects says how far it is: the hub answers with what it has, subscribers learn of what
-        is to come. ``acked`` is what some hub has had: where a subscriber that knows nothing of the author begins.
-        It holds what comes from ``first`` on, and its swarm has had what comes up to ``gossiped``."""
+    def announced(self, peer: int, author: str, head: Progress) -> None:
+        """Handle the ``topic.head`` of a publisher that (re)connects: acknowledge what the hub has, and tell
+        subscribers what is to come. One that does not know the publisher begins after what some hub acknowledged."""
+        topic, epoch, seq = head.topic, head.epoch, head.seq
+        # What is passed on must be right: a subscriber ends a connection that tells it nonsense.
+        acked = seq if head.acked is None else min(head.acked, seq)
         channel, key = self.channel(topic), (author, epoch)
-        channel.intake.announced(peer, author, epoch, first, gossiped)
+        channel.intake.announced(peer, author, epoch, head.first, head.gossip)
         channel.remember_author(key, peer)
         has, authors = channel.ring.ackable(author, epoch), channel.ring.authors
-        if channel.kept and authors.forgot >= 0 and not (authors.get(*key) or self._realm.shared):
+        forgotten = channel.kept and authors.forgot >= 0 and not (authors.get(*key) or self._realm.shared)
+        if forgotten:
             has = acked  # it is forgotten and its events are not: sent again they would be kept twice
         self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": has})
         channel.announced.pop(key, None)
+        self.resends.record(channel, peer, author, head, only_source=not (forgotten or self._realm.shared))
         if seq <= channel.ring.newest(author, epoch):
             return
         self._announce(channel, key, acked, seq)
@@ -270,10 +275,14 @@ class Topics(Part, Listener):
 
     def _tell_now(self, channel: Channel, rows: list[Beginning], pending: int, *, begins: bool = True) -> None:
         """``pending``: events that go to the group after it."""
-        frames = [begin_frame(channel.topic, rows), *head_frames(channel.topic, rows, begins=begins, comes=True)]
+        sent = channel.without_unsent(rows)  # see `Readers.rows_for`
+        frames = [begin_frame(channel.topic, sent), *head_frames(channel.topic, sent, begins=begins, comes=True)]
         if refused := channel.group.send(frames):
             self.readers.fell_behind(channel, refused, channel.ring.next_index - pending)
-        self.readers.tell_of(channel, {*channel.leftover, *channel.by_gossip}, rows, begins=begins)
+        peers = {*channel.leftover, *channel.by_gossip}
+        if sent != rows:
+            peers |= self.readers.understands_pending.intersection(channel.group.members())
+        self.readers.tell_of(channel, peers, rows, begins=begins)
 
     def open(self, topic: str) -> Channel:
         """A topic's first event: its subscribers so far become its group."""
@@ -504,7 +513,8 @@ class Topics(Part, Listener):
         for channel in covered:
             start = self.marks.start(channel, since)
             if not begins:
-                rows = start.beginnings(channel) if since == "last" else channel.beginnings(start.since)
+                starts = start.beginnings(channel) if since == "last" else channel.beginnings(start.since)
+                rows = self.readers.rows_for(channel, peer, starts)
                 self.readers.tell_ahead(
                     peer,
                     head_frames(channel.topic, rows, begins=since in (None, "last"), comes=since is not None, tag=tag),

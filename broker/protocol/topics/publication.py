@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.errors import EventTooLarge
@@ -289,5 +289,8 @@ class Publication:
         return newest[: b + 1 - a]
 
     def head(self) -> dict[str, Any]:
-        """The detail of ``topic.head``: the newest number, and the oldest that can still be sent again."""
-        return {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self._first}
+        """The detail of ``topic.head``: the newest number, and the oldest that can still be sent again. If the
+        newest events were given up, ``last`` is the newest that can."""
+        head = {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self._first}
+        given_up = sum(1 for _ in takewhile(lambda frame: frame is GIVEN_UP, reversed(self._frames)))
+        return head | {"last": self.next_seq - 1 - given_up} if given_up else head

@@ -375,6 +375,11 @@ class Sequences(Generic[T]):
         if (tracker := self._open.get((topic, author, epoch))) is not None:
             tracker.keep_asking()
 
+    def expect(self, topic: str, author: str, epoch: str, a: int, b: int) -> None:
+        """Restart the time after which the gaps in ``a..b`` are given up."""
+        if (tracker := self._open.get((topic, author, epoch))) is not None:
+            tracker.expect(a, b)
+
     def expire(self, now: float) -> list[T]:
         """Give up holes that were asked for in vain: they are lost. Returns the items that waited for them."""
         out: list[T] = []

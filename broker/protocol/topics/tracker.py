@@ -327,6 +327,12 @@ class Tracker:
         for hole in self.holes:
             hole.asks = min(hole.asks, len(WAITS) - 2)
 
+    def expect(self, a: int, b: int) -> None:
+        """Count the last repair request for the gaps that overlap ``a..b`` as their first."""
+        for hole in self.holes:
+            if hole.a <= b and a <= hole.b:
+                hole.asks = min(hole.asks, 1)
+
     def patient(self, due: float, *, anew: bool) -> None:
         """What is missing is probably on its way. ``anew``: over a new connection, so that questions count anew."""
         for hole in self.holes:

@@ -598,6 +598,10 @@ class Subscription:
         """Asks for an event that is arriving in chunks no sooner than ``due``."""
         self._sequences.postpone(topic, author, epoch, seq, due)
 
+    def on_pending(self, gap: Repair) -> None:
+        """Keep waiting for events that the hub still expects from their publisher."""
+        self._sequences.expect(*gap)
+
     def next_due(self) -> float | None:
         """When :meth:`wanted` has something to say."""
         return None if self._paused or self._ended else self._sequences.next_due()

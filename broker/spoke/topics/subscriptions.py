@@ -18,13 +18,13 @@ from broker.clock import Alarm, Clock, SystemClock
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
-from broker.protocol.messages import Begin, Head, Lost, Sync
+from broker.protocol.messages import Begin, Head, Lost, Pending, Sync
 from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.names import References, matches
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.sequence import REPAIRS, Repair
-from broker.protocol.wire import BEGIN, LASTING, SYNC, CloseCode
+from broker.protocol.wire import BEGIN, LASTING, PENDING, SYNC, CloseCode
 from broker.spoke.part import Complaint, Part, Welcome
 from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.subscription import Mark, Policy, Subscription
@@ -112,6 +112,7 @@ class Subscriptions(Part):
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
             "topic.lost": self.on_lost,
+            PENDING: self._on_pending,
             SYNC: self._on_sync,
         }
         self.frame_bytes = 1_048_576
@@ -417,6 +418,11 @@ class Subscriptions(Part):
         for subscription in self._route(said.topic):
             subscription.lost(*said.range, now, (said.why or "")[:MAX_WHY])
             self._woken[subscription] = None
+
+    def _on_pending(self, detail: Any) -> None:
+        gap = Pending.read(detail).range
+        for subscription in self._route(gap.topic):
+            subscription.on_pending(gap)
 
     def on_batch(self) -> None:
         """After each batch from the network: readers wake once, holes are asked for once."""

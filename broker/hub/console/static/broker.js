@@ -189,6 +189,10 @@ class Subscription {
   _lost(what) {
     if (this.#marks) this.#change(what, what.from, one => this.#lose(one, what.from, what.to));
   }
+  _pending({ topic, author, epoch }) { // the publisher is still sending: the time to give up starts again
+    const one = this.#sequences.get(`${topic} ${author} ${epoch}`);
+    if (one) one.waited = Math.min(one.waited, 1);
+  }
   #lose(one, a, b) {
     const gone = one.fill(a, b);
     one.lost = gone.reduce(joined, one.lost).slice(-KEPT);
@@ -452,7 +456,8 @@ class Hub extends EventTarget {
     for (const one of this.#subscriptions) one._tick();
   }
   #registration() {
-    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities: ["topic.begin"] };
+    const capabilities = ["topic.begin", "topic.pending"];
+    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
   async #login({ nonce, hub }) {
     const socket = this.#socket, { host } = this.#url, { token, invite } = this.#options;
@@ -492,6 +497,7 @@ class Hub extends EventTarget {
       case "call.credit": return answer && (answer.credit += detail.n) >= 0 && answer.wake?.();
       case "topic.ack": return this.#acked(detail);
       case "topic.begin": return all.forEach(one => one._begin(detail, this.hubId));
+      case "topic.pending": return all.forEach(one => one._pending(detail));
       case "topic.lost": return all.forEach(one => one._lost(detail));
       case "hub.datagram": return all.forEach(one => one._datagram(detail));
       case "hub.error": {

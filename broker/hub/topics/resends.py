@@ -1,0 +1,80 @@
+"""Events that a reconnected publisher has announced and the hub has not received yet.
+
+A subscriber gives up a gap that the hub does not answer for. So the hub answers ``topic.pending`` while the publisher
+is sending the events, and ``topic.lost`` if the publisher no longer has them. Not here: repairs from the ring
+(readers.py) and from the store (hub/store/backlog.py).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.clock import Clock
+from broker.hub.sessions import Sessions
+from broker.hub.topics.channel import Channel, Resend, begin_frame, lost_frame
+from broker.hub.topics.fan_out import FanOut
+from broker.hub.topics.readers import Readers
+from broker.protocol.messages import Pending, Progress
+from broker.protocol.topics.positions import Beginning
+from broker.protocol.topics.verdict import Repair
+
+__all__ = ["RESEND_TIMEOUT", "Resends"]
+
+RESEND_TIMEOUT: Final = 3_600.0
+"""Seconds that the hub expects a connected publisher's next announced event: 16 MiB at 40 kbit/s."""
+
+
+class Resends:
+    """Records what publishers announce, and answers repair requests for it."""
+
+    def __init__(self, fan_out: FanOut, readers: Readers, sessions: Sessions, clock: Clock) -> None:
+        self._fan_out, self._readers, self._sessions, self._clock = fan_out, readers, sessions, clock
+
+    def record(self, channel: Channel, peer: int, author: str, head: Progress, *, only_source: bool) -> None:
+        """Record a publisher's ``topic.head``. ``only_source``: no other hub or store has what the ring lacks."""
+        key = author, head.epoch
+        channel.resends.pop(key, None)
+        if head.seq <= (received := channel.ring.newest(*key)):
+            return
+        if len(channel.resends) >= channel.ring.authors.limits.current:
+            del channel.resends[next(iter(channel.resends))]
+        first = min(head.first, head.seq + 1)
+        channel.resends[key] = Resend(
+            peer=peer,
+            first=first,
+            last=head.seq if head.last is None else min(head.last, head.seq),
+            gossiped=head.gossip,
+            only_source=only_source and not head.gossip,
+            received=received,
+            deadline=self._clock.monotonic() + RESEND_TIMEOUT,
+        )
+
+    def answer(self, peer: int, gap: Repair) -> None:
+        """Answer the part of a repair request that lies beyond the hub's newest event of that publisher."""
+        topic, author, epoch, first, last = gap
+        channel, key = self._fan_out.channels.get(topic), (author, epoch)
+        if channel is None or key not in channel.announced or (resend := channel.resends.get(key)) is None:
+            return
+        if (received := channel.ring.newest(*key)) > resend.received:
+            resend.received, resend.deadline = received, self._clock.monotonic() + RESEND_TIMEOUT
+        first = max(first, received + 1)
+        if first <= (end := min(last, resend.first - 1)):
+            if resend.only_source and channel.intake is self._fan_out:  # the members of a swarm may have them
+                self._report_lost(channel, peer, gap._replace(a=first, b=end), resend)
+            first = end + 1
+        last = min(last, resend.last)
+        if first <= last and peer in self._readers.understands_pending and self._is_sending(topic, resend):
+            self._readers.tell_ahead(peer, [Pending(topic, author, epoch, first, last).frame()])
+
+    def _is_sending(self, topic: str, resend: Resend) -> bool:
+        session = self._sessions.get(resend.peer)
+        return session is not None and session.grant.may("publish", topic) and self._clock.monotonic() < resend.deadline
+
+    def _report_lost(self, channel: Channel, peer: int, gap: Repair, resend: Resend) -> None:
+        frames = [lost_frame(*gap)]
+        if not resend.received:  # a subscriber that only assumed the sequence to begin earlier has lost nothing
+            start = Beginning(gap.author, gap.epoch, resend.first, resend.first - 1)
+            frames.insert(0, begin_frame(gap.topic, [start], asked=True))
+        if self._readers.tell(peer, frames):  # otherwise it asks again
+            channel.counters.lost += gap.b - gap.a + 1
+            self._sessions.lost(peer, gap.b - gap.a + 1)
