@@ -83,6 +83,8 @@ GAPS = {
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
     "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
     "not_copied": "events at another hub do not reach this hub: it does not copy a subscribed topic from Redis",
+    "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
+    "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
     "old": "this hub does not say where sequences begin",
 }
 """Why nobody can say whether something was missed, by the hub's word for it."""
