@@ -62,6 +62,10 @@ class Resends:
             if resend.only_source and channel.intake is self._fan_out:  # the members of a swarm may have them
                 self._report_lost(channel, peer, gap._replace(a=first, b=end), resend)
             first = end + 1
+        if channel.intake is not self._fan_out and key not in channel.intake.ahead():
+            # A publisher that goes over to the swarm sends acknowledged events again only if the hub asks for them.
+            _, acked, _ = channel.announced[key]
+            first = max(first, acked + 1)
         last = min(last, resend.last)
         if first <= last and peer in self._readers.understands_pending and self._is_sending(topic, resend):
             self._readers.tell_ahead(peer, [Pending(topic, author, epoch, first, last).frame()])

@@ -276,13 +276,12 @@ class Topics(Part, Listener):
     def _tell_now(self, channel: Channel, rows: list[Beginning], pending: int, *, begins: bool = True) -> None:
         """``pending``: events that go to the group after it."""
         sent = channel.without_unsent(rows)  # see `Readers.rows_for`
+        if sent != rows:  # the whole rows go first: events that a later row adds would count as repaired
+            self.readers.tell_of(channel, self.readers.understands_pending.intersection(channel.group.members()), rows)
         frames = [begin_frame(channel.topic, sent), *head_frames(channel.topic, sent, begins=begins, comes=True)]
         if refused := channel.group.send(frames):
             self.readers.fell_behind(channel, refused, channel.ring.next_index - pending)
-        peers = {*channel.leftover, *channel.by_gossip}
-        if sent != rows:
-            peers |= self.readers.understands_pending.intersection(channel.group.members())
-        self.readers.tell_of(channel, peers, rows, begins=begins)
+        self.readers.tell_of(channel, {*channel.leftover, *channel.by_gossip}, rows, begins=begins)
 
     def open(self, topic: str) -> Channel:
         """A topic's first event: its subscribers so far become its group."""
