@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from broker.clock import Clock
 from broker.hub.realm.inherited import InheritedHistory, UnknownHistory
 from broker.hub.store.kept import Kept
-from broker.hub.topics.channel import Channel, begin_frame
+from broker.hub.topics.channel import Channel
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
 from broker.keys import HubState
@@ -254,7 +254,8 @@ class Marks:
         marked = self._readers.marked.setdefault(peer, number)
         rows: list[list[Any]] = []
         for channel in channels:
-            rows += [[channel.topic, *one] for one in self.start(channel, since).beginnings(channel, moved=again)]
+            starts = self.start(channel, since).beginnings(channel, moved=again)
+            rows += [[channel.topic, *one] for one in self._readers.rows_for(channel, peer, starts)]
         for channel, ends in self._evicting.items() if since is None else ():
             if peer in self._subscriptions.match(channel.topic):
                 rows += [[channel.topic, *one] for one in ends]
@@ -331,9 +332,7 @@ class Marks:
             if not swarms or len(rows) > MAX_ROWS:
                 left_out.update(members)
             elif rows:
-                frame = begin_frame(channel.topic, rows)
-                for peer in members:
-                    self._readers.tell_in_turn(peer, [frame])
+                self._readers.tell_of(channel, members, rows)
         frame = encode("topic.begin", {"mark": [self.life, number]})
         for peer in marked:
             if peer not in left_out and self._readers.tell(peer, [frame]):
