@@ -84,7 +84,8 @@ class Scene:
                 self.spoke.on_batch()
 
 
-@pytest.mark.parametrize(("released", "subscribes_first"), [(False, True), (False, False), (True, True)])
+@pytest.mark.parametrize("released", [False, True])
+@pytest.mark.parametrize("subscribes_first", [False, True])
 async def test_an_event_that_is_slow_to_reach_the_hub_is_delivered(released: bool, subscribes_first: bool) -> None:
     scene = Scene(released=released)
     early = scene.subscribe() if subscribes_first else None
