@@ -11,6 +11,7 @@ import orjson
 from broker.config import HubConfig, KeepConfig, LimitsConfig, NamesConfig
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.names.messages import Join, Report
+from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPICS
 from tests.fuzz.hub import FEW, OPEN, RINGS, SCOPED, Play, Watch
@@ -158,6 +159,9 @@ class Lasting(Play):
 
     def _ends(self) -> None:
         super()._ends()
+        for _ in range(int(RECONNECT_TIME) + 5):  # the leaps of the clock were pauses, after which the hub waits
+            self.clock.advance(1.0)
+            self.settle()
         hub = self.router
         assert not any(served.name.dealer.seats or served.name.dealer._open for served in hub.names._all.values())
         left = hub.names._peers, hub.shortcuts._callers, hub.watch._watchers, hub.topics.kept.records("presence")

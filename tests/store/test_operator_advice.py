@@ -56,8 +56,8 @@ async def test_the_store_command_warns_if_the_hub_last_ran_with_another_engine(t
     assert main(["store", str(data), "--check"]) == 0
     assert STALE not in capsys.readouterr().err
     with RedisServer(tmp_path / "redis", *DURABLE) if is_redis else contextlib.nullcontext() as server:
-        async with a_hub(data=data, store={"engine": server.url if is_redis else engine}):
-            pass
+        async with a_hub(data=data, store={"engine": server.url if is_redis else engine}) as hub:
+            await say(hub, "t", [2])
     for options in ([], ["--check"], ["--copy", str(tmp_path / "backup.db")]):
         assert main(["store", str(data), *options]) == 0
         warning = " ".join(capsys.readouterr().err.split())
