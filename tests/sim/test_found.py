@@ -601,3 +601,21 @@ def test_a_crash_that_undoes_an_eviction_gives_a_new_subscriber_no_history() -> 
         length=25.0,
     )
     assert made.spokes["s1"].subs[0].summary.received == 15
+
+
+def test_events_that_a_returning_publisher_is_not_asked_for_are_not_promised() -> None:
+    """The hub had forgotten the publisher and acknowledged all its events, and then called them pending for an hour."""
+    publishers = [f"s{number}" for number in range(1, 6)]
+    made = play(
+        1,
+        [*(SpokeSpec(name=name) for name in publishers), SpokeSpec(name="s7")],
+        [
+            *(Action(0.2 * at, "publish", name, ("t.a", 3, 0)) for at, name in enumerate(publishers, 1)),
+            Action(2.0, "subscribe", "s7", (SubSpec(patterns=("t.a",), since=3),)),
+            Action(3.0, "crash", "h1", (0.1, 0.1, False)),
+        ],
+        Weather(),
+        Rings(events=3, authors=(2, 1, 2), disk=DiskSpec(seconds=0.01, fails=0.0, keep=())),
+        length=12.0,
+    )
+    assert made.spokes["s7"].subs[0].verdict != "pending"

@@ -38,6 +38,8 @@ class Resend:
     peer: int
     first: int
     last: int
+    acked: int
+    """The hub's answer to the announcement. The publisher sends only later events."""
     gossiped: int
     """The newest sequence number that the publisher has given to a swarm."""
     only_source: bool

@@ -30,8 +30,12 @@ class Resends:
     def __init__(self, fan_out: FanOut, readers: Readers, sessions: Sessions, clock: Clock) -> None:
         self._fan_out, self._readers, self._sessions, self._clock = fan_out, readers, sessions, clock
 
-    def record(self, channel: Channel, peer: int, author: str, head: Progress, *, only_source: bool) -> None:
-        """Record a publisher's ``topic.head``. ``only_source``: no other hub or store has what the ring lacks."""
+    def record(
+        self, channel: Channel, peer: int, author: str, head: Progress, acked: int, *, only_source: bool
+    ) -> None:
+        """Record a publisher's ``topic.head``, which the hub has answered with ``acked``.
+
+        ``only_source``: no other hub or store has what the ring lacks."""
         key = author, head.epoch
         channel.resends.pop(key, None)
         if head.seq <= (received := channel.ring.newest(*key)):
@@ -43,6 +47,7 @@ class Resends:
             peer=peer,
             first=first,
             last=head.seq if head.last is None else min(head.last, head.seq),
+            acked=acked,
             gossiped=head.gossip,
             only_source=only_source and not head.gossip,
             received=received,
@@ -66,7 +71,7 @@ class Resends:
             # A publisher that goes over to the swarm sends acknowledged events again only if the hub asks for them.
             _, acked, _ = channel.announced[key]
             first = max(first, acked + 1)
-        last = min(last, resend.last)
+        first, last = max(first, resend.acked + 1), min(last, resend.last)
         if first <= last and peer in self._readers.understands_pending and self._is_sending(topic, resend):
             self._readers.tell_ahead(peer, [Pending(topic, author, epoch, first, last).frame()])
 

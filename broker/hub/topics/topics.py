@@ -217,7 +217,7 @@ class Topics(Part, Listener):
             has = acked  # it is forgotten and its events are not: sent again they would be kept twice
         self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": has})
         channel.announced.pop(key, None)
-        self.resends.record(channel, peer, author, head, only_source=not (forgotten or self._realm.shared))
+        self.resends.record(channel, peer, author, head, has, only_source=not (forgotten or self._realm.shared))
         if seq <= channel.ring.newest(author, epoch):
             return
         self._announce(channel, key, acked, seq)
