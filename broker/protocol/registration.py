@@ -114,7 +114,7 @@ class Registration:
     """Of a hub: where it can be dialled now."""
     relays: tuple[str, ...] = ()
     patience: float | None = None
-    """Of a hub: the patience, in seconds, of a subscriber that sends none."""
+    """The hub's default backpressure budget, in seconds, for a subscriber that sends none."""
 
     @property
     def gossips(self) -> bool:

@@ -176,7 +176,7 @@ class Presences(Part):
         node_id = session.node_id
         self._watched.pop(node_id, None)
         if code is not None or reason != TIMED_OUT:
-            self._on_alive(node_id)  # until now
+            self._on_alive(node_id)  # a connection that did not time out was alive at its end
         if self._has_successor(node_id):
             self._offline(node_id, will=False)
         else:

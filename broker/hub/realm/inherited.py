@@ -44,7 +44,7 @@ class UnknownHistory:
 
 
 class InheritedHistory:
-    """What one hub has learned about the history of the other hubs."""
+    """Records whether the other hubs of the cluster can vouch for their history."""
 
     def __init__(self) -> None:
         self.unknown = UnknownHistory()

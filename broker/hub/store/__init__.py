@@ -139,7 +139,7 @@ class Reader(Protocol):
 
 
 class Store(Reader, Protocol):
-    """Every failure is a StoreError, and the next call tries anew. tests/store/contract.py holds an engine to this."""
+    """A storage engine. Every failure is a StoreError, and the next call retries (see tests/store/contract.py)."""
 
     lasting: bool
     """Whether it outlives the process."""

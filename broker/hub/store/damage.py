@@ -1,4 +1,4 @@
-"""What can still be read of a damaged SQLite store: single rows, or a new file with all intact ones.
+"""Reads the intact rows of a damaged SQLite store, singly or into a new file.
 
 A row that is left out is a gap in its topic, which readers report as lost.
 """
@@ -18,7 +18,7 @@ __all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
 CHUNK_ROWS: Final = 4_096
 """Row ids that one statement copies."""
 ROW_TYPES: Final = (str, int, str, str, int, int, int, int, int | float, int | float)
-"""Of the columns of ``run``, without ``frames``."""
+"""The Python types of the columns of ``run``, without ``frames``."""
 
 
 def is_corrupt(error: BaseException) -> bool:

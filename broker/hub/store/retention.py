@@ -56,7 +56,7 @@ class Retention:
         self._unchecked = set(stored)
         """Topics whose events from before the start have not all been checked yet."""
         self._overdue = Counter[str]()
-        """Their events that were too old or had expired, by topic and reason."""
+        """Events that were too old or had expired at the start, by topic and reason."""
         self._stored_at_start = sum(row.next - row.first for row in stored.values())
         self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)

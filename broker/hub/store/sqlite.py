@@ -92,7 +92,7 @@ class SqliteStore:
         self._mode = "ro" if read_only else "rwc"
         self._wal, self._damaged = Path(f"{path.resolve()}-wal"), Path(f"{path.resolve()}.damaged")
         self._inodes: tuple[int | None, int | None] = None, None
-        """Of the open database and its write-ahead log."""
+        """The inodes of the open database and its write-ahead log."""
         self._refusing = False
         """The last `_check_files` failed."""
         self._undeletable: dict[str, int] = {}
@@ -100,7 +100,7 @@ class SqliteStore:
 
     @contextlib.contextmanager
     def _opened(self, advice: str = "") -> Iterator[sqlite3.Connection]:
-        """After a failure the file is opened anew: what is cached of it may not be on the disk.
+        """Yield the connection. A failure closes it, because its cached pages may not be on the disk.
 
         ``advice`` is appended to the error if the file is damaged."""
         try:

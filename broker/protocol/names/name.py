@@ -31,7 +31,7 @@ class Name:
         self.durable: dict[str, bool] | None = None
         """The retention rules that it last ran with (`durability.rules_for`); None if an earlier release stored it."""
         self.bypassed = False
-        """Its topics were not durable for some time, and no operator has accepted that."""
+        """Whether the group's topics were not durable for some time, and no operator has accepted that."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> Track:

@@ -69,8 +69,8 @@ class SequenceLimits:
 
 class _Place(NamedTuple):
     """Where a sequence was that has no tracker now: ``sure`` if nothing before it is lost or forgotten, ``known`` the
-    newest number heard of. Its gaps were asked for ``asks`` times, and are due again at ``due``: to begin anew each
-    time that it is heard of would be to ask for ever."""
+    newest number heard of. Its gaps were asked for ``asks`` times, and are due again at ``due``: resetting that
+    count whenever the sequence is tracked again would request them for ever."""
 
     next: int
     sure: bool

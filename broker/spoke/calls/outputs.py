@@ -92,7 +92,7 @@ class OutputWriter:
 
 @dataclass(slots=True)
 class _Findings:
-    """What filtering a value has found. Problems name fields and types, never values, which may be secret."""
+    """The findings of filtering one value. Problems name fields and types, never values, which may be secret."""
 
     unions: dict[tuple[int, int], tuple[Any, _Findings, Any]]
     """The outcome for each union and container, by id, with the container so that its id is not reused. Without it a

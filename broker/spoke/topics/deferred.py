@@ -100,7 +100,7 @@ class DeferredEvents(Part):
     async def wait(self, timeout: float | None) -> None:
         """Wait until the queued events are published. Raises CallTimeout."""
         if (task := self._start()) is not None and not (await asyncio.wait([task], timeout=timeout))[0]:
-            raise CallTimeout(f"no room within {timeout} s for {len(self.queue)} events that other threads published")
+            raise CallTimeout(f"{len(self.queue)} events from other threads are still queued after {timeout} s")
 
     def _start(self) -> asyncio.Task[None] | None:
         with self._lock:
