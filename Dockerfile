@@ -1,6 +1,6 @@
 # The broker in a container: hub, node or any other command of `broker`.
 #
-# Two base images, both arguments, so that the same file works where nothing can be pulled (tests/cluster/images.sh).
+# Two base images, both arguments, so that the same file works where nothing can be pulled (tests/testbed/images.sh).
 # BuildKit is not needed: Compose 1.29 uses the old builder.
 ARG BASE_IMAGE=debian:bookworm-slim
 ARG BUILD_IMAGE=rust:1.95-slim-bookworm

@@ -5,7 +5,7 @@
 #   Grafana http://127.0.0.1:3000   Prometheus http://127.0.0.1:9090   a hub's metrics http://127.0.0.1:9464/metrics
 #
 # It works with Compose 1.29 and with v2: nothing in it is of one of them alone. Where no image can be pulled, the base
-# images come from variables (tests/cluster/images.sh makes them). Nothing is baked in: tickets are files in a volume.
+# images come from variables (tests/testbed/images.sh makes them). Nothing is baked in: tickets are files in a volume.
 
 x-bare: &bare
   restart: unless-stopped

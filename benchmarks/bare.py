@@ -13,7 +13,7 @@ from benchmarks.load import event_value
 from benchmarks.ours import native
 from benchmarks.processes import WorkerIO
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
 
@@ -34,7 +34,7 @@ async def hub(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 class _Fan:
-    """The handler of the endpoint (broker.border.Handler): whoever says something is a subscriber."""
+    """The handler of the endpoint (broker.runtime.ffi.Handler): whoever says something is a subscriber."""
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint, self._group = endpoint, endpoint.group()

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import broker
 from benchmarks.load import call_value, event_value
-from broker.clock import SystemClock, Timer
+from broker.runtime.clock import SystemClock, Timer
 from broker.config import HubConfig, LimitsConfig, TopicsConfig
 from broker.spoke import SpokeOptions
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from broker.loop import GC_OBJECTS
+from broker.runtime.loop import GC_OBJECTS
 
 __all__ = ["tune_garbage_collector"]
 

@@ -12,9 +12,9 @@ from benchmarks.load import QUIET_SECONDS, STEP, Counter, measure_calls, publish
 from benchmarks.processes import WorkerIO
 from broker import Hub, HubConfig, Spoke, connect
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.config import TopicsConfig
-from broker.hub.metrics.exposition import encode as encode_metrics
+from broker.monitoring.exposition import encode as encode_metrics
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
@@ -216,7 +216,7 @@ async def _native(ticket: str, stack: AsyncExitStack) -> _Native:
 
 
 class _Native:
-    """The handler of an endpoint with one connection (broker.border.Handler)."""
+    """The handler of an endpoint with one connection (broker.runtime.ffi.Handler)."""
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint = endpoint

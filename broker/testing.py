@@ -9,10 +9,10 @@ from random import SystemRandom
 from typing import Final, NamedTuple, cast
 
 from broker import _gossip_ext as ext
-from broker.border import Handler, SwarmHandler
+from broker.runtime.ffi import Handler, SwarmHandler
 from broker.config import HubConfig
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.wiring import HubRouter
 from broker.protocol.ticket import Ticket
 from broker.spoke import Spoke, SpokeOptions

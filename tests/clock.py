@@ -1,4 +1,4 @@
-"""A broker.clock.Clock that is set by hand."""
+"""A broker.runtime.clock.Clock that is set by hand."""
 
 from __future__ import annotations
 

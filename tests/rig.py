@@ -14,7 +14,7 @@ from aiohttp import web
 
 from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.spoke import Subscription
@@ -183,7 +183,7 @@ class Peer:
             while not true():
                 await self._change.wait()
 
-    # broker.border.Handler
+    # broker.runtime.ffi.Handler
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         self.conn = conn

@@ -17,7 +17,7 @@ from tests.fuzz.hub import router_on
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
 OUTSIDE = {
-    "hub/hub.py", "hub/http.py", "hub/relay_watch.py", "hub/whereabouts.py", "hub/realm/joining.py",
+    "hub/hub.py", "monitoring/http.py", "hub/relay_watch.py", "hub/whereabouts.py", "hub/realm/joining.py",
     "hub/metrics/metrics.py", "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/sharing/copying.py", "hub/sharing/terms.py",
 }  # fmt: skip

@@ -9,8 +9,8 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import keys
 from broker.config import load_config
-from broker.relay import RelayConfig, _Admitted
-from broker.ticket_file import read_ticket
+from broker.relay_server import RelayConfig, _Admitted
+from broker.discovery.ticket_file import read_ticket
 
 SECRET = b"k" * 32
 

@@ -16,7 +16,8 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, bridge, call, check, demo, hub, key, lab, ls, name, pub, relay, serve, store, sub
+from broker.cli import admit, bench, bridge, call, check, demo, hub, key, lab, ls, pub, relay, serve, store, sub
+from broker.cli import group as name
 from broker.cli.output import error_lines, tell
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused

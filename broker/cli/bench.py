@@ -32,7 +32,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, labelled, prose
 from broker.cli.running import run
 from broker.errors import BrokerError, CallError, ConnectError, UsageError
-from broker.ticket_file import read_ticket
+from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
     from broker import Spoke

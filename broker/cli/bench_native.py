@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.errors import ConnectionLost, Unreachable
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
-from broker.relays import read_authorities, way
+from broker.discovery.relays import read_authorities, way
 from broker.spoke.options import SpokeOptions
 
 __all__ = ["NativeReader", "native_reader"]
@@ -24,7 +24,7 @@ POLL_SECONDS = 0.005
 
 
 class NativeReader:
-    """The handler of one endpoint with one connection (broker.border.Handler)."""
+    """The handler of one endpoint with one connection (broker.runtime.ffi.Handler)."""
 
     def __init__(self, endpoint: ext.Endpoint, topic: str, expected: int, quiet: float) -> None:
         self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet

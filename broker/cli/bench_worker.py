@@ -148,7 +148,7 @@ async def _native(job: dict[str, Any]) -> AsyncIterator[Any]:
 
 
 if __name__ == "__main__":
-    from broker.loop import run
+    from broker.runtime.loop import run
 
     start_logging("warning", "text")
     try:

@@ -1,4 +1,4 @@
-"""``broker bridge``: events between a hub and Redis. How they are carried: redis/bridge.py."""
+"""``broker bridge``: events between a hub and Redis. How they are carried: targets/redis_bridge.py."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter
 from broker.cli.running import run, stop_signal, wait_for_either
 from broker.errors import UsageError
-from broker.protocol.topics.names import check_pattern
-from broker.redis.bridge import Bridge
+from broker.protocol.topics.patterns import check_pattern
+from broker.targets.redis_bridge import Bridge
 from broker.redis.server import Server
 from broker.redis.stream import KEY
 

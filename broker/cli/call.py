@@ -20,7 +20,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, table
 from broker.cli.running import run
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
-from broker.ticket_file import LOOK_INTERVAL, is_awaited
+from broker.discovery.ticket_file import LOOK_INTERVAL, is_awaited
 
 if TYPE_CHECKING:
     from broker import Spoke

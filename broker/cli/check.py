@@ -13,7 +13,7 @@ from broker.cli.output import dumps, table
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys, load
 from broker.errors import UsageError
 from broker.keys import load as read_identity
-from broker.relays import read_authorities
+from broker.discovery.relays import read_authorities
 
 __all__ = ["check"]
 
@@ -25,7 +25,7 @@ def check(
     json: Json = False,
 ) -> None:
     """Validates a config file: a mistake is named with its key and line."""
-    from broker.relay import RELAY_PREFIX, RelayConfig
+    from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     model: type[Table]
     model, prefix = (RelayConfig, RELAY_PREFIX) if relay else (HubConfig, ENVIRONMENT_PREFIX)

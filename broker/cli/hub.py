@@ -16,7 +16,7 @@ from broker.cli.output import LineWriter, labelled, note, prose, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import HubConfig, load_config
 from broker.errors import ExecutionFailed
-from broker.ticket_file import read_ticket
+from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
     from broker import Hub

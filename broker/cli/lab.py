@@ -27,7 +27,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, note, start_logging, table
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import UsageError
-from broker.ticket_file import read_ticket
+from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector

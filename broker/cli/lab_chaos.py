@@ -163,7 +163,7 @@ async def _tell(judgement: Judgement, writer: LineWriter, json: bool) -> bool:
 
 async def _havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
     """Status 1 if one of them did not end as it should."""
-    from broker.hub.http import serve_http
+    from broker.monitoring.http import serve_http
     from broker.lab.rounds import announced, turn
 
     writer, done, failed = LineWriter(), 0, 0

@@ -32,7 +32,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, dumps, note, start_logging, table
 from broker.cli.running import INTERRUPTED, in_thread, run, stop_signal, wait_for_either
-from broker.ticket_file import read_ticket
+from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -17,7 +17,7 @@ from broker.errors import ExecutionFailed, Retry
 
 if TYPE_CHECKING:
     from broker import Event
-    from broker.spoke.names.subscription import NamedSubscription
+    from broker.spoke.groups.subscription import NamedSubscription
 
 __all__ = ["work"]
 

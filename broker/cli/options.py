@@ -17,10 +17,10 @@ import typer
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
 from broker.errors import UsageError
-from broker.files import read_whole
+from broker.runtime.files import read_whole
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
-from broker.ticket_file import is_awaited, read_ticket
+from broker.discovery.ticket_file import is_awaited, read_ticket
 
 if TYPE_CHECKING:
     from broker import Spoke

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
 from broker.cli.output import LineWriter, table
-from broker.protocol.topics.names import check_topic
+from broker.protocol.topics.patterns import check_topic
 
 if TYPE_CHECKING:
     from broker import Published, Spoke

@@ -1,4 +1,4 @@
-"""``broker relay``: runs an iroh relay until it is told to stop, then drains. Not here: the relay (broker/relay.py)."""
+"""``broker relay``: runs an iroh relay until it is told to stop, then drains. Not here: the relay (broker/relay_server.py)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.cli.running import INTERRUPTED, run, stop_signal
 from broker.config import load
 
 if TYPE_CHECKING:
-    from broker.relay import RelayConfig, RelayServer
+    from broker.relay_server import RelayConfig, RelayServer
 
 __all__ = ["relay"]
 
@@ -56,7 +56,7 @@ def relay(
     log_format: LogFormatOption = None,
 ) -> int:
     """Runs a relay: NodeIds reach each other through it, whatever NAT they are behind."""
-    from broker.relay import RELAY_PREFIX, RelayConfig
+    from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     settings = load(
         RelayConfig,
@@ -81,7 +81,7 @@ def relay(
 
 
 async def _serve(config: RelayConfig, json: bool) -> int:
-    from broker.relay import RelayServer
+    from broker.relay_server import RelayServer
 
     writer = LineWriter()
     with stop_signal() as stop:

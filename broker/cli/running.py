@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from broker.signals import Stopped, hear, told
+from broker.runtime.signals import Stopped, hear, told
 
 __all__ = ["INTERRUPTED", "in_thread", "run", "stop_signal", "wait_for_either"]
 
@@ -26,7 +26,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 def run(main: Coroutine[Any, Any, int]) -> int:
     """The exit status of a command. Once it has one, signals change nothing."""
-    from broker.loop import run as run_loop
+    from broker.runtime.loop import run as run_loop
 
     status = INTERRUPTED
 

@@ -1,5 +1,5 @@
 """The HTTP port of ``broker serve --http``: a spoke's own metrics and health. Not here: the numbers
-(hub/metrics/metrics.py, hub/metrics/extension.py)."""
+(hub/metrics/metrics.py, monitoring/extension.py)."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def spoke_http(
     from broker.cli.spoke_direct import DirectCollector
     from broker.cli.spoke_swarms import SwarmCollector
     from broker.config import split_address
-    from broker.hub.http import serve_http
-    from broker.hub.metrics.extension import ExtensionCollector
+    from broker.monitoring.http import serve_http
+    from broker.monitoring.extension import ExtensionCollector
     from broker.hub.metrics.metrics import SpokeGauges, SpokeMetrics, watch_loop_lag
     from broker.version import VERSION
 

@@ -143,7 +143,7 @@ def _check_space(source: Path, state: State, target: Path) -> None:
 
 def _mark_restored(path: Path) -> None:
     """Remove the store's incarnation ids, so that a hub that starts from it knows that newer events may be missing."""
-    from broker.hub.names.names import STORE
+    from broker.hub.groups.names import STORE
     from broker.hub.store import Batch
     from broker.hub.store.sqlite import SqliteStore
     from broker.hub.topics.marks import LIFE

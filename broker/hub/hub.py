@@ -22,22 +22,22 @@ from types import TracebackType
 from typing import Any, Self
 
 from broker import _gossip_ext as ext
-from broker.address_book import AddressBook
-from broker.border import attach
-from broker.clock import SystemClock
+from broker.discovery.address_book import AddressBook
+from broker.runtime.ffi import attach
+from broker.runtime.clock import SystemClock
 from broker.config import HubConfig, split_address
-from broker.config_values import join_address
+from broker.config.values import join_address
 from broker.errors import BindError, ConfigError, TicketError, Unreachable
-from broker.hub.http import serve_http
-from broker.hub.metrics.extension import RTT_BUCKETS
+from broker.monitoring.http import serve_http
+from broker.monitoring.extension import RTT_BUCKETS
 from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
-from broker.hub.names.names import KIND as NAME
-from broker.hub.names.part import ONE_HUB
-from broker.hub.realm.joining import join_realm
-from broker.hub.realm.realm import Realm
+from broker.hub.groups.names import KIND as NAME
+from broker.hub.groups.part import ONE_HUB
+from broker.hub.cluster.joining import join_realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
-from broker.hub.sharing.terms import sharing
+from broker.hub.replication.terms import sharing
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.store.opening import all_stored, open_store
 from broker.hub.store.redis import RedisStore
@@ -60,7 +60,7 @@ from broker.keys import (
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
-from broker.relays import read_authorities
+from broker.discovery.relays import read_authorities
 from broker.transport.both import Both
 from broker.version import VERSION
 

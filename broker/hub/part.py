@@ -8,7 +8,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 from broker.hub.session import Session
 
 __all__ = ["Agenda", "Control", "Part", "earliest"]

@@ -16,10 +16,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from broker import _gossip_ext as ext
-from broker.config_values import relay_url
+from broker.config.values import relay_url
 from broker.errors import Closed
 from broker.protocol.reachability import Effect, Insert, Outcome, Probe, Rebuild, Remove, Renew, Watch
-from broker.relays import on_this_machine
+from broker.discovery.relays import on_this_machine
 
 __all__ = ["RelayWatch"]
 

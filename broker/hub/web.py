@@ -14,11 +14,11 @@ from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.config import HubConfig
-from broker.config_values import join_address, split_address
+from broker.config.values import join_address, split_address
 from broker.hub.console import files
-from broker.hub.http import Certificate
+from broker.monitoring.http import Certificate
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.url import HubUrl
 from broker.transport.base import Bounds

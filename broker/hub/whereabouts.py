@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from broker.config_values import join_address, split_address
+from broker.config.values import join_address, split_address
 from broker.errors import ConfigError
 
 __all__ = ["looked_up", "watch_places"]

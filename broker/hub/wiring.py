@@ -12,10 +12,10 @@ from random import Random
 from typing import Any, NamedTuple
 
 from broker import _gossip_ext as ext
-from broker.address_book import AddressBook
-from broker.clock import Clock
+from broker.discovery.address_book import AddressBook
+from broker.runtime.clock import Clock
 from broker.config import HubConfig
-from broker.hub.access.administration import administer
+from broker.hub.admin import administer
 from broker.hub.access.admission import Admission, State
 from broker.hub.access.gate import Gate
 from broker.hub.access.limits import Limits
@@ -28,22 +28,22 @@ from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.gossip.valve import Valve
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.metrics.names import NameMetrics
+from broker.hub.metrics.groups import NameMetrics
 from broker.hub.metrics.store import StoreMetrics
-from broker.hub.names.author import Author
-from broker.hub.names.names import Names
-from broker.hub.names.part import ONE_HUB, NameMessages
-from broker.hub.names.presence import Presences
+from broker.hub.groups.author import Author
+from broker.hub.groups.names import Names
+from broker.hub.groups.part import ONE_HUB, NameMessages
+from broker.hub.groups.presence import Presences
 from broker.hub.part import Agenda, Part
-from broker.hub.realm.links import RealmLinks
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.links import RealmLinks
+from broker.hub.cluster.realm import Realm
 from broker.hub.reports.receipts import Receipts
 from broker.hub.reports.reports import Reports
 from broker.hub.reports.roster import RosterFile
 from broker.hub.reports.savings import GossipSavings
 from broker.hub.router import Router
 from broker.hub.sessions import Sessions
-from broker.hub.sharing.dealers import Dealers
+from broker.hub.replication.dealers import Dealers
 from broker.hub.spokes.dialling import Dialling
 from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
@@ -57,7 +57,7 @@ from broker.hub.topics.topics import Topics
 from broker.keys import HubState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.patterns import Subscriptions
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.wire import CloseCode

@@ -9,7 +9,7 @@ import asyncio
 from typing import Final
 
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
 
@@ -45,7 +45,7 @@ class _Misfit:
         self._detach()
         self._endpoint.close()
 
-    # broker.border.Handler
+    # broker.runtime.ffi.Handler
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         self._conn, self._dialling = conn, False

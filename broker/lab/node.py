@@ -20,7 +20,7 @@ from broker.lab.host import READINGS, load, processors
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
-from broker.ticket_file import read_ticket
+from broker.discovery.ticket_file import read_ticket
 
 __all__ = ["Load", "make_node", "ticket_when_there", "topic_of", "work"]
 

@@ -3,8 +3,8 @@
 from broker.spoke.calls.calls import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
 from broker.spoke.direct.directs import Neighbour
-from broker.spoke.names.presence import Will
-from broker.spoke.names.subscription import NamedSubscription
+from broker.spoke.groups.presence import Will
+from broker.spoke.groups.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipt, Receipts
 from broker.spoke.spoke import Spoke, connect

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any, Final
 
-from broker.clock import Clock
-from broker.owner_loop import OwnerLoop
+from broker.runtime.clock import Clock
+from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.messages import HubError
-from broker.protocol.names.messages import Presence
+from broker.protocol.groups.messages import Presence
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipPlace, Registration, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
@@ -27,13 +27,13 @@ from broker.spoke.direct.shortcuts import Shortcuts
 from broker.spoke.gossip.members import Members
 from broker.spoke.gossip.repairs import Repairs
 from broker.spoke.gossip.swarms import Swarms
-from broker.spoke.link.draining import drain, leave
+from broker.spoke.draining import drain, leave
 from broker.spoke.link.incoming import Take
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
 from broker.spoke.link.stall import StallWatch
-from broker.spoke.names.memberships import Memberships
-from broker.spoke.names.presence import Attendance
+from broker.spoke.groups.memberships import Memberships
+from broker.spoke.groups.presence import Attendance
 from broker.spoke.options import SpokeOptions
 from broker.spoke.part import Complaint, Part, Welcome, controls_of
 from broker.spoke.reports.reporter import Reporter

@@ -17,14 +17,14 @@ from random import Random, SystemRandom
 from typing import Any, Literal, TypeVar, overload
 
 from broker import _gossip_ext as ext
-from broker.clock import Clock, SystemClock
+from broker.runtime.clock import Clock, SystemClock
 from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
-from broker.protocol.names.messages import Presence
+from broker.protocol.groups.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.keeping import event_options
-from broker.protocol.topics.names import check_pattern
+from broker.protocol.topics.patterns import check_pattern
 from broker.spoke.calls.answers import Ended, parent
 from broker.spoke.calls.calls import Answer, RollCall
 from broker.spoke.calls.offering import Offering
@@ -32,17 +32,17 @@ from broker.spoke.calls.operations import Offer, check_size
 from broker.spoke.direct.directs import Neighbour
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.life import Life
-from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.link.network import Network, by_ticket
-from broker.spoke.names.presence import Will, is_crash
-from broker.spoke.names.subscription import NamedSubscription
+from broker.spoke.groups.presence import Will, is_crash
+from broker.spoke.groups.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.topics.foreign_subscription import ForeignSubscription
 from broker.spoke.topics.listeners import Listener, Listeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
-from broker.ticket_file import TicketFile, read_ticket
+from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.transport import Stats
 
 __all__ = ["Spoke", "connect"]

@@ -259,7 +259,7 @@ class Connections:
     def release(self, size: int) -> None:
         self._held -= size
 
-    # What the border tells (broker.border.Handler).
+    # What the border tells (broker.runtime.ffi.Handler).
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         connection = Connection(self, conn, node_id, incoming=incoming, max_frame_bytes=self._max_frame_bytes)

@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.errors import BrokerError, Closed, ConnectionLost, EventTooLarge
-from broker.protocol.topics.names import check_pattern, check_topic, matches
+from broker.protocol.topics.patterns import check_pattern, check_topic, matches
 from broker.protocol.wire import RESERVED_PREFIXES
 
 __all__ = [

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Self
 
 from broker import _gossip_ext as ext
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import Ticket
 from broker.targets.connections import Connection as IrohConnection

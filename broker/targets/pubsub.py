@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from broker.errors import BrokerError, SlowConsumer
-from broker.owner_loop import OwnerLoop
+from broker.runtime.owner_loop import OwnerLoop
 from broker.targets.event_target import CLOSE, Event, EventTarget
 
 __all__ = ["SUBSCRIPTION_EVENTS", "PubSub", "Stream", "Subscription", "create_pubsub", "filter", "map", "pipe"]

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from broker.errors import BrokerError, ConnectionLost, FrameError
-from broker.owner_loop import OwnerLoop
+from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
 from broker.protocol.wire import CloseCode
 from broker.redis.channels import Channels

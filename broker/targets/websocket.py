@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker import _gossip_ext as ext
-from broker.clock import SystemClock
+from broker.runtime.clock import SystemClock
 from broker.errors import TicketError
 from broker.protocol.access.login import secret_of
 from broker.protocol.codec import MAX_FRAME_BYTES

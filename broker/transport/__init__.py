@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 from broker import _gossip_ext as ext
-from broker.border import Handler
+from broker.runtime.ffi import Handler
 
 __all__ = ["CALLS", "TOPICS", "Group", "Handler", "Stats", "Transport"]
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import EventTooLarge
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.wire import CloseCode

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from broker.clock import Clock, SystemClock
+from broker.runtime.clock import Clock, SystemClock
 from broker.protocol.wire import CloseCode
 from broker.transport.base import BaseTransport, Bounds, Connection, Reading
 

@@ -1,7 +1,7 @@
 """What the dashboards show, a file each: panels with their units, expressions and limits. Nothing here
 knows how it is drawn.
 
-Each expression is run on a real Prometheus with the testbed's data (tests/cluster). Not here: drawing (draw.py), and
+Each expression is run on a real Prometheus with the testbed's data (tests/testbed). Not here: drawing (draw.py), and
 what the metrics mean (docs/hub.md).
 """
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from broker.signals import ECHO
+from broker.runtime.signals import ECHO
 from tests.cli.conftest import Start
 from tests.cli.processes import PATIENCE, Running, broker, rows
 

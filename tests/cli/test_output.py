@@ -33,7 +33,7 @@ from broker.cli.output import (
     tell,
 )
 from broker.errors import UsageError
-from broker.relay import RelayConfig, RelayServer
+from broker.relay_server import RelayConfig, RelayServer
 
 QUIET = Progress(None)
 

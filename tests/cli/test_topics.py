@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, PATIENCE, Running, broker, environment, eventually, rows
 

@@ -10,7 +10,7 @@ import pytest
 
 from broker.errors import call_error
 from broker.protocol.messages import Shape
-from broker.protocol.topics.names import is_reserved
+from broker.protocol.topics.patterns import is_reserved
 from broker.protocol.values import adapter
 from broker.protocol.wire import ALPN, CloseCode
 

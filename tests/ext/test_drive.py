@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 PRELUDE = """
 import asyncio, os, selectors, signal, socket, sys, threading, time
 from broker import _gossip_ext as ext
-from broker.loop import DrivingLoop
+from broker.runtime.loop import DrivingLoop
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job is started with it ignored
 
@@ -111,7 +111,7 @@ run(main())
 
 def test_what_has_come_is_read_before_the_network_has_another_turn() -> None:
     runs("""
-import broker.loop
+import broker.runtime.loop
 
 drive, log = ext.drive, []
 class Watched:
@@ -122,7 +122,7 @@ class Watched:
         log.append("network")
         return drive(*arguments)
 
-broker.loop.ext = Watched()
+broker.runtime.loop.ext = Watched()
 
 async def main():
     hub, spoke = pair()
@@ -131,7 +131,7 @@ async def main():
         log.append("came")
         for item in hub.drain():
             came.put_nowait(item)
-    at_spoke, unwatch = Items(spoke), broker.loop.watch(loop, hub, wake)
+    at_spoke, unwatch = Items(spoke), broker.runtime.loop.watch(loop, hub, wake)
     spoke.dial(1, hub.node_id, hub.addrs())
     near = (await at_spoke.wait(ext.OPENED))[1]
     for _ in range(50):
@@ -147,7 +147,7 @@ run(main())
 
 def test_a_program_that_always_has_something_to_do_hears_endpoints_and_sockets() -> None:
     runs("""
-from broker.loop import watch
+from broker.runtime.loop import watch
 
 async def main():
     loop, busy, heard = asyncio.get_running_loop(), True, [0] * 8

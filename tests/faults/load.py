@@ -16,7 +16,7 @@ from typing import Any
 import orjson
 
 from broker import Spoke, connect, run
-from broker.border import attach
+from broker.runtime.ffi import attach
 from broker.spoke import Subscription
 
 SILENCE = 0.25

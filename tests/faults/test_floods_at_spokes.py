@@ -16,7 +16,7 @@ from broker.spoke.topics import outbox
 from broker.spoke.topics import subscription as of_spoke
 from broker.spoke.topics.subscription import Subscription
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
-from tests.spoke.swarming import TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.swarming import TOPIC, publish, reading, swarm_of
 
 KIB = 1024
 

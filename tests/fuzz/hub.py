@@ -14,12 +14,12 @@ from typing import Any, Final, cast
 from broker.config import AccessConfig, AdmissionConfig, HubConfig, LimitsConfig, ScopeConfig, TopicsConfig
 from broker.errors import FrameError
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.wiring import HubRouter
 from broker.protocol.codec import Message, decode
 from broker.protocol.gossip.references import Frame
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics.names import check_topic, is_reserved, matches
+from broker.protocol.topics.patterns import check_topic, is_reserved, matches
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.peers import EPOCHS, NODES, Peers, event

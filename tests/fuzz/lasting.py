@@ -10,7 +10,7 @@ import orjson
 
 from broker.config import HubConfig, KeepConfig, LimitsConfig, NamesConfig
 from broker.protocol.codec import Message, decode, encode
-from broker.protocol.names.messages import Join, Report
+from broker.protocol.groups.messages import Join, Report
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPICS

@@ -22,25 +22,21 @@ from broker.protocol.calls.choosing import MAX_SCANNED, Offerer, Offers
 from broker.protocol.codec import FrameReader, decode, encode, encode_again
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics import names as routing
+from broker.protocol.topics import patterns as routing
 from broker.protocol.topics import positions as place
-from broker.protocol.topics.names import References, check_pattern, check_topic, is_reserved, matches
+from broker.protocol.topics.patterns import References, check_pattern, check_topic, is_reserved, matches
 from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
 from tests.fuzz.hub import hub
 from tests.fuzz.lasting import lasting
 from tests.fuzz.script import Script
-from tests.protocol import (
-    test_access,
-    test_answering,
-    test_caller,
-    test_calls_model,
-    test_codec,
-    test_registration,
-    test_ticket,
-    test_topic_names,
-)
+from tests.protocol import test_codec, test_registration, test_ticket
+from tests.protocol.access import test_access
+from tests.protocol.calls import test_answering
+from tests.protocol.calls import test_caller
+from tests.protocol.calls import test_calls_model
+from tests.protocol.topics import test_topic_names
 
 __all__ = ["TARGETS", "Target"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.config import HubConfig
 from broker.hub.part import RETRY, Agenda, Part
 from broker.protocol.codec import encode

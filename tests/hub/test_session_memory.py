@@ -7,7 +7,7 @@ import gc
 import tracemalloc
 from contextlib import AsyncExitStack
 
-from tests.hub.gossips import a_gossiper
+from tests.hub.gossip.gossips import a_gossiper
 from tests.rig import a_hub, a_peer
 
 FIRST, MORE = 10, 40

@@ -10,8 +10,8 @@ import orjson
 
 from broker import Hub
 from broker.config import HubConfig
-from tests.hub.gossips import GossipPeer, a_gossiper
-from tests.hub.test_realm import realm_ticket
+from tests.hub.gossip.gossips import GossipPeer, a_gossiper
+from tests.hub.cluster.test_realm import realm_ticket
 from tests.rig import Numbers, Peer, a_hub, a_peer, until
 
 KIB = 1024

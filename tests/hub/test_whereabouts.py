@@ -12,7 +12,7 @@ from broker.errors import ConfigError
 from broker.keys import read_state
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, GossipPlace, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
-from broker.relays import way
+from broker.discovery.relays import way
 from tests.rig import PATIENCE, Pkarr, a_hub, until
 
 

@@ -25,7 +25,7 @@ from broker.targets import (
     create_hub_iroh_event_target,
     create_spoke_iroh_event_target,
 )
-from tests.contract.links import Ear
+from tests.targets.links import Ear
 from tests.interop import foreign
 
 SHORT = 0.3

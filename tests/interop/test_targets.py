@@ -10,8 +10,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import pytest
 
 from broker.targets import Event, IrohEndpoint
-from tests.contract.contract import RemoteEventTargetContract
-from tests.contract.links import Ear, RemoteLink, RemoteMaker, dispatch, join
+from tests.targets.contract import RemoteEventTargetContract
+from tests.targets.links import Ear, RemoteLink, RemoteMaker, dispatch, join
 from tests.interop import foreign
 
 

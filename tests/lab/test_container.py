@@ -1,6 +1,6 @@
 """Breaking a hub from inside its container: what can be done from there, which process is the hub, whose turn it is.
 
-With a real network and real processes: tests/cluster."""
+With a real network and real processes: tests/testbed."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.protocol.talk import ANN, BOB, Talk
+from tests.protocol.calls.talk import ANN, BOB, Talk
 
 
 @pytest.fixture

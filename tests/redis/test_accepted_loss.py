@@ -4,7 +4,7 @@
 import pytest
 
 from broker import connect, keys
-from tests.names.test_store_loss import verdict
+from tests.groups.test_store_loss import verdict
 from tests.redis.test_sharing import hub_on  # noqa: F401 - a fixture
 from tests.rig import PATIENCE, spokes
 

@@ -9,11 +9,11 @@ import pytest
 
 from broker.protocol.codec import encode
 from broker.redis import Server
-from broker.redis.bridge import Bridge
+from broker.targets.redis_bridge import Bridge
 from broker.redis.stream import KEY
 from broker.targets import Event, create_redis_event_target
 from tests.cli.processes import broker
-from tests.contract.links import Ear
+from tests.targets.links import Ear
 from tests.redis.servers import PASSWORD, Line
 from tests.rig import a_hub, details, spokes, take, until
 
@@ -183,7 +183,7 @@ async def test_who_still_believes_in_a_lease_that_has_passed_on_writes_nothing(s
 
 
 async def test_what_finds_no_room_on_its_way_in_is_counted(scene, server, monkeypatch, caplog):
-    monkeypatch.setattr("broker.redis.bridge.INBOX_BYTES", 1000)
+    monkeypatch.setattr("broker.targets.redis_bridge.INBOX_BYTES", 1000)
     async with scene.inside(server.url, 0) as bridge:
         for number in range(100):
             server.client.publish("in.t", encode("in.t", number))

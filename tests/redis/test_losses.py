@@ -11,7 +11,7 @@ from broker.hub.store.redis import DEALER
 from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
 from tests.redis.test_sharing import hub_on, leave, realm  # noqa: F401 - fixtures
 from tests.rig import PATIENCE, spokes, until
-from tests.store.contract import ANN
+from tests.hub.store.contract import ANN
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

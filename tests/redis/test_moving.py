@@ -6,13 +6,13 @@ from contextlib import aclosing, closing
 
 import pytest
 
-from broker.hub.sharing.moving import Move
+from broker.hub.replication.moving import Move
 from broker.hub.store import Batch, Sequence, Topic
 from broker.hub.store.redis import History, RedisStore
-from broker.protocol.names.messages import Report
-from broker.protocol.names.progress import Places
+from broker.protocol.groups.messages import Report
+from broker.protocol.groups.progress import Places
 from broker.redis import Server
-from tests.store.contract import EPOCH, run
+from tests.hub.store.contract import EPOCH, run
 
 pytestmark = pytest.mark.system
 

@@ -6,7 +6,7 @@ import pytest
 
 from broker import connect, keys
 from broker.errors import ExecutionFailed
-from tests.hub.test_unshared import NO_GOSSIP, joined
+from tests.hub.gossip.test_unshared import NO_GOSSIP, joined
 from tests.rig import a_hub, until
 
 pytestmark = pytest.mark.system

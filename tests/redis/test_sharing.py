@@ -5,12 +5,12 @@ from contextlib import closing
 import pytest
 
 from broker import connect, keys
-from broker.hub.sharing.dealers import WINDOW
+from broker.hub.replication.dealers import WINDOW
 from broker.hub.store import Batch, Run, Sequence, Topic
 from broker.hub.store.redis import RedisStore
 from broker.protocol.codec import encode
 from tests.rig import PATIENCE, a_hub, a_peer, details, not_reading, spokes, take, until
-from tests.store.contract import ANN, BOB, EPOCH
+from tests.hub.store.contract import ANN, BOB, EPOCH
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,7 @@ from broker.hub.store import Batch, State, StoreError, StoreLost, Topic
 from broker.hub.store.redis import DEALER, LEASE, TERM, RedisStore
 from tests.cli.processes import eventually
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
-from tests.store.contract import ALL, RUNS, Contract, batch_of, run
+from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
 
 pytestmark = pytest.mark.system
 

@@ -1,4 +1,4 @@
-"""The event target while Redis is killed, emptied, full and slow. The contract: tests/contract/test_redis.py."""
+"""The event target while Redis is killed, emptied, full and slow. The contract: tests/targets/test_redis.py."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from broker.protocol.codec import encode
 from broker.redis import Missed, RedisFails, Server, channels
 from broker.redis.stream import KEY
 from broker.targets import CLOSE, DRAIN, ERROR, Event, create_redis_event_target
-from tests.contract.links import Ear, dispatch
+from tests.targets.links import Ear, dispatch
 from tests.redis.servers import PASSWORD, Line, RedisServer
 
 pytestmark = pytest.mark.system

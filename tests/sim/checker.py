@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences, Since, Verdict
 from broker.protocol.topics.tracker import WAITS
 from tests.sim.whole import Answer, Whole

@@ -66,7 +66,7 @@ class Message(NamedTuple):
 
 
 class SwarmHandler(Protocol):
-    """broker.border.SwarmHandler."""
+    """broker.runtime.ffi.SwarmHandler."""
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None: ...
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None: ...

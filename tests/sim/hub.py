@@ -1,7 +1,7 @@
 """A simulated hub: broker/hub's own router with all it has, and its dialling of other hubs, on a simulated endpoint.
 
 Not here: its HTTP port, its files (broker/hub/hub.py), and the message by which a
-further hub asks for the realm's secret (broker/hub/realm/joining.py), of which `admits` is the answer.
+further hub asks for the realm's secret (broker/hub/cluster/joining.py), of which `admits` is the answer.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker.config import (
     TopicsConfig,
 )
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.marks import Marks
 from broker.hub.wiring import HubRouter, Machines

@@ -8,9 +8,9 @@ from collections import Counter
 
 from broker.errors import Retry
 from broker.protocol.codec import decode
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD
-from broker.spoke.names.memberships import Memberships
+from broker.spoke.groups.memberships import Memberships
 from tests.sim.network import CALLS
 from tests.sim.world import Failure
 

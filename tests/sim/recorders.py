@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 
 from broker.protocol.topics.cursor import Batch, Outcome, Span
-from broker.protocol.topics.names import Peer
+from broker.protocol.topics.patterns import Peer
 from broker.protocol.topics.publication import Publication, Resume
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences

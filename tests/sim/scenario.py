@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from broker.protocol.topics.names import Policy
+from broker.protocol.topics.patterns import Policy
 from tests.sim.network import Weather
 
 __all__ = ["Action", "Rings", "Scenario", "SpokeSpec", "SubSpec", "draw"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.hub.store.backlog import Backlog
+from broker.hub.topics.backlog import Backlog
 from broker.hub.topics import marks
 from broker.hub.topics.readers import Readers
 from broker.protocol.topics.ring import Ring

@@ -2,8 +2,8 @@
 
 import pytest
 
-from broker.protocol.names.dealing import Dealer
-from broker.protocol.names.progress import Progress
+from broker.protocol.groups.dealing import Dealer
+from broker.protocol.groups.progress import Progress
 from tests.sim.scenario import WITH_NAMES, draw
 from tests.sim.shrink import failure_of
 from tests.sim.test_sim import sim

@@ -99,7 +99,7 @@ class Process:
 
 
 class Clock:
-    """broker.clock.Clock, of one process."""
+    """broker.runtime.clock.Clock, of one process."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

@@ -16,7 +16,7 @@ PROGRAM = """
 import asyncio, json, multiprocessing, signal, sys
 import broker
 from broker import Hub, HubConfig, connect, errors
-from broker.loop import run
+from broker.runtime.loop import run
 
 PATIENCE = float(sys.argv[2])
 runs = {"asyncio": asyncio.run, "broker": run}[sys.argv[1]]

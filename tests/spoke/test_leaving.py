@@ -11,10 +11,10 @@ import pytest
 
 from broker import SpokeOptions, connect
 from broker.errors import BrokerError, Closed
-from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take
-from tests.spoke.swarming import NO_GOSSIP, TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.swarming import NO_GOSSIP, TOPIC, publish, reading, swarm_of
 
 COUNT = 25
 DATAGRAMS = 150

@@ -14,7 +14,7 @@ from broker import _gossip_ext as ext
 from broker.config import TopicsConfig
 from broker.errors import Closed
 from tests.rig import FAST, PATIENCE, a_hub, serving, spokes, until
-from tests.security.rig import config_with, identity
+from tests.hub.access.rig import config_with, identity
 
 
 class Heard:

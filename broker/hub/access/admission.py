@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 from broker.config import HubConfig, scope_name
 from broker.errors import ConfigError, ExecutionFailed, ValidationFailed
 from broker.hub.part import Part

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import FrameError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits

@@ -13,7 +13,7 @@ import logging
 import math
 from typing import Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.config import LimitsConfig
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part
@@ -21,7 +21,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import Refused
 from broker.protocol.calls.table import CallTable
-from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.patterns import Subscriptions
 from broker.protocol.wire import CloseCode
 from broker.transport import Transport
 

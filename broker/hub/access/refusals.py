@@ -9,7 +9,7 @@ import logging
 import math
 from typing import Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.protocol.wire import CloseCode
 
 __all__ = ["RefusalLog"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.access.limits import Limits
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Control, Part

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import CallError
 from broker.hub.calls.messages import CallMessages
 from broker.hub.part import Agenda

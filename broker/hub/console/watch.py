@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import AccessDenied, ExecutionFailed, ValidationFailed
 from broker.hub.calls.listings import Listings, Row
 from broker.hub.calls.operations import HubOperations, Stream

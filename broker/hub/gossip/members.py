@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.access.admission import Admission
 from broker.hub.gossip.peers import AWAY, Peers
 from broker.hub.gossip.repairs import Key
@@ -22,7 +22,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
 from broker.protocol.chunks import chunks
 from broker.protocol.gossip import overlay
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import MANAGED_GOSSIP
 
 if TYPE_CHECKING:

@@ -13,14 +13,14 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.repairs import DENIALS
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Part
-from broker.hub.realm.realm import ticket_at
+from broker.hub.cluster.realm import ticket_at
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.codec import Message

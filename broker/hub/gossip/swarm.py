@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from broker import _gossip_ext as ext
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.forwards import Forwards, Heads
 from broker.hub.gossip.repairs import Key, Repairs

@@ -15,9 +15,9 @@ from random import Random
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.config import HubConfig, TopicsConfig
-from broker.config_values import relay_url
+from broker.config.values import relay_url
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits
 from broker.hub.gossip.members import SwarmMembers
@@ -27,7 +27,7 @@ from broker.hub.gossip.unshared import UnsharedTopics
 from broker.hub.metrics.gossip import SwarmTotals
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part, earliest
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
@@ -38,7 +38,7 @@ from broker.protocol.gossip.failures import Failures
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import Ack, Head
 from broker.protocol.registration import GossipPlace
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.wire import HUB_TOPICS
 from broker.transport import Transport
@@ -453,7 +453,7 @@ class Swarms(Part):
         for hub in self._sessions.hubs():
             self._sessions.queue(hub.peer, Head(topic, author, epoch, seq).frame())
 
-    # -- broker.border.SwarmHandler
+    # -- broker.runtime.ffi.SwarmHandler
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (one := self._by_id.get(swarm)) is not None:

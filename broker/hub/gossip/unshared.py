@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import FailFast
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import FrameError, TopicError
 from broker.hub.part import Agenda, Part
 from broker.hub.session import Session
@@ -20,7 +20,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import LOG_INTERVAL, MissingTopics
 from broker.protocol.chunks import chunks
 from broker.protocol.messages import Flag, Shape
-from broker.protocol.topics.names import check_topic
+from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import CloseCode
 
 __all__ = ["UnsharedTopics"]

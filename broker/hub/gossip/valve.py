@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import TopicError
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import Swarms

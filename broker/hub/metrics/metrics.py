@@ -20,8 +20,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from broker.hub.metrics.exposition import CounterTable, Histogram, HistogramTable, TracedHistogram
-from broker.hub.metrics.extension import extension_families
+from broker.monitoring.exposition import CounterTable, Histogram, HistogramTable, TracedHistogram
+from broker.monitoring.extension import extension_families
 from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.protocol.wire import CloseCode
 

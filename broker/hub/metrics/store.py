@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.clock import Clock
-from broker.hub.metrics.exposition import CounterTable
+from broker.runtime.clock import Clock
+from broker.monitoring.exposition import CounterTable
 from broker.hub.store.kept import Kept
 
 __all__ = ["StoreMetrics"]

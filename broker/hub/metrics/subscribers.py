@@ -7,7 +7,7 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
-from broker.hub.metrics.exposition import CounterTable, HistogramTable, TracedHistogram
+from broker.monitoring.exposition import CounterTable, HistogramTable, TracedHistogram
 from broker.protocol.reports.message import Counts
 
 __all__ = ["TopicTotals", "total_families"]

@@ -15,14 +15,14 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, ValidationError
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.calls.listings import Listings, Row, keyed
 from broker.hub.calls.operations import HubOperations
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -30,7 +30,7 @@ from broker.protocol.messages import Name, Seq
 from broker.protocol.reports.departures import MAX_DEPARTURES, MAX_PATTERNS, Departures
 from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
 from broker.protocol.reports.positions import PositionTable
-from broker.protocol.topics.names import Subscriptions, check_topic
+from broker.protocol.topics.patterns import Subscriptions, check_topic
 from broker.protocol.values import adapter, misfit
 
 __all__ = ["RESTART_GRACE", "Receipts"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.access.limits import Bucket
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Part

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from broker.errors import TopicError
 from broker.keys import write_atomically
-from broker.protocol.topics.names import check_pattern
+from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.values import adapter, misfit
 
 __all__ = ["ROSTER_FILE", "Roster", "RosterFile", "Subscriber"]

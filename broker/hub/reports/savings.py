@@ -10,11 +10,11 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Part
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.topics import Topics

@@ -12,8 +12,8 @@ import re
 from random import Random
 from typing import Any, Final
 
-from broker.address_book import AddressBook
-from broker.clock import Clock, Timer
+from broker.discovery.address_book import AddressBook
+from broker.runtime.clock import Clock, Timer
 from broker.config import HubConfig
 from broker.errors import TicketError, Unreachable
 from broker.hub.access.admission import Admission

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import AccessDenied, CallError, ExecutionFailed, FrameError, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations

@@ -16,7 +16,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.access.limits import Limits
 from broker.hub.gossip.swarms import Swarms
 from broker.hub.part import Part
-from broker.hub.realm.history import HISTORY
+from broker.hub.cluster.history import HISTORY
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_SHOWN, Sessions
 from broker.hub.spokes.dialling import Dialling
@@ -24,7 +24,7 @@ from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
-from broker.protocol.topics.names import MAX_PATIENCE
+from broker.protocol.topics.patterns import MAX_PATIENCE
 from broker.protocol.wire import (
     BEGIN,
     DIRECT,

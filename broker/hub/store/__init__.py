@@ -139,7 +139,7 @@ class Reader(Protocol):
 
 
 class Store(Reader, Protocol):
-    """A storage engine. Every failure is a StoreError, and the next call retries (see tests/store/contract.py)."""
+    """A storage engine. Every failure is a StoreError, and the next call retries (see tests/hub/store/contract.py)."""
 
     lasting: bool
     """Whether it outlives the process."""

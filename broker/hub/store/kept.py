@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 from broker.config import HubConfig
-from broker.hub.metrics.exposition import Histogram
+from broker.monitoring.exposition import Histogram
 from broker.hub.store import Batch, Reader, Run, State, Store, StoreError, StoreLost, Topic
 from broker.hub.store.policies import SETTINGS, Policies
 from broker.hub.store.retention import Retention

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.config import HubConfig
 from broker.errors import ConfigError
 from broker.hub.store import State, Store, StoreError

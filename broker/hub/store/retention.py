@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 from broker.hub.store import Reader, Run, Topic
 from broker.hub.store.topic import KeptTopic
 from broker.protocol.wire import DEAD

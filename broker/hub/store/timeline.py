@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import orjson
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.store import Run, State, Store
 
 __all__ = ["JUMPS", "CorrectedReader", "Corrections", "Timeline"]

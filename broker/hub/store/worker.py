@@ -10,7 +10,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.store import StoreError
 
 __all__ = ["LoopWorker", "ThreadWorker", "Worker"]

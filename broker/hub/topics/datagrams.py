@@ -17,7 +17,7 @@ from broker.hub.metrics.metrics import HubMetrics, TopicCounters
 from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.protocol.codec import Message, decode, encode
-from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
+from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.wire import RESERVED_PREFIXES
 from broker.transport import Group, Transport
 

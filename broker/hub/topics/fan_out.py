@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.topics.channel import Channel, Intake
 from broker.protocol.topics.ring import Demoted, Disconnect, Outcome
 

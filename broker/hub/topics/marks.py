@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from broker.clock import Clock
-from broker.hub.realm.inherited import InheritedHistory, UnknownHistory
+from broker.runtime.clock import Clock
+from broker.hub.cluster.inherited import InheritedHistory, UnknownHistory
 from broker.hub.store.kept import Kept
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.fan_out import FanOut
@@ -24,9 +24,9 @@ from broker.hub.topics.readers import Readers
 from broker.keys import HubState
 from broker.protocol.chunks import MORE, chunks
 from broker.protocol.codec import encode
-from broker.protocol.names.name import KIND as GROUP_RECORDS
+from broker.protocol.groups.name import KIND as GROUP_RECORDS
 from broker.protocol.topics.keeping import keeps_all
-from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.patterns import Subscriptions
 from broker.protocol.topics.positions import MARKS, Beginning, RingSince
 from broker.protocol.wire import HUB_TOPICS
 

@@ -19,7 +19,7 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
 from broker.protocol.messages import Pause, Progress, Question, Resume, Subscribe, Sync, Unsubscribe
 from broker.protocol.topics.keeping import ttl_of
-from broker.protocol.topics.names import MAX_PATIENCE, SubscribeOptions
+from broker.protocol.topics.patterns import MAX_PATIENCE, SubscribeOptions
 from broker.protocol.topics.sequence import parse_since
 from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
 

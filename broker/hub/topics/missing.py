@@ -10,14 +10,14 @@ import logging
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from broker.clock import Clock
-from broker.hub.realm.realm import Realm
+from broker.runtime.clock import Clock
+from broker.hub.cluster.realm import Realm
 from broker.hub.store.kept import Kept
 from broker.hub.topics.readers import Readers
 from broker.protocol.chunks import chunks
 from broker.protocol.topics.index import NameIndex
 from broker.protocol.topics.keeping import keeps_all
-from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.patterns import Subscriptions
 from broker.protocol.wire import HUB_TOPICS
 
 __all__ = ["LOG_INTERVAL", "REASONS", "MissingTopics", "Reason"]

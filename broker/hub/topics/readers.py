@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from broker import _gossip_ext as ext
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.topics.channel import Channel, Feed, Found, begin_frame, head_frames, lost_frame
 from broker.hub.topics.fan_out import FanOut
 from broker.protocol.messages import Sync
 from broker.protocol.topics.cursor import Batch
-from broker.protocol.topics.names import Subscriptions
+from broker.protocol.topics.patterns import Subscriptions
 from broker.protocol.topics.positions import Beginning
 from broker.transport import CALLS, TOPICS, Transport
 

@@ -2,14 +2,14 @@
 
 A subscriber gives up a gap that the hub does not answer for. So the hub answers ``topic.pending`` while the publisher
 is sending the events, and ``topic.lost`` if the publisher no longer has them. Not here: repairs from the ring
-(readers.py) and from the store (hub/store/backlog.py).
+(readers.py) and from the store (hub/topics/backlog.py).
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.sessions import Sessions
 from broker.hub.topics.channel import Channel, Resend, begin_frame, lost_frame
 from broker.hub.topics.fan_out import FanOut

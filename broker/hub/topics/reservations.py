@@ -10,12 +10,12 @@ from __future__ import annotations
 from itertools import count
 from typing import NamedTuple
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.hub.part import Agenda, Part
 from broker.hub.topics.channel import Channel
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.readers import Readers
-from broker.protocol.topics.names import SubscribeOptions, Subscriptions
+from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions
 
 __all__ = ["Reservations"]
 

@@ -15,16 +15,16 @@ from itertools import islice
 from random import Random
 from typing import Any
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.part import Agenda, Part, earliest
-from broker.hub.realm.realm import Realm
+from broker.hub.cluster.realm import Realm
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store import Run, Topic
-from broker.hub.store.backlog import Backlog
+from broker.hub.topics.backlog import Backlog
 from broker.hub.store.early import place_early
 from broker.hub.store.kept import Kept, Listener, Opened
 from broker.hub.store.topic import any_expires
@@ -39,7 +39,7 @@ from broker.protocol.calls.table import HUB
 from broker.protocol.codec import encode
 from broker.protocol.messages import Progress
 from broker.protocol.topics.index import NameIndex
-from broker.protocol.topics.names import SubscribeOptions, Subscriptions, check_topic
+from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions, check_topic
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.ring import Ring
 from broker.protocol.wire import HUB_TOPICS, CloseCode

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import ConfigError
-from broker.protocol.topics.names import MAX_TOKENS, MAX_TOPIC_BYTES, matches
+from broker.protocol.topics.patterns import MAX_TOKENS, MAX_TOPIC_BYTES, matches
 
 __all__ = [
     "ADMIN",

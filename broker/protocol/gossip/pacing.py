@@ -25,7 +25,7 @@ from bisect import bisect_left
 from collections import deque
 from typing import Final
 
-from broker.protocol.topics.names import Peer
+from broker.protocol.topics.patterns import Peer
 
 __all__ = [
     "FEW", "FIRST", "LEAST", "LEAST_AHEAD", "LOOK", "MARKS", "MOST", "QUANTUM", "QUEUE", "REPORT", "SEQUENCES", "Key",

@@ -8,7 +8,7 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field, StrictInt
 
 from broker.protocol.messages import Name, Number, Seq, Shape
-from broker.protocol.topics.names import MAX_TOPIC_BYTES
+from broker.protocol.topics.patterns import MAX_TOPIC_BYTES
 from broker.protocol.topics.tracker import MAX_SEQ
 
 __all__ = ["MAX_LOST_RANGES", "MAX_ROWS", "MAX_SAMPLES", "RECEIPTS", "REPORTS", "Counts", "Report", "SequenceReport"]

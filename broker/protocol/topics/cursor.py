@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from broker.protocol.topics.names import Peer, SubscribeOptions
+from broker.protocol.topics.patterns import Peer, SubscribeOptions
 
 __all__ = ["Batch", "Cursor", "Demoted", "Disconnect", "Head", "Lost", "Outcome", "Source", "Span"]
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.access.policy import contains
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 
 __all__ = ["MAX_KEY", "MAX_TTL", "Keep", "event_options", "keeps_all", "keeps_some", "rule_of", "ttl_of"]
 

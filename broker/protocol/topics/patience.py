@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from broker.protocol.topics.cursor import Cursor
-from broker.protocol.topics.names import Peer
+from broker.protocol.topics.patterns import Peer
 
 __all__ = ["HOLDS", "Patience"]
 

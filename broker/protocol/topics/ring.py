@@ -37,7 +37,7 @@ from typing import Final
 from broker.protocol.topics.authors import AuthorLimits, Authors
 from broker.protocol.topics.cursor import Batch, Cursor, Demoted, Disconnect, Head, Lost, Outcome, Source, Span
 from broker.protocol.topics.entries import Entries
-from broker.protocol.topics.names import Peer, SubscribeOptions
+from broker.protocol.topics.patterns import Peer, SubscribeOptions
 from broker.protocol.topics.patience import Patience
 from broker.protocol.topics.positions import RingSince
 

@@ -17,7 +17,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, cast
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 from broker.errors import CallError, EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
 from broker.protocol.codec import encode

@@ -18,7 +18,7 @@ from itertools import count
 from math import inf
 from typing import Any, Final, Protocol
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.errors import (
     CallError,
     Closed,
@@ -28,8 +28,8 @@ from broker.errors import (
     ValidationFailed,
     call_error,
 )
-from broker.loop import push
-from broker.owner_loop import OwnerLoop
+from broker.runtime.loop import push
+from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import fit

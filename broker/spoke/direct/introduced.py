@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.clock import Timer
+from broker.runtime.clock import Timer
 from broker.errors import (
     AccessDenied,
     CallError,

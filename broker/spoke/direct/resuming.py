@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import call_error
 from broker.protocol.calls.answering import Start
 from broker.protocol.calls.outcomes import KEEP, Asked, Found, Life, Outcomes

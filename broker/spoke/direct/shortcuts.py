@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.errors import BrokerError, ExecutionFailed, Unreachable
 from broker.protocol.calls.answering import CODES
 from broker.protocol.calls.caller import MAX_CALLS

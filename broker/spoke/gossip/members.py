@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.clock import Timer
+from broker.runtime.clock import Timer
 from broker.errors import Closed, FrameError
 from broker.protocol.codec import decode, encode
 from broker.protocol.messages import Lost, PeerList, Question

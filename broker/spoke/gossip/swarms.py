@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.errors import Closed, ConnectError, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
@@ -25,7 +25,7 @@ from broker.protocol.gossip.progress import REPORT_BYTES
 from broker.protocol.gossip.references import Frame, runs
 from broker.protocol.messages import Contact, Invitation, PeerList
 from broker.protocol.reports.sizes import stream_bytes
-from broker.protocol.topics.names import check_topic, matches
+from broker.protocol.topics.patterns import check_topic, matches
 from broker.protocol.wire import MANAGED_GOSSIP, CloseCode
 from broker.spoke.gossip.swarm import Source, SwarmTopic
 from broker.spoke.link.link import Link
@@ -70,7 +70,7 @@ class _Handle:
 
 
 class Swarms(Part):
-    """All swarms of a spoke: broker.border.SwarmHandler, and the publisher's Carrier."""
+    """All swarms of a spoke: broker.runtime.ffi.SwarmHandler, and the publisher's Carrier."""
 
     def __init__(self, link: Link, subscriptions: Subscriptions, publisher: Callable[[], Publisher]) -> None:
         self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
@@ -258,7 +258,7 @@ class Swarms(Part):
         self._topics.clear()
         self._handles.clear()
 
-    # What the swarms bring (broker.border.SwarmHandler).
+    # What the swarms bring (broker.runtime.ffi.SwarmHandler).
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (handle := self._handles.get(swarm)) is not None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, Protocol
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.protocol.wire import CloseCode
 from broker.spoke.link.incoming import Incoming
 from broker.transport import CALLS, Transport

@@ -10,11 +10,11 @@ import logging
 from pathlib import Path
 from typing import Any, Final
 
-from broker.address_book import AddressBook
+from broker.discovery.address_book import AddressBook
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import ANYBODY, Ticket
-from broker.ticket_file import TicketFile
+from broker.discovery.ticket_file import TicketFile
 
 __all__ = ["KnownHubs"]
 

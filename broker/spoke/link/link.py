@@ -18,8 +18,8 @@ from random import Random
 from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
-from broker.border import SwarmHandler, explain
-from broker.clock import Clock
+from broker.runtime.ffi import SwarmHandler, explain
+from broker.runtime.clock import Clock
 from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
 from broker.events import Event
 from broker.protocol.chunks import chunks
@@ -36,7 +36,7 @@ from broker.spoke.link.incoming import Hubs, Incoming, Take
 from broker.spoke.link.network import Bound, Network
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.spoke.part import Control, Welcome
-from broker.ticket_file import TicketFile
+from broker.discovery.ticket_file import TicketFile
 from broker.transport import CALLS, TOPICS, Stats, Transport
 
 __all__ = ["GOODBYE", "Link", "Parts"]
@@ -317,7 +317,7 @@ class Link:
     def stats(self) -> Stats | None:
         return self.transport.stats(self._conn) if self.transport is not None and self._conn is not None else None
 
-    # What the border tells (broker.border.Handler).
+    # What the border tells (broker.runtime.ffi.Handler).
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if incoming:

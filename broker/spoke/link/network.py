@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
-from broker.border import Handler, SwarmHandler, attach
-from broker.clock import SystemClock
+from broker.runtime.ffi import Handler, SwarmHandler, attach
+from broker.runtime.clock import SystemClock
 from broker.protocol.ticket import Ticket
-from broker.relays import read_authorities, way
+from broker.discovery.relays import read_authorities, way
 from broker.spoke.options import SpokeOptions, transport_frame_limit
 from broker.transport import Transport
 from broker.transport.base import Bounds

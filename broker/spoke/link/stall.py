@@ -9,7 +9,7 @@ import asyncio
 import logging
 from typing import Any
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.protocol.stall import TURN, Stall
 from broker.spoke.calls.calls import Calls
 from broker.spoke.link.link import Link

@@ -11,7 +11,7 @@ from typing import Final
 
 import orjson
 
-from broker.clock import Alarm
+from broker.runtime.clock import Alarm
 from broker.events import Event
 from broker.protocol.reports.message import MAX_ROWS, REPORTS, Report
 from broker.protocol.reports.positions import SequenceKey

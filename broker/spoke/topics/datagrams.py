@@ -10,7 +10,7 @@ from typing import Any, Final
 from broker.errors import FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode, encode
-from broker.protocol.topics.names import check_topic
+from broker.protocol.topics.patterns import check_topic
 from broker.spoke.link.link import Link
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscriptions import Subscriptions

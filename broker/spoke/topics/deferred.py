@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from broker.errors import BrokerError, CallTimeout, EventTooLarge
-from broker.owner_loop import NotStarted, OwnerLoop
-from broker.protocol.topics.names import check_topic
+from broker.runtime.owner_loop import NotStarted, OwnerLoop
+from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
-from broker.spoke.link.draining import LEAVE_TIMEOUT
+from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.link.link import Link
 from broker.spoke.part import Part
 from broker.spoke.topics.publisher import Published, Publisher

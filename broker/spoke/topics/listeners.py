@@ -11,7 +11,7 @@ from functools import partial
 
 from broker.errors import BrokerError
 from broker.events import Event
-from broker.spoke.names.subscription import NamedSubscription, check_handler
+from broker.spoke.groups.subscription import NamedSubscription, check_handler
 from broker.spoke.part import Part, Welcome
 from broker.spoke.topics.subscription import Subscription
 

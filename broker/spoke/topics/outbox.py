@@ -10,7 +10,7 @@ import asyncio
 from collections import OrderedDict, deque
 from typing import Final
 
-from broker.clock import Timer
+from broker.runtime.clock import Timer
 from broker.protocol.gossip.holding import Holding
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget

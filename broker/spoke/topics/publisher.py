@@ -25,9 +25,9 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, TopicError
-from broker.owner_loop import Caller
+from broker.runtime.owner_loop import Caller
 from broker.protocol.messages import Ack
-from broker.protocol.topics.names import check_topic
+from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from broker.protocol.wire import LASTING
 from broker.spoke.link.link import Link

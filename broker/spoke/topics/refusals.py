@@ -18,7 +18,7 @@ from typing import Any, Final
 from weakref import WeakSet, ref
 
 from broker.errors import AccessDenied, BrokerError, EventTooLarge
-from broker.owner_loop import Caller, ForeignCaller
+from broker.runtime.owner_loop import Caller, ForeignCaller
 from broker.protocol.topics.publication import UNACKED_EVENTS
 
 __all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]

@@ -33,12 +33,12 @@ from itertools import groupby
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
-from broker.clock import Clock, Timer
+from broker.runtime.clock import Clock, Timer
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.reports.positions import SequenceKey
-from broker.protocol.topics.names import matches
+from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.positions import MARKS, Beginning, Positions, for_hub
 from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
 from broker.spoke.topics.observer import Observer

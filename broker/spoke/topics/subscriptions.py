@@ -14,14 +14,14 @@ from contextlib import suppress
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.clock import Alarm, Clock, SystemClock
+from broker.runtime.clock import Alarm, Clock, SystemClock
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
 from broker.protocol.messages import Begin, Head, Lost, Pending, Sync
 from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.index import NameIndex
-from broker.protocol.topics.names import References, matches
+from broker.protocol.topics.patterns import References, matches
 from broker.protocol.topics.positions import Beginning
 from broker.protocol.topics.sequence import REPAIRS, Repair
 from broker.protocol.wire import BEGIN, LASTING, PENDING, SYNC, CloseCode

@@ -10,7 +10,7 @@ from typing import Final
 
 from picows import WSFrame, WSTransport
 
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import EventTooLarge, FrameError
 from broker.protocol.codec import Message, decode
 from broker.protocol.wire import CloseCode

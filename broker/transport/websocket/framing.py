@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from picows import WSFrame, WSListener, WSMsgType, WSTransport
 
-from broker.clock import Alarm, Clock
+from broker.runtime.clock import Alarm, Clock
 
 __all__ = ["QUIET", "Socket", "joined", "masked"]
 

@@ -17,7 +17,7 @@ from picows import WSAutoPingStrategy, WSTransport, WSUpgradeResponse, WSUpgrade
 from picows.picows import WSProtocol  # type: ignore[attr-defined]
 
 from broker import _gossip_ext as ext
-from broker.clock import Clock
+from broker.runtime.clock import Clock
 from broker.errors import FrameError
 from broker.protocol.access.login import proven
 from broker.protocol.codec import Message, encode

@@ -1,0 +1,206 @@
+"""What single values of a hub's config may be, and the types that say so. A mistake is a ValueError that says what is
+right. Not here: the keys (config.py)."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import Annotated, Final, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from broker import _gossip_ext as ext
+from broker.errors import TopicError, UsageError
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
+from broker.protocol.topics.patterns import check_pattern
+from broker.protocol.url import HubUrl
+from broker.protocol.wire import REALM_SCOPE
+
+__all__ = [
+    "KIB",
+    "MIB",
+    "Amount",
+    "CarrierChoice",
+    "Count",
+    "DialledAddress",
+    "HttpAddress",
+    "Network",
+    "NodeId",
+    "NodeIds",
+    "OperationPatterns",
+    "Origin",
+    "PkarrUrl",
+    "RelayUrl",
+    "ScopeName",
+    "Seconds",
+    "StoreEngine",
+    "Switch",
+    "TopicPattern",
+    "TopicPatterns",
+    "UdpAddress",
+    "join_address",
+    "relay_url",
+    "scope_name",
+    "split_address",
+]
+
+KIB: Final = 1024
+MIB: Final = 1024 * KIB
+NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
+OFF: Final = ("", "off")
+
+
+def split_address(text: str) -> tuple[str, int]:
+    """``host:port`` or ``[v6]:port``. ValueError says what is wrong."""
+    host, colon, port = text.rpartition(":")
+    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
+        raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:0 (port 0 is a free one)")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    elif ":" in host:
+        raise ValueError(f"an IPv6 address stands in brackets, such as [{host}]:{port}")
+    return host, int(port)
+
+
+def join_address(host: str, port: int) -> str:
+    """What :func:`split_address` takes apart."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _udp_address(text: str) -> str:
+    host, port = split_address(text)
+    try:
+        address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
+    except ValueError:
+        raise ValueError(f"{host!r} is not an IP address; 0.0.0.0 or [::] takes every interface") from None
+    return join_address(str(address), port)
+
+
+def _dialled_address(text: str) -> str:
+    """Where others dial. A name is looked up when the hub starts."""
+    host, port = split_address(text)
+    if port == 0:
+        raise ValueError(f"{text!r} has no port that others could dial: give the one that leads to this hub")
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        if not re.fullmatch(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host):
+            raise ValueError(f"{host!r} is neither an IP address nor a host's name") from None
+        return text
+    if address.is_unspecified or address.is_multicast:
+        raise ValueError(f"nobody can dial {host}: give the address that leads to this hub")
+    return join_address(str(address), port)
+
+
+def _http_address(text: str) -> str:
+    if text in OFF:
+        return ""
+    split_address(text)
+    return text
+
+
+def relay_url(text: str) -> str:
+    """As everybody writes it: one relay has one URL. ValueError says what is wrong."""
+    match = re.fullmatch(r"(https?)://([^/\s?#@]+?)/?", text, re.IGNORECASE)
+    if match is None:
+        raise ValueError(f"{text!r} is not a relay's URL, such as https://relay.example.org")
+    scheme, host = match[1].lower(), match[2].lower()
+    host = host.removesuffix(":443" if scheme == "https" else ":80")
+    if (address := re.fullmatch(r"\[([0-9a-f:.]+)\](:\d+)?", host)) is not None:
+        host = f"[{ipaddress.IPv6Address(address[1])}]{address[2] or ''}"
+    return f"{scheme}://{host if host.isascii() else host.encode('idna').decode()}"
+
+
+def _node_id(text: str) -> str:
+    if not NODE_ID.fullmatch(text):
+        raise ValueError(f"{text!r} is not a NodeId, which is 64 hex digits; `broker key show FILE` prints one")
+    text = text.lower()
+    if not ext.is_node_id(text):
+        raise ValueError(f"{text} is not a NodeId: it has 64 hex digits, and no key has these; copy it again")
+    return text
+
+
+def _node_ids(listed: tuple[str, ...]) -> tuple[str, ...]:
+    if (count := len(set(listed))) > MAX_ENTRIES:
+        raise ValueError(f"{count} NodeIds, at most {MAX_ENTRIES} go in a list")
+    return listed
+
+
+def _topic_pattern(text: str) -> str:
+    try:
+        check_pattern(text)
+    except TopicError as error:
+        raise ValueError(str(error)) from None
+    return text
+
+
+def _operation_pattern(text: str) -> str:
+    check_operation_pattern(text)
+    return text
+
+
+def scope_name(text: str) -> str:
+    """ValueError unless scopes may be called so."""
+    if not re.fullmatch(r"[A-Za-z0-9_.:-]{1,64}", text):
+        raise ValueError(f"{text[:80]!r} is not a scope's name: 1 to 64 letters, digits and _ . : -")
+    if text == ADMIN:
+        raise ValueError(f"{ADMIN!r} is what administrators are stamped with; admission.admins makes them")
+    return text
+
+
+def _own_scope(text: str) -> str:
+    """A scope that a config may say the meaning of."""
+    if scope_name(text) == REALM_SCOPE:
+        raise ValueError(f"{REALM_SCOPE!r} is the scope of the realm's hubs, who may do everything; take another name")
+    return text
+
+
+def _pkarr_url(text: str) -> str:
+    if not re.fullmatch(r"https?://[^\s/]+(/\S*)?", text):
+        raise ValueError(f"{text!r} is not the URL of a pkarr service, as in https://dns.example.org/pkarr")
+    return text
+
+
+def _origin(text: str) -> str:
+    try:
+        url = HubUrl.read(text)
+        if url.path != "/" or url.invite:
+            raise ValueError("it has no path")
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not an origin, such as https://hub.example.org: {error}") from None
+    return url.origin
+
+
+Origin = Annotated[str, AfterValidator(_origin)]
+Network = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_network(text)))]
+
+
+def _store_engine(text: str) -> str:
+    if text not in ("sqlite", "memory"):
+        from broker.redis.server import shown
+
+        try:
+            shown(text)
+        except UsageError as error:
+            raise ValueError(f"neither sqlite nor memory, and {error}") from None
+    return text
+
+
+Switch = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
+"""Of a table: ``true`` is its defaults, ``false`` none."""
+StoreEngine = Annotated[str, AfterValidator(_store_engine)]
+Amount = Annotated[int, Field(ge=0, le=2**53)]
+NodeId = Annotated[str, AfterValidator(_node_id)]
+NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]
+ScopeName = Annotated[str, AfterValidator(_own_scope)]
+TopicPattern = Annotated[str, AfterValidator(_topic_pattern)]
+TopicPatterns = tuple[TopicPattern, ...]
+CarrierChoice = Literal["auto", "stream", "gossip"]
+OperationPatterns = tuple[Annotated[str, AfterValidator(_operation_pattern)], ...]
+PkarrUrl = Annotated[str, AfterValidator(_pkarr_url)]
+RelayUrl = Annotated[str, AfterValidator(relay_url)]
+Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
+Count = Annotated[int, Field(ge=1, le=100_000_000)]
+UdpAddress = Annotated[str, AfterValidator(_udp_address)]
+DialledAddress = Annotated[str, AfterValidator(_dialled_address)]
+HttpAddress = Annotated[str, AfterValidator(_http_address)]

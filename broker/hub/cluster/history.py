@@ -1,0 +1,115 @@
+"""``hub.history``: tells another hub when it knows how far all sequences are, and which history is unknown.
+
+A hub learns of earlier events from the ``topic.head`` that answers its joining a swarm. Three steps put the report
+behind all of these: ``invited`` follows the invitations, ``joined`` the replies to them, and ``told`` the heads. Not
+here: what subscribers are told (inherited.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal
+
+from broker.errors import FrameError, TopicError
+from broker.hub.gossip.swarms import Swarms
+from broker.hub.cluster.inherited import UnknownHistory
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.messages import Flag, Shape
+from broker.protocol.topics.patterns import check_pattern, check_topic
+from broker.protocol.wire import CloseCode
+
+__all__ = ["HISTORY", "HistoryExchange"]
+
+log = logging.getLogger("broker.hub")
+
+HISTORY: Final = "hub.history"
+"""The message type, and the capability of a hub that knows it."""
+
+
+@dataclass(frozen=True)
+class _History(Shape):
+    """``own``: what the sender has forgotten or lost; ``inherited``: what it has taken over from other hubs.
+    ``joining``: it still waits for a report itself. ``loss``: when its store was last found lost."""
+
+    TYPE = HISTORY
+    step: Literal["invited", "joined", "told"]
+    own: UnknownHistory = field(default_factory=UnknownHistory)
+    inherited: UnknownHistory = field(default_factory=UnknownHistory)
+    joining: Flag = False
+    loss: float = 0.0
+
+
+class HistoryExchange:
+    """Sends and receives the reports of one hub."""
+
+    def __init__(self, sessions: Sessions, swarms: Swarms) -> None:
+        self._sessions, self._swarms, self._realm, self._topics = sessions, swarms, swarms.realm, swarms.topics
+        self._inherited = self._topics.marks.inherited
+        self._inherited.joining = self._realm.shared and not self._topics.marks.unknown_history().all
+        self._inherited.copied_rules = self._topics.kept.rules if self._realm.one_store else None
+        self._losses: dict[str, float] = {}
+        """The ``loss`` of each hub that has reported since this hub's start."""
+
+    def on_hub_connected(self, hub: Session) -> None:
+        """Begin the exchange with a hub that has been invited to all swarms."""
+        if not self._swarms.members.gossips(hub.peer):
+            return
+        if HISTORY in hub.registration.capabilities:
+            frame = _History("invited").frame()
+            self._swarms.members.after_invitations(lambda: self._sessions.queue(hub.peer, frame))
+        elif self._inherited.joining:  # an earlier release does not say what it can vouch for
+            self._take(hub, _History("told", UnknownHistory(all=True)))
+
+    def on_message(self, session: Session, detail: Any) -> None:
+        if not session.hub:
+            self._sessions.complain(session.peer, "ACCESS_DENIED", f"only hubs may send {HISTORY}", None)
+            return
+        message = _History.read(detail)
+        if message.step == "invited":
+            self._sessions.queue(session.peer, _History("joined").frame())
+        elif message.step == "joined":
+            self._topics.readers.tell_in_turn(session.peer, [self._report(session)])
+        else:
+            _check(message.own)
+            _check(message.inherited)
+            self._take(session, message)
+
+    def _report(self, hub: Session) -> bytes:
+        topics, inherited = self._topics, self._inherited
+        report = _History(
+            "told", topics.marks.unknown_history(), inherited.unknown, inherited.joining, topics.kept.loss
+        )
+        max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536)
+        if len(frame := report.frame()) <= max_bytes:
+            return frame
+        return replace(report, own=UnknownHistory(all=True), inherited=UnknownHistory()).frame()
+
+    def _take(self, hub: Session, report: _History) -> None:
+        """Take over a hub's unknown history, unless this hub was running when those events were published. A lost
+        store counts even then: it may have held events that had not been passed on."""
+        inherited = self._inherited
+        if self._losses.get(hub.node_id) == report.loss and not inherited.joining:
+            return
+        self._losses[hub.node_id] = report.loss
+        unknown = report.own | report.inherited if inherited.joining else report.own
+        if not report.joining or self._losses.keys() >= self._realm.others.keys():
+            inherited.joining = False
+        if self._topics.marks.inherit(unknown) and inherited.gap([">"]) == "inherited":
+            log.warning(
+                "hub %s cannot tell whether earlier events of %s topics are missing, so subscribers that ask for them "
+                "get the verdict unknown here too",
+                *(hub.node_id[:10], "its" if unknown.all else "some"),
+            )
+
+
+def _check(unknown: UnknownHistory) -> None:
+    try:
+        for topic in unknown.topics:
+            check_topic(topic)
+        for rules in unknown.rules:
+            for pattern in rules:
+                check_pattern(pattern)
+    except TopicError as error:
+        raise FrameError(f"{HISTORY}: {error}", close_code=CloseCode.BAD_MESSAGE) from None

@@ -1,0 +1,270 @@
+"""Who is online, of the spokes that want that known, and their wills.
+
+One rule: a NodeId is offline when the last of its connections that said ``hub.presence`` has said goodbye, or has been
+gone for ``after`` seconds; then, and without a goodbye only, its will is published. After its own start or pause the
+hub waits at least until every live spoke has had time to reconnect. Other hubs of the realm are asked first: who has
+moved to one of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and
+``since="last"`` leaves out the presence of its past runs.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from broker.runtime.clock import Clock
+from broker.errors import TopicError
+from broker.hub.access.admission import Admission
+from broker.hub.groups.author import Author
+from broker.hub.groups.restarts import Restarts, identity_of
+from broker.hub.part import Agenda, Part, earliest
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.hub.topics.topics import Topics
+from broker.protocol.codec import decode, encode
+from broker.protocol.groups.messages import MAX_WILL, Presence
+from broker.protocol.pauses import PauseDetector
+from broker.protocol.reconnect import RECONNECT_TIME
+from broker.protocol.topics.patterns import check_topic
+from broker.protocol.wire import PRESENCE
+from broker.transport import Transport
+
+__all__ = ["Presences"]
+
+log = logging.getLogger("broker.hub")
+
+KIND: Final = "presence"
+LAST_RUN: Final = "last_run"
+"""The kind of the records that name, by identity, the NodeId of a program that is offline."""
+MAX_PRESENT: Final = 20_000
+"""NodeIds that are online or waited for: as many as there can be connections."""
+ASKING: Final = 1.0
+"""Seconds for other hubs to say that a spoke is with them."""
+CHECK_INTERVAL: Final = 0.1
+"""Seconds between checks for a sign of life of a spoke that may have been restarted."""
+TIMED_OUT: Final = "idle timeout"
+"""The reason that all transports give for a connection that ended in silence."""
+
+
+@dataclass(slots=True)
+class _Present:
+    name: str
+    after: float
+    will: str | None
+    identity: str | None
+    connections: set[int] = field(default_factory=set)
+    asked: bool = False
+
+
+class Presences(Part):
+    """See the module."""
+
+    def __init__(
+        self,
+        topics: Topics,
+        author: Author,
+        transport: Transport,
+        sessions: Sessions,
+        admission: Admission,
+        agenda: Agenda,
+        clock: Clock,
+    ) -> None:
+        self._kept, self._author, self._sessions, self._admission = topics.kept, author, sessions, admission
+        self._topics, self._transport, self._clock = topics, transport, clock
+        self._present: dict[str, _Present] = {}
+        self._away: dict[str, float] = {}
+        self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
+        self._restarts = Restarts()
+        self._watched: dict[str, list[tuple[int, float]]] = {}
+        """Connected spokes that have a successor, with the readings of their connections when it arrived."""
+        self._last_runs: dict[str, str] = self._kept.records(LAST_RUN)
+        for node_id, (name, after, will) in self._kept.records(KIND).items():
+            identity = _identity(node_id, name, will)
+            self._present[node_id] = _Present(name, after, will, identity)
+            self._away[node_id] = clock.monotonic() + max(after, RECONNECT_TIME)
+            if identity is not None:
+                self._restarts.add(identity, node_id, first_seen=False)
+        self.controls = {"hub.presence": self._said}
+        if self._away:
+            agenda.touch(self)
+
+    def _said(self, session: Session, detail: Any) -> None:
+        if session.hub:
+            self._from_hub(session, detail)
+        elif (said := Presence.read(detail)).online:
+            self._online(session, said)
+        elif self._last_of(session):
+            self._on_alive(session.node_id)
+            self._offline(session.node_id, will=False)
+
+    def _online(self, session: Session, said: Presence) -> None:
+        node_id, before = session.node_id, self._present.get(session.node_id)
+        if before is None and (len(self._present) >= MAX_PRESENT or self._kept.full):
+            self._sessions.complain(session.peer, "LIMIT", "no room for this spoke's presence and will", None)
+            return
+        will = said.will if said.will is not None and self._allowed(session, said.will) else None
+        connections = {session.peer, *(before.connections if before else ())}
+        identity = _identity(node_id, session.name, will)
+        if before is not None:
+            self._on_alive(node_id)
+            if before.identity not in (None, identity):
+                self._restarts.remove(before.identity, node_id, disconnected=self._away)
+        self._present[node_id] = _Present(session.name, said.after, will, identity, connections)
+        self._away.pop(node_id, None)
+        self._kept.put(KIND, node_id, [session.name, said.after, will])
+        if identity is not None:
+            first_seen = before is None and PRESENCE + node_id not in self._topics.channels
+            self._replace_past_run(identity, node_id, first_seen=first_seen)
+        if before is None:
+            session.events += 1  # it counts against its rate, as what it publishes itself does
+            self._tell(node_id, session.name, online=True)
+
+    def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
+        """Retire the previous NodeId of a program. One that is still connected has to time out first."""
+        if (offline := self._last_runs.pop(identity, None)) is not None:
+            self._kept.put(LAST_RUN, identity, None)
+            if first_seen:
+                self._hide(offline)
+        previous = self._restarts.add(identity, node_id, first_seen=first_seen)
+        if previous in self._away:
+            self._offline(previous, will=False)
+        elif previous is not None:
+            self._watched[previous] = self._readings(previous)
+            for peer in self._present[previous].connections:
+                self._sessions.send(peer, "hub.pong", {"n": None})  # spokes ignore it, and QUIC acknowledges it
+
+    def _readings(self, node_id: str) -> list[tuple[int, float]]:
+        """Return values that change whenever a spoke is heard. Of a WebSocket's pong only the round trip shows."""
+        stats = map(self._transport.stats, sorted(self._present[node_id].connections))
+        return [(one.bytes_received, one.rtt) for one in stats if one is not None]
+
+    def _on_alive(self, node_id: str) -> None:
+        self._watched.pop(node_id, None)
+        if (identity := self._present[node_id].identity) is not None:
+            self._restarts.on_alive(identity, node_id)
+
+    def _has_successor(self, node_id: str) -> bool:
+        identity = self._present[node_id].identity
+        return identity is not None and self._restarts.has_successor(identity, node_id)
+
+    def _allowed(self, session: Session, will: str) -> bool:
+        topic, detail, _ = decode(will.encode())
+        try:
+            check_topic(topic)
+            if len(encode(topic, detail)) > MAX_WILL:
+                raise TopicError(f"it has more than {MAX_WILL} bytes", code="LIMIT")
+            if not session.grant.may("publish", topic):
+                raise TopicError(session.grant.denial("publish", topic), code="ACCESS_DENIED")
+        except TopicError as error:
+            self._sessions.complain(session.peer, error.code, f"the will is not taken: {error}", None)
+            return False
+        return True
+
+    def _from_hub(self, session: Session, detail: Any) -> None:
+        match detail:
+            case {"missed": str(node_id)} if node_id in self._present and node_id not in self._away:
+                self._sessions.send(session.peer, "hub.presence", {"here": node_id})
+            case {"here": str(node_id)} if node_id in self._away:
+                self._offline(node_id, will=False)
+
+    def gone(self, session: Session, code: int | None, reason: str) -> None:
+        if not self._last_of(session):
+            return
+        node_id = session.node_id
+        self._watched.pop(node_id, None)
+        if code is not None or reason != TIMED_OUT:
+            self._on_alive(node_id)  # a connection that did not time out was alive at its end
+        if self._has_successor(node_id):
+            self._offline(node_id, will=False)
+        else:
+            self._away[node_id] = self._clock.monotonic() + self._present[node_id].after
+
+    def _last_of(self, session: Session) -> bool:
+        """It counts no more. Whether it was the last that did."""
+        one = self._present.get(session.node_id)
+        if one is None or session.peer not in one.connections:
+            return False
+        one.connections.remove(session.peer)
+        return not one.connections
+
+    def tick(self, now: float) -> None:
+        for node_id, before in list(self._watched.items()):
+            if self._readings(node_id) not in (before, []):  # none: its end is about to be reported
+                self._on_alive(node_id)
+        self._check_pause(now)
+        overdue = [node_id for node_id, due in self._away.items() if max(due, self._no_expiry_until) <= now]
+        hubs = self._sessions.hubs() if overdue else []
+        for node_id in overdue:
+            if not hubs or self._present[node_id].asked:
+                self._offline(node_id, will=True)
+                continue
+            self._present[node_id].asked, self._away[node_id] = True, now + ASKING
+            for hub in hubs:
+                self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
+
+    def settle(self, now: float) -> float | None:
+        self._check_pause(now)
+        return earliest(
+            max(min(self._away.values()), self._no_expiry_until) if self._away else None,
+            now + CHECK_INTERVAL if self._watched else None,
+            self._pauses.next_check(needed=bool(self._present)),
+        )
+
+    def _check_pause(self, now: float) -> None:
+        if pause := self._pauses.check(now, self._clock.time()):
+            log.warning("the hub was paused for %.0f s: it publishes no will for %.0f s", pause, RECONNECT_TIME)
+            self._no_expiry_until = now + RECONNECT_TIME
+
+    def _offline(self, node_id: str, *, will: bool) -> None:
+        one = self._present.pop(node_id)
+        self._away.pop(node_id, None)
+        self._kept.put(KIND, node_id, None)
+        if will and one.will is not None and node_id not in self._admission.policy.deny:
+            topic, detail, _ = decode(one.will.encode())
+            if self._admission.grant(node_id).may("publish", topic):
+                self._publish(topic, detail, will=node_id)
+        self._tell(node_id, one.name, online=False)
+        if one.identity is None:
+            return
+        if self._restarts.has_successor(one.identity, node_id):
+            self._hide(node_id)
+        elif not self._restarts.is_fleet(one.identity):
+            self._remember_last_run(one.identity, node_id)
+        self._restarts.remove(one.identity, node_id, disconnected=self._away)
+
+    def _remember_last_run(self, identity: str, node_id: str) -> None:
+        if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
+            oldest = next(iter(self._last_runs))
+            del self._last_runs[oldest]
+            self._kept.put(LAST_RUN, oldest, None)
+        self._last_runs[identity] = node_id
+        self._kept.put(LAST_RUN, identity, node_id)
+
+    def _hide(self, node_id: str) -> None:
+        """Leave a past run out of ``since="last"``. Live subscribers and replays still get its events."""
+        self._kept.when_stored(partial(self._clear_if_offline, PRESENCE + node_id))
+
+    def _clear_if_offline(self, topic: str) -> None:
+        if self._is_offline(topic) and (stored := self._kept.topics.get(topic)) is not None:
+            stored.expires = self._kept.now()
+            self._kept.changed(stored)
+
+    def _tell(self, node_id: str, name: str, *, online: bool) -> None:
+        """Presence takes no scope, so it ends no topic of users: only that of somebody who is offline."""
+        if self._author.has_room(PRESENCE + node_id, self._is_offline):
+            self._publish(PRESENCE + node_id, {"id": node_id, "name": name, "online": online})
+
+    def _is_offline(self, topic: str) -> bool:
+        return topic.startswith(PRESENCE) and topic.removeprefix(PRESENCE) not in self._present
+
+    def _publish(self, topic: str, detail: Any, **meta: Any) -> None:
+        at = round(self._clock.time() * 1000)
+        self._author.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
+
+
+def _identity(node_id: str, name: str, will: str | None) -> str | None:
+    """A spoke without a name is shown, and stored, under the beginning of its NodeId."""
+    return identity_of(None if name == node_id[:10] else name, will)

@@ -1,0 +1,53 @@
+"""Whether a change of the retention rules hides events from a consumer group, which sees only durable topics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from broker.protocol.topics.keeping import keeps_all, keeps_some, rule_of
+from broker.protocol.topics.patterns import matches
+from broker.protocol.wire import HUB_TOPICS
+
+__all__ = ["hides_events", "rules_for"]
+
+OTHER_TOKEN: Final = " "
+"""Stands for any token that no pattern names."""
+
+Rules = Mapping[str, bool]
+
+
+def rules_for(rules: Rules, patterns: Sequence[str]) -> dict[str, bool]:
+    """Return the rules that a group has to remember: none if all its topics are durable."""
+    return {} if all(keeps_all(rules, pattern) for pattern in patterns) else dict(rules)
+
+
+def hides_events(old: Rules, new: Rules, pattern: str) -> bool:
+    """Return whether a topic of a pattern stops being durable, or none is durable before or after the change."""
+    if pattern.startswith(HUB_TOPICS):
+        return False
+    if not (keeps_some(old, pattern) and keeps_some(new, pattern)):
+        return True
+    if old == new:
+        return False
+    depth = max(one.count(".") for one in (pattern, *old, *new)) + 2
+    return any(
+        _is_durable(old, topic) and not _is_durable(new, topic)
+        for durable in (">", *(rule for rule in old if old[rule]))
+        for volatile in (rule for rule in new if not new[rule])
+        for topic in _common_topics((pattern, durable, volatile), depth)
+    )
+
+
+def _is_durable(rules: Rules, topic: str) -> bool:
+    rule = rule_of(rules, topic)
+    return rule is None or rules[rule]
+
+
+def _common_topics(patterns: Sequence[str], depth: int) -> Iterator[str]:
+    """Yield, for each length up to ``depth``, the topic that matches all these patterns and the fewest others."""
+    named = {at: token for one in patterns for at, token in enumerate(one.split(".")) if token not in ("*", ">")}
+    for length in range(1, depth + 1):
+        topic = ".".join(named.get(at, OTHER_TOKEN) for at in range(length))
+        if all(matches(one, topic) for one in patterns):
+            yield topic

@@ -1,0 +1,95 @@
+"""A spoke that wants it known whether it is online, and its will. Not here: when the hub takes it for gone."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final
+
+from broker.errors import EventTooLarge
+from broker.protocol.codec import encode
+from broker.protocol.groups.messages import MAX_AFTER, MAX_WILL, Presence
+from broker.protocol.topics.patterns import check_topic
+from broker.protocol.wire import LASTING
+from broker.spoke.calls.calls import Calls
+from broker.spoke.link.link import Link
+from broker.spoke.groups.exits import error_in_progress
+from broker.spoke.part import Part, Welcome
+
+__all__ = ["Attendance", "Will", "is_crash"]
+
+log = logging.getLogger("broker.spoke")
+
+GOODBYE: Final = 1.0
+"""Seconds for the hub to hear it."""
+ORDERLY_STATUSES: Final = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
+"""Exit statuses of a program that has finished or was asked to stop."""
+
+
+def is_crash(error: BaseException) -> bool:
+    """Return whether a program that ends with ``error`` has failed, as opposed to finished or been stopped.
+
+    A cancellation at the end of ``asyncio.run`` is judged by the exception that caused it."""
+    if isinstance(error, asyncio.CancelledError):
+        error = error_in_progress() or error
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_crash, error.exceptions))
+    if isinstance(error, SystemExit):
+        return error.code not in ORDERLY_STATUSES
+    return isinstance(error, Exception) and getattr(error, "exit_code", 1) != 0  # Click and Typer exit by an Exception
+
+
+@dataclass(frozen=True, slots=True)
+class Will:
+    """An event that the hub publishes when a spoke has been gone for ``after`` seconds without having been closed.
+
+    A `connect` block that ends with an exception or a failing exit status counts as not closed."""
+
+    topic: str
+    detail: Any = None
+    _: KW_ONLY
+    after: float = Presence().after
+
+    def __post_init__(self) -> None:
+        check_topic(self.topic)
+        if not 0 <= self.after <= MAX_AFTER:
+            raise ValueError(f"after {self.after!r}: seconds from 0 to {MAX_AFTER:.0f}")
+        self.presence()
+
+    def presence(self) -> Presence:
+        """What the hub is told."""
+        if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL:
+            raise EventTooLarge(f"a will of {size} bytes, the limit is {MAX_WILL}", size=size, limit=MAX_WILL)
+        return Presence(after=float(self.after), will=frame.decode())
+
+
+class Attendance(Part):
+    """Sends ``presence``, if there is one, to each hub, and a goodbye at the end unless the program has crashed."""
+
+    def __init__(self, link: Link, calls: Calls, presence: Presence | None) -> None:
+        self._link, self._calls, self._presence = link, calls, presence
+        self._said = self._left = False
+        self.crashed = False
+        """Set before the spoke is closed, it makes the hub publish the will."""
+
+    def hub_up(self, hub: Welcome) -> None:
+        self._said = self._presence is not None and LASTING in hub.said.capabilities
+        if self._said:
+            self._link.control("hub.presence", self._presence)
+            if self._left:  # the hub was away for the goodbye, and accepts one only from a connection that is online
+                self._link.control("hub.presence", Presence(online=False))
+        elif self._presence is not None:
+            log.warning("this hub is of a version that knows neither presence nor wills")
+
+    async def leave(self) -> None:
+        if self.crashed:
+            return
+        self._left = True
+        if self._said and self._link.up:
+            self._link.control("hub.presence", Presence(online=False))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GOODBYE):
+                    await self._calls.settled()

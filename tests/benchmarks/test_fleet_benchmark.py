@@ -1,0 +1,69 @@
+"""How the fleet benchmark verifies and reports its runs, and that all benchmark workers get equal settings."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks import fleet, fleet_report
+from broker.lab.fleet import Delivery, Report
+from broker.runtime.loop import GC_OBJECTS
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def report(numbers, duplicates=0, out_of_order=0):
+    return Report([Delivery("topic", 3, number, 0.0, 1.0) for number in numbers], duplicates, out_of_order)
+
+
+def result(system, *seconds, hub_bytes=100_000_000):
+    clean = {"hub_bytes": hub_bytes, "doubled": 0, "faults": 0, "overruns": 0, "on_gossip": 0, "cpu_busy": 0.1}
+    turns = [{**clean, "seconds": one, "missing": 7 if one is None else 0} for one in seconds]
+    plan = fleet.Plan("fleet", ["burst"], [100], [system], len(turns))
+    return fleet.summarise(plan, fleet.Case("burst", 100, system), "first", turns)
+
+
+def test_every_deviation_from_exactly_once_in_order_is_counted():
+    reports = [report([1, 2]), report([1]), report([1, 2], duplicates=3), report([2, 1, 9], out_of_order=1)]
+    assert fleet.count_errors(reports, [1, 2]) == {"missing": 1, "doubled": 3, "faults": 2}
+
+
+def test_the_table_has_medians_and_ratios_to_nats():
+    figures = [{"figure": "machine"}, result("ours", 4, 30, 10, hub_bytes=5_000_000), result("nats", 40)]
+    assert fleet_report.rows(figures)[0] == (
+        "burst",
+        "100",
+        "ours, first burst",
+        "10.0",
+        "0.25",
+        "5.0",
+        "5.0",
+        "0.05",
+        "ok",
+    )
+    assert fleet_report.all_delivered(figures)
+
+
+def test_an_unfinished_run_counts_as_the_slowest_and_fails_the_benchmark():
+    figures = [result("ours", 4, None, 10), result("stream", 4, None, None), result("nats", 40)]
+    assert [(*row[3:5], row[-1]) for row in fleet_report.rows(figures)[:2]] == [
+        ("10.0", "0.25", "7 missing"),
+        ("unfinished", "", "14 missing"),
+    ]
+    assert not fleet_report.all_delivered(figures)
+
+
+@pytest.mark.parametrize("system", ["driven", "threaded", "nats", "redis", "redis-asyncio", "websocket-peer"])
+def test_every_worker_has_the_same_garbage_collector_threshold(system):
+    program = """
+import gc
+from benchmarks import worker
+async def print_threshold(job):
+    print(gc.get_threshold()[0])
+worker._main = print_threshold
+worker.main()
+"""
+    job = f'{{"system": "{system}"}}\n'
+    output = subprocess.check_output([sys.executable, "-c", program], input=job, text=True, cwd=ROOT)
+    assert int(output) == GC_OBJECTS

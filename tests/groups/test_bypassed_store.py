@@ -1,0 +1,94 @@
+"""A consumer group is not `complete` if a change of the config kept acknowledged events from it."""
+
+import asyncio
+
+import pytest
+
+from broker.errors import CallTimeout, ValidationFailed
+from broker.hub.replication.dealers import Dealers
+from broker.protocol.groups.durability import hides_events
+from tests.cli.processes import broker
+from tests.groups.test_names import handle, publish, stage
+from tests.groups.test_store_loss import verdict
+from tests.rig import PATIENCE, details, until
+
+MEMORY = {"engine": "memory"}
+
+
+async def test_groups_are_unknown_while_the_store_is_not_in_use(tmp_path, caplog):
+    async with stage(data=tmp_path) as (_, admin):
+        assert await verdict(admin) == "complete"
+        await publish(admin, ["waiting"])
+    for _ in range(2):
+        caplog.clear()
+        async with stage(data=tmp_path, store=MEMORY) as (_, admin), admin.subscribe("jobs", name="w") as events:
+            assert await events.settle(PATIENCE) == "unknown"
+            assert "not in use" in events.why
+            assert any(one.levelname == "ERROR" and "not in use" in one.message for one in caplog.records)
+            assert "give it --data" not in caplog.text
+    async with stage(data=tmp_path) as (_, admin):  # those runs received no event
+        assert details(await handle(admin, 1)) == ["waiting"]
+        assert await verdict(admin) == "complete"
+
+
+async def test_a_hub_that_never_had_a_store_is_complete_in_memory(tmp_path):
+    for _ in range(2):
+        async with stage(data=tmp_path, store=MEMORY) as (_, admin):
+            assert await verdict(admin) == "complete"
+
+
+@pytest.mark.parametrize(("rule", "accept"), [("jobs.>", {}), ("jobs.new", {"name": "w"})])
+async def test_a_group_is_unknown_after_its_topics_were_not_durable(tmp_path, caplog, rule, accept):
+    async with stage(data=tmp_path) as (_, admin):
+        assert [await verdict(admin, "w", "jobs.*"), await verdict(admin, "other", "mail")] == ["complete"] * 2
+    async with stage(data=tmp_path, topics={"keep": {rule: False}}) as (_, admin):
+        assert "consumer group w reports `unknown`" in caplog.text
+        await admin.publish("jobs.new", "missed")
+        await admin.flush()
+    async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs.*", name="w") as events:
+        assert [await events.settle(PATIENCE), await verdict(admin, "other", "mail")] == ["unknown", "complete"]
+        assert "topics.keep" in events.why
+        assert (await admin.call("hub.name", {"acceptLoss": True, **accept}))["accepted"]
+        await until(lambda: events.verdict == "complete")
+    async with stage(data=tmp_path) as (_, admin):
+        assert await verdict(admin, "w", "jobs.*") == "complete"
+
+
+async def test_a_rule_that_is_older_than_the_group_leaves_it_complete(tmp_path):
+    for keep in ({"jobs.video": False}, {"jobs.video": False, "mail": False}, {}):
+        async with stage(data=tmp_path, topics={"keep": keep}) as (_, admin):
+            assert await verdict(admin, "w", "jobs.*") == "complete"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "pattern", "hides"),
+    [
+        ({}, {"*.b": False}, "a.>", True),
+        ({}, {"*.b": False}, "a.c", False),
+        ({"a.b.>": False}, {"a.b.>": False, "a.b.c": False}, "a.>", False),
+        ({"a.b.*": False}, {"a.b.>": False}, "a.>", True),
+        ({"a.b.>": False, "a.b.long": True}, {"a.b.>": False}, "a.>", True),
+        ({"a.>": False}, {}, "a.*", True),
+        ({}, {">": False}, "hub.dead.*", False),
+    ],
+)
+def test_which_changes_of_the_rules_hide_events(old, new, pattern, hides):
+    assert hides_events(old, new, pattern) is hides
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (CallTimeout("no answer"), "tells who is slow"),
+        (ValidationFailed("the input has name, and one of forget: true, retryDead: true"), "too old"),
+    ],
+)
+async def test_broker_name_gives_advice_that_applies(tmp_path, monkeypatch, error, expected):
+    def change(*_):
+        raise error
+
+    monkeypatch.setattr(Dealers, "change", change)
+    async with stage(data=tmp_path) as (hub, _):
+        ended = await asyncio.to_thread(broker, "name", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
+    assert expected in ended.stderr
+    assert "--timeout" not in ended.stderr

@@ -1,0 +1,136 @@
+"""A job that ends its worker fails alone. The hub's dispatcher and its members run here in virtual time."""
+
+import orjson
+import pytest
+
+from broker.protocol.codec import decode, encode
+from broker.protocol.groups.dealing import Rules
+from broker.protocol.groups.member import BATCHING_PAUSE, MAX_ACK_DELAY, Member
+from broker.protocol.groups.messages import Join, Standing, Work
+from broker.protocol.groups.name import Name, restore
+from broker.protocol.groups.progress import Stored
+
+
+class Group:
+    """A consumer group with one worker at a time. Messages arrive immediately."""
+
+    def __init__(self, details, *, attempts=5, concurrency=8):
+        self.rules, self.concurrency = Rules(tries=attempts, delay=0.01, grace=1.0), concurrency
+        self.frames = [encode("jobs", detail) for detail in details]
+        self.name = Name("w", ["jobs"], self.rules, 1, in_order=False)
+        self.name.progress.grow(self.name.track("jobs"), len(self.frames))
+        self.now, self.workers, self.reports = 0.0, 0, 0
+        self.records, self.dead = {}, []
+        self.start_worker()
+
+    def start_worker(self):
+        self.workers += 1
+        self.member = Member(Join(f"m{self.workers}", "w", ["jobs"], at_once=self.concurrency))
+        self.seat = self.name.dealer.join(self.member.join().member, self.concurrency, self.now)
+
+    def crash(self, *, restart_hub=False):
+        self.name.dealer.away(self.seat, self.now)
+        self.now += self.rules.grace
+        self.name.dealer.expire(self.now)
+        self.commit()
+        if restart_hub:
+            ((self.name, _),) = restore(self.records, self.rules, self.now, self.now)
+        self.now += 10  # past the retry delay
+        self.start_worker()
+
+    def commit(self):
+        self.dead += [decode(dead.frame).detail for dead in self.name.dealer.dead]
+        self.name.dealer.dead.clear()
+        self.records |= orjson.loads(orjson.dumps(dict(self.name.changes(self.now, self.now))))
+        self.records = {key: value for key, value in self.records.items() if value is not None}
+
+    def exchange(self):
+        """Deliver what is due in both directions, and return the jobs that the worker runs then."""
+        dealer, progress = self.name.dealer, self.name.progress
+        if (report := self.member.report(self.now)) is not None:
+            self.reports += 1
+            dealer.report(self.seat, report, self.now)
+            self.member.answered(Standing(self.seat.id, report.ref))
+        if (wanted := progress.wanted(hungry=True)) is not None:
+            run = Stored(wanted.place, 0.0, 0.0, self.frames[wanted.place :])
+            progress.took(wanted, [run], len(self.frames), attended=True)
+        for events in dealer.deal(self.now, self.now).values():
+            self.member.work(Work(self.seat.id, self.seat.heard, events), 4096, self.now)
+        self.commit()
+        while self.member.begin(self.now):
+            pass
+        return list(self.member.running.values())
+
+    def finish(self, job, seconds):
+        self.now += seconds
+        self.member.done(job, self.now)
+
+
+@pytest.mark.parametrize("restart_hub", [False, True])
+@pytest.mark.parametrize("attempts", [1, 2, 5])
+@pytest.mark.parametrize(("concurrency", "seconds"), [(8, 0.1), (8, 0.0001), (1, 0.0001)])
+def test_only_the_jobs_that_crash_their_worker_become_dead_letters(concurrency, seconds, attempts, restart_hub):
+    poison, done = [3, 20, 21, 50], set()
+    group = Group(range(60), attempts=attempts, concurrency=concurrency)
+    for _ in range(1_000):
+        jobs = group.exchange()
+        if any(job.event.detail in poison for job in jobs):
+            group.crash(restart_hub=restart_hub)
+        elif jobs:
+            done.add(jobs[0].event.detail)
+            group.finish(jobs[0], seconds)
+        else:
+            group.now += 0.1
+    assert (sorted(group.dead), done) == (poison, set(range(60)) - set(poison))
+
+
+def test_after_one_crash_a_worker_retries_one_suspect_at_a_time_beside_new_jobs():
+    group = Group(range(30))
+    group.exchange()
+    group.crash()
+    assert sorted(job.tries for job in group.exchange()) == [0] * 7 + [1]
+
+
+def run_quick_jobs(group, count):
+    """Return the number of reports that they took."""
+    before = group.reports
+    for _ in range(count):
+        group.finish(group.exchange()[0], MAX_ACK_DELAY / 50)
+    return group.reports - before
+
+
+def start_batch(group):
+    """Run quick jobs until an acknowledgement is held back."""
+    run_quick_jobs(group, 100)
+    while run_quick_jobs(group, 1) or group.member.next_due() <= group.now:
+        pass
+
+
+def test_quick_jobs_share_reports():
+    assert run_quick_jobs(Group(range(2_000), concurrency=1), 1_000) < 100
+
+
+def test_a_batch_does_not_wait_for_a_slow_job():
+    group = Group(range(2_000), concurrency=1)
+    start_batch(group)
+    (slow,) = group.exchange()
+    group.now += MAX_ACK_DELAY
+    group.exchange()
+    assert group.name.progress.waiting == 2_000 - slow.event.detail
+
+
+def test_jobs_that_are_not_quick_are_acknowledged_before_the_next_begins():
+    group = Group(range(100), concurrency=1)
+    for number in range(50):
+        (job,) = group.exchange()
+        assert group.name.progress.waiting == 100 - number
+        group.finish(job, 2 * MAX_ACK_DELAY)
+
+
+def test_batching_pauses_after_a_handler_has_blocked_the_event_loop():
+    group = Group(range(2_000), concurrency=1)
+    start_batch(group)
+    group.finish(group.exchange()[0], 0.5)
+    assert run_quick_jobs(group, 100) == 100
+    group.now += BATCHING_PAUSE
+    assert run_quick_jobs(group, 500) < 100

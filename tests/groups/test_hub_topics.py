@@ -1,0 +1,27 @@
+"""The hub's own topics are found only by who asks for them."""
+
+import pytest
+
+from broker.errors import TopicError
+from broker.protocol.access.policy import contains
+from broker.protocol.topics.index import NameIndex
+from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions, check_pattern, check_topic, matches
+
+
+@pytest.mark.parametrize(
+    "pattern", [">", "*.>", "*.dead.w", "hub.presence.*", "hub.dead.*", "hub.dead.>", "hub.dead.w"]
+)
+def test_every_matcher_agrees(pattern):
+    topic, table, topics, patterns = "hub.dead.w", Subscriptions(), NameIndex(), NameIndex()
+    table.add(1, pattern, SubscribeOptions())
+    topics.add(topic)
+    patterns.add(pattern)
+    found = [table.match(topic), topics.covered_by(pattern), patterns.covering(topic)]
+    assert {*map(bool, found), matches(pattern, topic), contains([pattern], topic)} == {pattern.startswith("hub.dead")}
+
+
+def test_they_stay_reserved():
+    for check, name in [(check_topic, "hub.dead.w"), (check_pattern, "hub.>"), (check_pattern, "hub.register")]:
+        with pytest.raises(TopicError, match="reserved"):
+            check(name)
+    assert contains([">"], "hub.spokes"), "operations are no topics"

@@ -1,0 +1,127 @@
+"""Presence and wills."""
+
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker import Will, connect
+from broker import _gossip_ext as ext
+from broker.errors import EventTooLarge, NotJson, TopicError
+from tests.hub.cluster.test_realm import two_hubs
+from tests.rig import FAST, a_hub, a_peer, cut, details, take, until
+
+
+@asynccontextmanager
+async def watching(hub):
+    async with connect(hub.ticket) as spoke, spoke.subscribe("state", "hub.presence.*", since="last") as events:
+        await events.settle()
+        yield events
+
+
+@asynccontextmanager
+async def mortal(hub, after=0.0, detail="gone", topic="state", **options):
+    """It goes without a goodbye."""
+    async with a_peer(hub.ticket, **options) as peer:
+        peer.say("hub.presence", {"after": after, "will": json.dumps({"type": topic, "detail": detail})})
+        peer.say("call.requested", {"requestId": "r", "operationId": "hub.names"})
+        await peer.hears("call.responded")
+        yield peer
+
+
+async def all_of(events, count):
+    """So many, and nothing more has been published."""
+    taken = await take(events, count)
+    assert (await events.settle(), events.queued) == ("complete", 0)
+    return [one["online"] if isinstance(one, dict) else one for one in details(taken)]
+
+
+async def test_a_break_is_not_told_and_a_goodbye_leaves_no_will():
+    async with a_hub() as hub, watching(hub) as events:
+        async with connect(hub.ticket, name="sensor", will=Will("state", "gone", after=600), options=FAST) as sensor:
+            assert details(await take(events, 1)) == [{"id": sensor.node_id, "name": "sensor", "online": True}]
+            cut(hub, "sensor")
+            await until(lambda: sensor.counts()["connects"] == 2)
+        assert await all_of(events, 1) == [False]
+
+
+async def test_who_comes_late_sees_who_is_there():
+    async with a_hub() as hub, connect(hub.ticket, presence=True) as sensor:
+        await sensor.call("hub.spokes")
+        async with watching(hub) as events:
+            assert await all_of(events, 1) == [True]
+
+
+async def test_the_last_connection_of_a_node_leaves_the_newest_will():
+    secret = ext.generate_secret()
+    async with a_hub() as hub, watching(hub) as events:
+        async with mortal(hub, detail="old", secret=secret) as old, mortal(hub, detail="new", secret=secret):
+            old.endpoint.close_connection(old.conn, 0, "")
+            await until(lambda: len(hub.router.sessions) == 2)
+            assert await all_of(events, 1) == [True]
+        will, presence = await take(events, 2)
+        assert (will.detail, will.meta["will"], presence.detail["online"]) == ("new", ext.node_id(secret), False)
+
+
+async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.groups.presence.RECONNECT_TIME", 0.3)
+    async with a_hub(data=tmp_path) as hub:
+        sensor = mortal(hub, after=0.2)
+        await sensor.__aenter__()
+    await sensor.__aexit__(None, None, None)
+    for _ in range(2):
+        async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke:
+            await until(lambda: not hub.router.topics.kept.records("presence"))
+            async with spoke.subscribe("state", since="start") as events:
+                assert await all_of(events, 1) == ["gone"]
+
+
+@pytest.mark.parametrize(("topic", "code"), [("state", "ACCESS_DENIED"), ("hub.presence.x", "RESERVED_TOPIC")])
+async def test_a_will_says_only_what_its_spoke_may(topic, code):
+    access = {"scopes": {"s": {"subscribe": ["state", "hub.presence.*"], "call": [">"]}}, "default": ["s"]}
+    async with a_hub(access=access) as hub, watching(hub) as events:
+        async with mortal(hub, topic=topic) as peer:
+            await peer.hears("hub.error", code=code)
+        assert await all_of(events, 2) == [True, False]
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_the_hubs_topics_are_its_own(carrier):
+    async with a_hub(topics={"carrier": carrier}) as hub, watching(hub) as events:
+        async with mortal(hub) as peer:
+            topic = f"hub.presence.{peer.endpoint.node_id}"
+            peer.say(topic, {"online": False})
+            await peer.hears("hub.error", about=topic)
+            peer.say("topic.head", {"topic": topic, "epoch": "0" * 16, "seq": 5, "acked": 0})
+            await peer.hears("hub.error", about=topic)
+            assert topic not in hub.router.swarms.by_topic
+        assert set(await all_of(events, 3)) == {True, "gone", False}
+
+
+def test_a_will_is_checked_when_it_is_made():
+    for error, arguments in [(TopicError, ["a.*"]), (NotJson, ["a", b""]), (EventTooLarge, ["a", "x" * 2_000])]:
+        with pytest.raises(error):
+            Will(*arguments)
+
+
+async def test_who_has_moved_to_another_hub_leaves_no_will(tmp_path):
+    secret = ext.generate_secret()
+    async with two_hubs(tmp_path) as (one, two), watching(one) as events:
+        async with mortal(two, detail="at two", secret=secret):
+            async with mortal(one, detail="at one", secret=secret):
+                pass
+            assert await all_of(events, 2) == [True, False]
+        assert details(await take(events, 1)) == ["at two"]
+
+
+async def test_presence_is_bounded_and_ends_no_topic_of_users(monkeypatch):
+    monkeypatch.setattr("broker.hub.groups.presence.MAX_PRESENT", 1)
+    async with a_hub(topics={"most_topics": 2}) as hub:
+        for _ in range(3):
+            async with connect(hub.ticket, presence=True) as spoke:
+                await spoke.publish("users")
+                await spoke.flush()
+                async with mortal(hub) as second:
+                    await second.hears("hub.error", code="LIMIT")
+                assert set(hub.router.topics.channels) == {"users", f"hub.presence.{spoke.node_id}"}
+        assert hub.router.topics.channels["users"].published == 3

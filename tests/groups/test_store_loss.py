@@ -1,0 +1,130 @@
+"""After the hub's store was lost or restored, consumer groups report `unknown` until an operator accepts the loss."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from broker import Spoke
+from broker.cli.app import main
+from tests.cli.processes import broker
+from tests.groups.test_names import handle, publish, stage
+from tests.rig import FAST, PATIENCE, details, take, until
+
+
+async def command(*arguments):
+    """Run a client command in a process of its own, since it configures logging, and return its output."""
+    ended = await asyncio.to_thread(broker, *arguments)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+def store_command(*arguments):
+    return main(["store", *map(str, arguments)])
+
+
+async def verdict(spoke, group="w", pattern="jobs"):
+    async with spoke.subscribe(pattern, name=group) as events:
+        return await events.settle(PATIENCE)
+
+
+def replace_store(data, source=None):
+    for path in data.glob("topics.db*"):
+        path.unlink()
+    if source is not None:
+        shutil.copy(source, data / "topics.db")
+
+
+@pytest.mark.parametrize("fault", ["removed", "truncated", "bypassed"])
+async def test_a_lost_store_is_unknown_across_restarts_until_the_loss_is_accepted(tmp_path, caplog, fault):
+    async with stage(data=tmp_path) as (_, admin):
+        assert await verdict(admin) == "complete"
+        if fault != "bypassed":
+            await publish(admin, ["lost"])
+    if fault == "bypassed":
+        async with stage(data=tmp_path, store={"engine": "memory"}) as (_, admin):
+            await publish(admin, ["lost"])
+    else:
+        replace_store(tmp_path)
+        if fault == "truncated":
+            (tmp_path / "topics.db").touch()
+    async with stage(data=tmp_path):
+        assert any(one.levelname == "ERROR" and "may be missing" in one.message for one in caplog.records)
+    caplog.clear()
+    async with stage(data=tmp_path) as (hub, admin):
+        assert "--accept-loss" in caplog.text
+        async with admin.subscribe("jobs", name="w") as events:
+            assert await events.settle(PATIENCE) == "unknown"
+            assert "--accept-loss" in events.why
+            assert any(one.name == "broker.spoke" and events.why in one.message for one in caplog.records)
+            await command("name", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
+            await until(lambda: events.verdict == "complete")
+            assert events.why == ""
+    caplog.clear()
+    async with stage(data=tmp_path) as (_, admin):
+        assert [await verdict(admin), await verdict(admin, "later")] == ["complete", "complete"]
+        assert "--accept-loss" not in caplog.text
+
+
+async def test_accepting_a_restore_for_one_group_keeps_its_progress_and_other_groups_unknown(tmp_path):
+    data, backup = tmp_path / "data", tmp_path / "backup.db"
+    async with stage(data=data) as (_, admin):
+        await publish(admin, ["finished"])
+        await handle(admin, 1, since="start")
+        await publish(admin, ["waiting"])
+        assert store_command(data, "--copy", backup) == 0
+        await publish(admin, ["lost"])
+    data = tmp_path / "another machine"
+    data.mkdir()
+    replace_store(data, backup)
+    async with stage(data=data) as (_, admin):
+        assert [row["unknown"] for row in await admin.call("hub.names")] == [True]
+        for accepted in (True, False):
+            assert (await admin.call("hub.name", {"name": "w", "acceptLoss": True}))["accepted"] is accepted
+    async with stage(data=data) as (_, admin):
+        assert details(await handle(admin, 1)) == ["waiting"]
+        assert [await verdict(admin), await verdict(admin, "other")] == ["complete", "unknown"]
+
+
+async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acceptance(tmp_path):
+    data, backup, app = tmp_path / "data", tmp_path / "backup.db", Spoke(options=FAST)
+    try:
+        async with stage(data=data) as (hub, admin):
+            app.start(hub.ticket)
+            events = await app.subscribe("jobs", name="w").__aenter__()
+        for _ in range(2):
+            async with stage(data=data) as (hub, admin):
+                assert await events.settle(PATIENCE) == "complete"
+                backup.unlink(missing_ok=True)
+                assert store_command(data, "--copy", backup) == 0
+                await publish(admin, ["after the backup"])
+                (event,) = await take(events, 1)
+                await event.done()
+            replace_store(data, backup)
+            async with stage(data=data) as (hub, admin):
+                assert await events.settle(PATIENCE) == "unknown"
+                await admin.call("hub.name", {"acceptLoss": True})
+                assert await events.settle(PATIENCE) == "complete"
+    finally:
+        await app.close()
+
+
+async def test_a_first_store_is_no_loss(tmp_path, caplog):
+    for engine in ("memory", "memory", "sqlite", "sqlite"):
+        async with stage(data=tmp_path, store={"engine": engine}) as (_, admin):
+            assert await verdict(admin) == "complete"
+            assert (await admin.call("hub.name", {"acceptLoss": True}))["accepted"] is False
+    assert "may be missing" not in caplog.text
+
+
+async def test_a_plain_copy_of_the_data_directory_can_be_marked_as_restored(tmp_path):
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    async with stage(data=data) as (_, admin):
+        assert await verdict(admin) == "complete"
+        await publish(admin, ["copied"])
+        assert store_command(data, "--restored") == 2, "the hub must be stopped first"
+    shutil.copytree(data, copy)
+    assert store_command(copy, "--restored") == 0
+    async with stage(data=copy) as (_, admin), admin.subscribe("jobs", since="start") as history:
+        assert details(await handle(admin, 1)) == ["copied"]
+        assert [await verdict(admin), await history.settle(PATIENCE)] == ["unknown", "unknown"]

@@ -1,0 +1,209 @@
+"""Bans and kicks, live and lasting, and who may order them."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from broker import Hub, HubConfig, connect
+from broker import _gossip_ext as ext
+from broker.errors import (
+    AccessDenied,
+    ConfigError,
+    ConnectionLost,
+    ExecutionFailed,
+    Refused,
+    Unreachable,
+    ValidationFailed,
+)
+from broker.keys import admin_key_path, load
+from broker.protocol.wire import CloseCode
+from tests.rig import FAST, NO_KEY, PATIENCE, Numbers, a_hub, a_peer, spokes, until
+from tests.hub.access.rig import admin_of, closed_hub, identity
+
+
+async def refusal(ticket: str, secret: bytes) -> int | None:
+    """The close code with which a hub turns an identity away."""
+    with pytest.raises(Refused) as caught:
+        async with connect(ticket, secret=secret, options=FAST, timeout=PATIENCE):
+            pass
+    return caught.value.close_code
+
+
+async def test_a_closed_hub_admits_its_administrator_and_nobody_else(tmp_path: Path) -> None:
+    async with closed_hub(tmp_path) as hub, admin_of(hub) as admin:
+        assert await refusal(hub.ticket, identity()[0]) == CloseCode.NOT_ADMITTED
+        listed = await admin.call("hub.admissions")
+        assert [row["node_id"] for row in listed["admitted"]] == [ext.node_id(load(admin_key_path(tmp_path)))]
+        assert (listed["open"], listed["durable"], listed["banned"], listed["invites"]) == (False, True, [], [])
+
+
+async def test_a_ban_ends_a_live_spoke_in_under_a_second_and_no_other(tmp_path: Path) -> None:
+    took = []
+    secret, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin, spokes(hub.ticket, "a", "b") as (a, b):
+        for turn in range(1, 4):
+            secret, node_id = identity()
+            async with a_peer(hub.ticket, secret=secret) as bad, b.subscribe("t") as events:
+                await until(lambda: len(hub.router.topics.subscriptions))
+                began = time.monotonic()
+                answer = await admin.call("hub.ban", {"node_id": node_id})
+                assert (await bad.end())[0] == CloseCode.BANNED
+                took.append(time.monotonic() - began)
+                assert answer == {"node_id": node_id, "changed": True, "connections": 1, "durable": True}
+                await a.publish("t", turn)
+                assert (await anext(events)).detail == turn
+        assert median(took) < 1, "the issue's own bound; it takes a few ms, and a busy machine delays one"
+        batches = Numbers(hub)("border_batch_items_sum")
+        for _ in range(3):
+            assert await refusal(hub.ticket, secret) == CloseCode.BANNED
+        assert hub.router.endpoint.counters()["refused_banned"] == 6, "three connections ended, three turned away"
+        assert Numbers(hub)("border_batch_items_sum") - batches < 4, "by the extension: no Python"
+        assert (a.counts()["connects"], b.counts()["connects"]) == (1, 1)
+
+
+async def test_what_a_banned_spoke_had_sent_is_not_read_any_more(tmp_path: Path) -> None:
+    secret, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub, a_peer(hub.ticket, secret=secret) as bad:
+        assert bad.conn is not None
+        (conn,) = hub.router.sessions.by_node[node_id]
+        hub.router.admission.ban(node_id)
+        hub.router.frames(conn, [b'{"type":"late","detail":1}'])
+        assert "late" not in hub.router.topics.channels
+
+
+async def test_a_ban_survives_a_restart_and_an_unban_takes_it_back(tmp_path: Path) -> None:
+    secret, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
+        await admin.call("hub.ban", {"node_id": node_id.upper()})
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
+        assert await refusal(hub.ticket, secret) == CloseCode.BANNED
+        assert (await admin.call("hub.admissions"))["banned"] == [{"node_id": node_id, "by": "command"}]
+        answer = await admin.call("hub.unban", {"node_id": node_id})
+        assert (answer["changed"], answer["admitted"]) == (True, True)
+        async with connect(hub.ticket, secret=secret, timeout=PATIENCE):
+            pass
+        assert (await admin.call("hub.unban", {"node_id": node_id}))["changed"] is False
+
+
+async def test_a_kick_ends_the_connections_and_no_more(tmp_path: Path) -> None:
+    secret, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
+        async with a_peer(hub.ticket, secret=secret) as one, a_peer(hub.ticket, secret=secret) as two:
+            assert (await admin.call("hub.kick", {"node_id": node_id}))["connections"] == 2
+            assert {(await one.end())[0], (await two.end())[0]} == {CloseCode.KICKED}
+        async with connect(hub.ticket, secret=secret, timeout=PATIENCE):
+            assert (await admin.call("hub.kick", {"node_id": identity()[1]}))["connections"] == 0
+        assert Numbers(hub)("protocol_errors_total") == 0, "being kicked breaks no rule"
+
+
+async def test_a_kicked_spoke_comes_back(tmp_path: Path) -> None:
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin, spokes(hub.ticket, "one") as (one,):
+        await admin.call("hub.kick", {"node_id": one.node_id})
+        await until(lambda: one.counts()["connects"] == 2)
+
+
+async def test_more_admissions_than_a_frame_takes_come_by_pages(tmp_path: Path) -> None:
+    admitted, banned = [sorted(identity()[1] for _ in range(60)) for _ in range(2)]
+    lists = {"allow": admitted, "deny": banned}
+    async with (
+        closed_hub(tmp_path, admission=lists, limits={"max_frame_bytes": 8_192}) as hub,
+        admin_of(hub) as admin,
+    ):
+        invites = [hub.router.admission.invite((), ttl)[1] for ttl in (60.0, 30.0)]
+        with pytest.raises(ValidationFailed, match=r"longer than a frame takes \(8192 bytes\).*\"limit\""):
+            await admin.call("hub.admissions")
+        rows, after = [], ""
+        while after is not None:
+            page = await admin.call("hub.admissions", {"after": after, "limit": 50})
+            assert page["counts"] == {"admitted": 61, "banned": 60, "invites": 2}
+            rows += page["rows"]
+            after = page["next"]
+        found = {of: [row for row in rows if row["list"] == of] for of in ("admitted", "banned", "invites")}
+        assert [row["node_id"] for row in found["admitted"]] == sorted([*admitted, admin.node_id])
+        assert [row["node_id"] for row in found["banned"]] == banned
+        assert [row["expires"] for row in found["invites"]] == sorted(invites)
+        assert await admin.call("hub.dials", {"limit": 1}) == {"rows": [], "next": None}
+
+
+@pytest.mark.parametrize("operation", ["hub.invite", "hub.ban", "hub.unban", "hub.kick", "hub.admissions"])
+async def test_administration_is_for_administrators_and_the_error_says_who_that_is(
+    tmp_path: Path, operation: str
+) -> None:
+    async with closed_hub(tmp_path, open=True) as hub, spokes(hub.ticket, "one", "two") as (one, two):
+        with pytest.raises(AccessDenied, match=r"admission\.admins.*admin\.key"):
+            await one.call(operation, {"node_id": two.node_id})
+        assert hub.router.admission.policy.deny == frozenset()
+        assert len(hub.router.sessions) == 2
+
+
+async def test_the_configs_admins_administer_too_and_a_forged_identity_does_not() -> None:
+    secret, node_id = identity()
+    async with a_hub(admission={"admins": (node_id,)}) as hub, a_peer(hub.ticket) as liar:
+        forged = {"id": node_id, "scopes": ["admin"], "resources": {}}
+        request = {"requestId": "1", "operationId": "hub.admissions", "input": None, "identity": forged}
+        liar.say("call.requested", request)
+        assert (await liar.hears("call.error", requestId="1"))["code"] == "ACCESS_DENIED"
+        async with connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin:
+            assert (await admin.call("hub.admissions"))["durable"] is False
+            with pytest.raises(ValidationFailed, match="nobody could take that back"):
+                await admin.call("hub.ban", {"node_id": node_id})
+            with pytest.raises(ValidationFailed, match="64 hex digits"):
+                await admin.call("hub.ban", {"node_id": "abc"})
+
+
+async def test_a_ban_in_the_config_is_not_the_commands_to_lift() -> None:
+    (secret, node_id), (_, banned) = identity(), identity()
+    async with (
+        a_hub(admission={"admins": (node_id,), "deny": (banned,)}) as hub,
+        connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin,
+    ):
+        with pytest.raises(ValidationFailed, match=r"admission\.deny"):
+            await admin.call("hub.unban", {"node_id": banned})
+
+
+async def test_a_hub_does_not_start_on_admissions_that_it_cannot_read(tmp_path: Path) -> None:
+    async with closed_hub(tmp_path):
+        pass
+    for broken in (
+        *("", "[]", '{"admitted":{},"banned":["x"],"invites":[]}', '{"admitted":{},"banned":[]}'),
+        f'{{"admitted":{{}},"banned":["{NO_KEY}"],"invites":[]}}',
+        f'{{"admitted":{{"{NO_KEY}":{{"scopes":[]}}}},"banned":[],"invites":[]}}',
+        f'{{"admitted":{{}},"banned":[],"invites":[{{"hash":"{"é" * 64}","scopes":[],"expires":4e9}}]}}',
+    ):
+        (tmp_path / "admissions.json").write_text(broken)
+        with pytest.raises(ConfigError, match=r"admissions\.json.*forgets who is banned|repair the file"):
+            async with Hub(HubConfig(data=tmp_path, http="")):
+                pass
+
+
+async def test_a_ban_that_cannot_be_written_counts_and_says_so(tmp_path: Path) -> None:
+    secret, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub, a_peer(hub.ticket, secret=secret) as bad:
+        (tmp_path / "admissions.json").mkdir()  # nothing can be renamed over it
+        with pytest.raises(ExecutionFailed, match="cannot write"):
+            hub.router.admission.ban(node_id)
+        assert (await bad.end())[0] == CloseCode.BANNED
+
+
+async def test_digits_that_no_key_has_are_refused_and_change_nothing(tmp_path: Path) -> None:
+    _, node_id = identity()
+    async with closed_hub(tmp_path, open=True) as hub:
+        with pytest.raises(ValidationFailed, match="no key has them"):
+            hub.router.admission.ban(NO_KEY)
+        assert NO_KEY not in hub.router.admission.policy.deny
+        assert hub.router.admission.ban(node_id), "later changes count"
+
+
+async def test_draining_keeps_bans() -> None:
+    secret, node_id = identity()
+    async with a_hub(admission={"deny": (node_id,)}) as hub, spokes(hub.ticket, "one") as (one,):
+        await hub.drain(0)
+        assert await refusal(hub.ticket, secret) == CloseCode.BANNED
+        with pytest.raises((ConnectionLost, Unreachable), match="going away"):  # which is no refusal: it may come again
+            async with connect(hub.ticket, timeout=1):
+                pass
+        assert one.connected

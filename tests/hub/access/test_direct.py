@@ -1,0 +1,385 @@
+"""Spoke to spoke, and somebody who should not: other people's grants, bans, and what a grant does not cover."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker import Hub, Spoke, SpokeOptions
+from broker import _gossip_ext as ext
+from broker.errors import AccessDenied, ExecutionFailed
+from broker.protocol.wire import CloseCode
+from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, serving, until
+from tests.hub.access.rig import admin_of, closed_hub, config_with, identity
+from tests.spoke.direct.directly import Shop, link, links
+
+QUIET = SpokeOptions(gossip=False, direct=True, backoff_first=0.01, backoff_most=0.05)
+"""Nobody tells such a spoke of the peers of swarms."""
+
+
+async def grant_of(hub: Hub, secret: bytes, spoke: str) -> dict[str, Any]:
+    """What a NodeId is told when it asks for an introduction."""
+    async with a_peer(hub.ticket, secret=secret) as asks:
+        asks.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": spoke}})
+        answer: dict[str, Any] = (await asks.hears("call.responded"))["output"]
+        return answer
+
+
+@asynccontextmanager
+async def dialled(spoke: Spoke, secret: bytes) -> AsyncIterator[Peer]:
+    """A connection to a spoke that says what it is told."""
+    peer = Peer(secret=secret)
+    try:
+        assert spoke.endpoint is not None
+        peer.endpoint.dial(1, spoke.node_id, spoke.endpoint.addrs())
+        await peer._until(lambda: peer.conn is not None or peer.failure is not None)
+        yield peer
+    finally:
+        peer.close()
+
+
+def hello(peer: Peer, grant: Any) -> None:
+    peer.say("hub.register", {"operations": [], "connection": "raw", "grant": grant})
+
+
+async def test_only_who_was_introduced_gets_as_far_as_saying_something() -> None:
+    async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get) as sells:
+        async with dialled(sells, identity()[0]) as stranger:
+            if stranger.failure is None:
+                stranger.say("hub.register", {"operations": []})
+                assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
+            else:
+                assert stranger.failure[1] == CloseCode.NOT_ADMITTED
+        assert sells._directs.connections.incoming._strangers == {}
+
+
+@pytest.mark.parametrize(
+    "wrong", ["other_caller", "forged", "foreign", "other_callee", "expired", "malformed", "too_long"]
+)
+async def test_a_grant_that_does_not_count_ends_the_connection(wrong: str) -> None:
+    (ann, _), (eve, _) = identity(), identity()
+    shop = Shop()
+    async with (
+        a_hub() as hub,
+        a_hub() as elsewhere,
+        serving(hub.ticket, "sells", shop__get=shop.get) as sells,
+        serving(hub.ticket, "another", shop__get=shop.get),
+        serving(elsewhere.ticket, "sells", shop__get=shop.get),
+    ):
+        own = (await grant_of(hub, eve, "sells"))["grant"]  # so that the door is open to her
+        match wrong:
+            case "other_caller":
+                grant = (await grant_of(hub, ann, "sells"))["grant"]
+            case "forged":
+                grant = {**own, "claims": own["claims"].replace("shop.get", "shop.set")}
+            case "foreign":
+                grant = (await grant_of(elsewhere, eve, "sells"))["grant"]
+            case "other_callee":
+                grant = (await grant_of(hub, eve, "another"))["grant"]
+            case "expired":
+                grant, sells._directs.peers._told = own, sells._directs.peers._told + 121_000
+            case "too_long":
+                monkey = own["claims"].replace('"issued":', '"issued":1,"was":')
+                sign = hub.router.introductions._sign
+                signature = sign(b"iroh-broker grant v1\0" + monkey.encode()).hex()
+                grant = {**own, "claims": monkey, "signature": signature}
+            case _:
+                grant = 7
+        async with dialled(sells, eve) as peer:
+            hello(peer, grant)
+            peer.say("call.requested", {"requestId": "1", "operationId": "shop.get", "input": {"sku": "a"}})
+            code, reason = await peer.end()
+        assert (code, "not admitted" in reason) == (CloseCode.NOT_ADMITTED, True)
+        assert sells.direct_counts()[f"refused_{wrong}"] == 1
+        assert not shop.ran
+
+
+async def test_calls_beyond_the_grant_are_denied_and_a_false_identity_is_overwritten() -> None:
+    ann, ann_id = identity()
+    shop = Shop()
+    async with (
+        Hub(
+            config_with({"user": {"call": ["shop.get", "hub.*"]}, "all": {"offer": [">"]}}, {ann_id: ["user"]}, ["all"])
+        ) as hub,
+        serving(hub.ticket, "sells", **shop.operations()) as sells,
+    ):
+        answer = await grant_of(hub, ann, "sells")
+        async with dialled(sells, ann) as peer:
+            peer.say("call.requested", {"requestId": "0", "operationId": "shop.get", "input": {"sku": "early"}})
+            assert (await peer.end())[0] == CloseCode.NOT_ADMITTED or peer.ended is not None
+        async with dialled(sells, ann) as peer:
+            hello(peer, answer["grant"])
+            assert (await peer.hears("hub.register", granted=True))["operations"][0]["id"] == "shop.get"
+            for number, operation in enumerate(("shop.held", "shop.count", "hub.spokes", 7)):
+                peer.say("call.requested", {"requestId": str(number), "operationId": operation, "input": None})
+                assert (await peer.hears("call.error", requestId=str(number)))["code"] == "ACCESS_DENIED"
+            false = {"id": "f" * 64, "scopes": ["admin"]}
+            asked = {"requestId": "9", "operationId": "shop.get", "input": {"sku": "a"}, "identity": false}
+            peer.say("call.requested", asked)
+            peer.say("call.requested", asked)
+            assert (await peer.hears("call.responded", requestId="9"))["output"] == "A"
+        assert shop.ran == {"a": 1}, "one requestId is one call"
+        assert shop.calls[0].identity == {"id": ann_id, "scopes": ["user"], "resources": {}}
+        assert sells.direct_counts()["denied"] == 4
+
+
+async def test_who_may_call_nothing_there_is_not_introduced() -> None:
+    secret, node_id = identity()
+    scopes = {"user": {"call": ["hub.*", "other.*"]}, "all": {"offer": [">"]}}
+    async with (
+        Hub(config_with(scopes, {node_id: ["user"]}, ["all"])) as hub,
+        serving(hub.ticket, "sells", shop__get=Shop().get) as sells,
+        serving(hub.ticket, "asks", secret=secret) as asks,
+    ):
+        with pytest.raises(AccessDenied, match="nothing that this NodeId may call"):
+            await asks.direct("sells")
+        assert (Numbers(hub)("grants_refused_total", reason="access"), sells._directs.peers.by_id) == (1, {})
+
+
+async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
+    shop, secret = Shop(), identity()[0]
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "sells", **shop.operations()),
+        serving(hub.ticket, "asks") as asks,
+        a_peer(hub.ticket, secret=secret) as bad,
+    ):
+        await asks.direct("sells")
+        call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
+        await shop.entered.wait()
+        (request_id,) = link(asks).asked
+        bad.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": "asks"}})
+        await bad.hears("call.error")  # "asks" offers nothing; the other way round it may be introduced
+        forged = {"requestId": request_id, "output": "forged"}
+        other = type("Way", (), {"asked": {}})()
+        asks._calls.receive_from(other, "call.responded", forged)
+        bad.say("call.responded", forged)
+        shop.gate.set()
+        assert await call == "A"
+
+
+async def test_nobody_goes_on_with_the_stream_of_another_nor_under_another_name() -> None:
+    shop, ann = Shop(), identity()[0]
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "sells", **shop.operations()) as sells,
+        serving(hub.ticket, "asks", secret=ann) as asks,
+        a_peer(hub.ticket, name="eve") as eve,
+        a_peer(hub.ticket, name="ann", secret=ann) as herself,
+    ):
+        await asks.direct("sells")
+        got: list[int] = []
+
+        async def reads() -> None:
+            async for item in asks.stream("shop.count", {"n": 2_000}):
+                got.append(item)
+                if item == 300:
+                    await go.wait()
+
+        go = asyncio.Event()
+        stream = asyncio.create_task(reads())
+        await until(lambda: len(got) == 301)
+        there, (request_id,) = link(sells), link(asks).asked
+        assert there.life is not None
+        again = {"id": sells.node_id, "connection": there.life.connection, "requestId": request_id, "heard": 0}
+        asked = {"operationId": "shop.count", "input": {"n": 1}, "stream": True, "credit": 1_000, "again": again}
+        eve.say("call.requested", {"requestId": "1", **asked})
+        error = await eve.hears("call.error", requestId="1")
+        assert (error["code"], error["details"]) == ("EXECUTION_ERROR", {"retryable": True})
+        assert not there.ended, "another's word does not even end the connection"
+        herself.say("call.requested", {"requestId": "1", **asked, "operationId": "shop.get"})
+        herself.say("call.requested", {"requestId": "2", **asked, "again": {**again, "heard": 10**9}})
+        for request_id in ("1", "2"):
+            assert (await herself.hears("call.error", requestId=request_id))["code"] == "EXECUTION_ERROR"
+        assert there.ended
+        go.set()
+        await stream
+        assert got == list(range(2_000))
+        assert (shop.ran["count"], shop.closed) == (2_000, 1)
+        assert not [one for one in (*eve.received, *herself.received) if one["type"] == "call.responded"]
+
+
+@pytest.mark.parametrize("who", ["asks", "sells"])
+@pytest.mark.parametrize("how", ["hub.ban", "hub.kick"])
+async def test_a_ban_and_a_kick_end_direct_connections_within_a_second(tmp_path: Path, who: str, how: str) -> None:
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
+        took = []
+        for _ in range(3):
+            shop = Shop()
+            async with (
+                serving(hub.ticket, "sells", options=QUIET, **shop.operations()) as sells,
+                serving(hub.ticket, "asks", options=QUIET) as asks,
+            ):
+                await asks.direct("sells")
+                call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
+                await shop.entered.wait()
+                one, other = link(asks), link(sells)
+                began = time.monotonic()
+                await admin.call(how, {"node_id": {"asks": asks, "sells": sells}[who].node_id})
+                await until(lambda one=one, other=other: one.ended and other.ended)  # type: ignore[misc]
+                took.append(time.monotonic() - began)
+                shop.gate.set()
+                outcomes: list[Any] = list(await asyncio.gather(call, return_exceptions=True))
+                # Who was kicked may be back with the hub before that ends: then the call goes on there, and both may
+                # be introduced anew.
+                assert isinstance(outcomes[0], ExecutionFailed) or (how, outcomes[0]) == ("hub.kick", "A")
+                assert shop.ran["a"] == 1
+                if how == "hub.ban":
+                    await until(lambda a=asks, s=sells: not a._directs.peers.by_id and not s._directs.peers.by_id)  # type: ignore[misc]
+        assert min(took) < 1, "the bound of the issue; a busy machine delays some"
+        assert Numbers(hub)("grants_withdrawn_total") == 3
+
+
+async def test_a_grant_that_was_taken_back_opens_no_door_also_where_everybody_may_knock() -> None:
+    secret, node_id = identity()
+    listens = SpokeOptions(accept=True, backoff_first=0.01, backoff_most=0.05)
+    async with a_hub() as hub, serving(hub.ticket, "sells", options=listens, shop__get=Shop().get) as sells:
+        grant = (await grant_of(hub, secret, "sells"))["grant"]
+        sells._directs.peers.by_id.clear()  # as after a restart: it knows of nothing
+        async with dialled(sells, secret) as peer:
+            hello(peer, grant)
+            await peer.hears("hub.register", granted=True)
+            hub.router.admission.ban(node_id)
+            hub.router.settle()
+            assert await peer.end() == (CloseCode.BANNED, "the hub says that this is over: it is not admitted any more")
+        async with dialled(sells, secret) as peer:
+            hello(peer, grant)
+            assert (await peer.end())[0] == CloseCode.NOT_ADMITTED
+
+
+async def test_a_ban_that_was_made_while_the_hub_was_away_counts_when_it_is_back(tmp_path: Path) -> None:
+    shop = Shop()
+    async with closed_hub(tmp_path, open=True) as hub:
+        ticket = hub.ticket
+        sells, asks = Spoke("sells", options=QUIET), Spoke("asks", options=QUIET)
+        sells.operation("shop.get")(shop.get)
+        for spoke in (sells, asks):
+            spoke.start(ticket)
+            await spoke.wait_connected(PATIENCE)
+        await asks.direct("sells")
+    try:
+        await until(lambda: not sells.connected)
+        assert await asks.call("shop.get", {"sku": "a"}) == "A"
+        async with closed_hub(tmp_path, open=True, admission={"deny": [asks.node_id]}):
+            await sells.wait_connected(PATIENCE)
+            await until(lambda: not links(sells) and not links(asks))
+            with pytest.raises(ExecutionFailed):
+                await asks.call("shop.get", {"sku": "b"})
+    finally:
+        await asks.close()
+        await sells.close()
+
+
+async def test_whom_a_spoke_names_takes_no_room_from_grants_and_is_told_of_while_it_is_here(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_PAIRS", 2)
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_NAMED", 4)
+    names = [identity()[1] for _ in range(5)]
+    async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get), a_peer(hub.ticket) as names_many:
+        names_many.say("hub.introduced", {"with": names})
+        names_many.say("call.requested", {"requestId": "1", "operationId": "hub.spokes", "input": None})
+        await names_many.hears("call.responded")
+        assert (await grant_of(hub, identity()[0], "sells"))["name"] == "sells"
+        hub.router.admission.ban(names[0])
+        hub.router.kick(names[1], "kicked")
+        hub.router.kick(names[4], "one too many to be remembered")
+        hub.router.admission.ban(names[2])
+        hub.router.settle()
+        await names_many.hears("hub.introduce", id=names[2])
+        told = [one["detail"]["id"] for one in names_many.received if one["type"] == "hub.introduce"]
+        assert told == names[:2], "each once, and those alone"
+
+
+async def test_a_ban_ends_what_counts_also_beside_grants_that_have_run_out() -> None:
+    secret, node_id = identity()
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "sells", shop__get=Shop().get),
+        serving(hub.ticket, "another", shop__get=Shop().get) as another,
+    ):
+        await grant_of(hub, secret, "sells")
+        await grant_of(hub, secret, "another")
+        pairs = hub.router.introductions._pairs
+        pairs[node_id, another.node_id] = replace(pairs[node_id, another.node_id], until=0.0)
+        assert hub.router.admission.ban(node_id)
+        assert pairs == {}
+
+
+async def test_scopes_that_are_others_end_what_was_granted_by_them(tmp_path: Path) -> None:
+    secret, node_id = identity()
+    scopes = {"more": {"call": ["shop.*", "hub.*"], "offer": [">"]}, "less": {"call": ["shop.get", "hub.*"]}}
+    config = {"open": True, "access": {"scopes": scopes, "default": ["more"]}}
+    async with (
+        closed_hub(tmp_path, **config) as hub,
+        serving(hub.ticket, "sells", options=QUIET, **Shop().operations()) as sells,
+        serving(hub.ticket, "asks", options=QUIET, secret=secret) as asks,
+    ):
+        assert "shop.held" in (await asks.direct("sells")).operations
+        invite, _ = hub.router.admission.invite(("less",), 60.0)
+        assert hub.router.admission.redeem(node_id, invite)
+        hub.router.settle()
+        await until(lambda: not links(sells) and not links(asks))
+        assert (await asks.direct("sells")).operations == ("shop.get",)
+
+
+async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
+    monkeypatch.setattr("broker.spoke.direct.introduced.LAST_MOMENT", 100)
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "sells", options=QUIET, shop__get=Shop().get) as sells,
+        serving(hub.ticket, "asks", options=QUIET) as asks,
+    ):
+        await asks.direct("sells")
+        first, theirs = link(asks), link(sells).theirs
+        assert theirs is not None
+        await until(lambda: Numbers(hub)("grants_issued_total") == 3)
+        await until(lambda: (now := link(sells).theirs) is not None and now.until > theirs.until)
+        assert link(asks) is first, "the same connection"
+        hub.router.endpoint.close()
+        await until(lambda: not asks.connected)
+        assert await asks.call("shop.get", {"sku": "a"}) == "A"
+        await until(lambda: first.ended and not links(sells))
+        with pytest.raises(ExecutionFailed):
+            await asks.call("shop.get", {"sku": "b"})
+
+
+async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_asking(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_SECONDS", 0.05)
+    async with a_hub() as hub, serving(hub.ticket, "asks", options=FAST) as asks:
+        async with a_peer(hub.ticket, hello=False) as mute:
+            rows = [{"id": "mute.get", "kind": "query"}]
+            mute.say("hub.register", {"name": "mute", "operations": rows, "capabilities": ["direct/1"]})
+            await mute.hears("hub.register")
+            with pytest.raises(ExecutionFailed, match="did not say") as error:
+                await asks.direct("mute")
+            assert error.value.retryable
+            told = await mute.hears("hub.introduce")
+            mute.say("hub.introduced", {"ref": told["ref"]})  # too late
+            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_SECONDS", PATIENCE)
+            asked = asyncio.create_task(asks.direct("mute"))
+            told = await mute.hears("hub.introduce")
+            async with a_peer(hub.ticket) as other:
+                other.say("hub.introduced", {"ref": told["ref"], "addrs": ["127.0.0.1:1"]})
+                other.say("hub.introduced", {"ref": 7})
+                other.say("hub.introduced", {"with": ["x", 7, "f" * 64]})
+                await asks.call("hub.spokes")
+            assert not asked.done(), "another spoke's word is nothing"
+        with pytest.raises(ExecutionFailed, match="went away"):
+            await asked
+        assert Numbers(hub)("grants_refused_total") == 2
+
+
+def test_a_hub_signs_grants_with_its_own_key() -> None:
+    secret = ext.generate_secret()
+    assert ext.verify(ext.node_id(secret), b"x", ext.sign(secret, b"x"))

@@ -1,0 +1,129 @@
+"""A hub does not vouch for history that it got from a hub which cannot vouch for it."""
+
+import pytest
+
+from broker import connect, keys
+from broker.errors import Refused
+from broker.hub.gossip.members import SwarmMembers
+from broker.hub.cluster.history import HistoryExchange
+from broker.hub.spokes import registrations
+from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
+from tests.groups.test_store_loss import replace_store, store_command
+from tests.rig import PATIENCE, a_hub, a_peer, until
+
+
+@pytest.mark.parametrize("fault", ["restored", "lost"])
+async def test_a_hub_that_joins_takes_over_the_loss_of_a_store(tmp_path, caplog, fault):
+    data, backup = tmp_path / "first", tmp_path / "backup.db"
+    async with a_hub(data=data) as first:
+        await publish(first, "jobs.kept")
+        assert store_command(data, "--copy", backup) == 0
+        await publish(first, "jobs.lost")
+    replace_store(data, backup if fault == "restored" else None)
+    async with a_hub(data=data) as first, joined(first, tmp_path) as second:
+        async with connect(second.ticket) as spoke, spoke.subscribe("jobs.*", since="start") as events:
+            assert await events.settle(PATIENCE) == "unknown"
+            assert "another hub" in events.why
+        assert await verdict(second, "jobs.lost", since="last") == "unknown"
+        assert await verdict(second, "other") == "complete"
+        assert f"hub {first.node_id[:10]} cannot tell whether earlier events" in caplog.text
+    for name in ("realm.key", "realm.json"):
+        (tmp_path / "second" / name).unlink()
+    async with a_hub(data=tmp_path / "second") as alone:
+        assert await verdict(alone, "jobs.lost", since="start") == "unknown"
+
+
+async def test_only_the_topics_that_the_other_hub_has_forgotten_are_unknown(tmp_path):
+    config = {"data": tmp_path / "first", "topics": {"keep": {"video.>": False}}}
+    async with a_hub(**config) as first:
+        await publish(first, "video.1")
+    async with a_hub(**config) as first, joined(first, tmp_path) as second:
+        assert await verdict(second, "video.*", since="start") == "unknown"
+        assert await verdict(second, "jobs.*", since="start") == "complete"
+
+
+async def test_a_hub_that_has_just_joined_knows_of_all_earlier_events(tmp_path):
+    topics = [f"jobs.{number}" for number in range(50)]
+    async with a_hub(data=tmp_path / "first") as first:
+        await publish(first, *topics)
+        async with (
+            joined(first, tmp_path) as second,
+            connect(second.ticket) as spoke,
+            spoke.subscribe("jobs.*", since="start") as events,
+        ):
+            await until(lambda: events.verdict != "pending" or events.verdicts)
+            assert len(events.verdicts) == len(topics)
+            await until(lambda: events.queued == len(topics))
+            assert events.why == ""
+
+
+async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.hub.HISTORY_TIMEOUT", 0)
+    monkeypatch.setattr(SwarmMembers, "flush", lambda *_: None)  # the invitations are delayed
+    async with a_hub(data=tmp_path / "first") as first:
+        await publish(first, "jobs.1")
+        async with joined(first, tmp_path) as second:
+            assert await verdict(second, "jobs.*", since="start") == "unknown"
+            assert await verdict(second, "jobs.*") == "complete"
+            monkeypatch.undo()
+            first.router.settle()
+            await until(lambda: not second.router.topics.marks.inherited.joining)
+            assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
+
+
+async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_path, monkeypatch):
+    take, written = HistoryExchange._take, []
+
+    def take_and_look(*arguments):
+        written.append((tmp_path / "ticket").exists())
+        take(*arguments)
+
+    monkeypatch.setattr(HistoryExchange, "_take", take_and_look)
+    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, ticket_file=tmp_path / "ticket"):
+        assert written[0] is False
+        assert (tmp_path / "ticket").exists()
+
+
+async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplog):
+    async with a_hub(data=tmp_path / "first") as first:
+        async with joined(first, tmp_path):
+            await until(lambda: first.router.links._history._losses)
+        async with a_hub(data=tmp_path / "second") as second:
+            await until(lambda: second.router.links._history._losses)
+            assert await verdict(first, "jobs.*", since="start") == "complete"
+        replace_store(tmp_path / "second")
+        async with a_hub(data=tmp_path / "second"):
+            await until(lambda: "cannot tell whether earlier events" in caplog.text)
+            assert await verdict(first, "jobs.*", since="start") == "unknown"
+
+
+async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch):
+    monkeypatch.setattr(registrations, "WITH_GOSSIP", tuple(set(registrations.WITH_GOSSIP) - {"hub.history"}))
+    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path) as second:
+        assert [await verdict(hub, "jobs.*", since="start") for hub in (first, second)] == ["complete", "unknown"]
+
+
+async def test_a_spoke_cannot_report_history():
+    async with a_hub() as hub, a_peer(hub.ticket) as peer:
+        peer.say("hub.history", {"step": "told", "own": {"all": True}})
+        await peer.hears("hub.error", code="ACCESS_DENIED")
+        assert await verdict(hub, ">", since="start") == "complete"
+
+
+async def test_a_hub_without_gossip_is_warned_of_once(tmp_path, caplog):
+    caplog.set_level("INFO", "broker.hub")
+    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, **NO_GOSSIP):
+        await until(lambda: "again in 30.0 s: hubs of a cluster connect" in caplog.text)
+        assert "closing" not in caplog.text
+
+
+async def test_a_join_that_consumer_groups_prevent_does_not_blame_the_invite(tmp_path):
+    async with (
+        a_hub(data=tmp_path / "first") as first,
+        connect(first.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "first"))) as spoke,
+        spoke.subscribe("jobs", name="workers"),
+    ):
+        with pytest.raises(Refused, match="Redis") as refused:
+            async with joined(first, tmp_path):
+                pass
+        assert "invite" not in str(refused.value)

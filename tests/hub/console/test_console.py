@@ -1,0 +1,170 @@
+"""What the hub does for the console, without a browser: its files, hub.watch, and the alerts."""
+
+import gzip
+import re
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from broker.hub.console import watch
+from broker.hub.console.health import RULES, Health
+from broker.hub.metrics.metrics import HubGauges, HubMetrics
+from broker.hub.metrics.groups import FAMILIES, NameMetrics
+from broker.protocol.reports.message import Counts
+from tests.rig import a_hub, a_peer, until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    monkeypatch.setattr(watch, "EVERY", 0.01)
+    monkeypatch.setattr(watch, "REST", 0)
+
+
+def ask(peer, list, id="w", **more):
+    peer.say("call.requested", {"requestId": id, "operationId": "hub.watch", "input": {"list": list}, **more})
+
+
+async def item(peer, id="w"):
+    return (await peer.hears("call.responded", requestId=id))["output"]
+
+
+async def test_files():
+    async with a_hub(http="127.0.0.1:0") as hub, aiohttp.ClientSession(f"http://{hub.http_address}") as http:
+        assert hub.node_id in await (await http.get("/")).text()
+        front = await http.get("/", headers={"Accept": "text/html"})
+        assert "<main" in await front.text()
+        assert "default-src 'none'" in front.headers["Content-Security-Policy"]
+        script = await http.get("/broker.js", auto_decompress=False)
+        assert len(packed := await script.read()) <= 20_000
+        assert gzip.decompress(packed) == await (await http.get("/broker.js", headers={"Accept-Encoding": ""})).read()
+        assert (await http.get("/broker.js", headers={"If-None-Match": script.headers["ETag"]})).status == 304
+        assert (await http.get("/..%2Ffiles.py")).status == 404
+
+
+async def test_who_had_no_credit_is_told_the_difference():
+    async with a_hub() as hub, a_peer(hub.ticket) as peer:
+        peer.say("__subscribe", {"topics": ["stays", "goes"]})
+        ask(peer, "topics", "other")
+        while (await item(peer, "other"))["rows"]["stays"]["rate"] is None:
+            pass
+        ask(peer, "topics", credit=1)
+        assert list((await item(peer))["rows"]) == ["goes", "stays"]
+        for type, topics in [("__subscribe", ["brief", "comes"]), ("__unsubscribe", ["brief", "goes"])]:
+            peer.say(type, {"topics": topics})
+            await item(peer, "other")
+        peer.say("call.credit", {"requestId": "w", "n": 1})
+        change = await item(peer)
+        assert (list(change["rows"]), change["gone"]) == (["comes"], ["goes"])
+
+
+async def test_a_long_list_comes_in_parts_and_says_that_it_is_cut(monkeypatch):
+    monkeypatch.setattr(watch, "MOST_ROWS", 200)
+    names = [f"t{number:03}" for number in range(201)]
+    async with a_hub(limits={"max_frame_bytes": 16_384}) as hub, a_peer(hub.ticket) as peer:
+        peer.say("__subscribe", {"topics": names})
+        ask(peer, "topics")
+        items = [await item(peer)]
+        while items[-1].get("more"):
+            items.append(await item(peer))
+        assert [key for one in items for key in one["rows"]] == names[:200]
+        assert items[-1]["cut"]
+
+
+async def test_watchers_are_bounded_end_and_hold_up_no_drain():
+    async with a_hub() as hub:
+        async with a_peer(hub.ticket) as peer:
+            for wrong in ("nothing", [], None):
+                ask(peer, wrong)
+                await peer.hears("call.error", code="VALIDATION_ERROR")
+            ask(peer, "hub", "once", stream=False)
+            assert (await item(peer, "once"))["rows"]["hub"]["alerts"] == []
+            for number in range(watch.MOST_OF_ONE + 1):
+                ask(peer, "departures", str(number))
+            assert (await peer.hears("call.error"))["requestId"] == str(watch.MOST_OF_ONE)
+            assert (await hub.drain())["calls"] == 0
+        await until(lambda: not hub.router.operations.streams)
+
+
+async def test_a_watch_ends_with_the_scope_for_it():
+    access = {"default": ["look"], "scopes": {"look": {"call": ["hub.watch"]}, "blind": {}}}
+    async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
+        ask(peer, "spokes")
+        await item(peer)
+        peer.say("hub.register", {"operations": [], "invite": hub.router.admission.invite(("blind",), 60)[0]})
+        await peer.hears("call.error", code="ACCESS_DENIED")
+
+
+def test_the_rules_are_those_of_prometheus():
+    text = (Path(__file__).parents[3] / "grafana/prometheus/alerts.yml").read_text()
+    theirs = {one.split()[0]: one for one in text.split("- alert: ")}
+    for rule in RULES:
+        wait = re.search(r"for: (\d+)([sm])", theirs[rule.name])
+        assert rule.wait == (int(wait[1]) * {"s": 1, "m": 60}[wait[2]] if wait else 0), rule.name
+        assert f"severity: {rule.severity}" in theirs[rule.name], rule.name
+
+
+TROUBLES = {
+    "EventsLost": lambda metrics: setattr(metrics.topic("t"), "lost", 1),
+    "DeliveriesDropped": lambda metrics: setattr(metrics.topic("t"), "dropped", 1),
+    "SubscribersMissEvents": lambda metrics: metrics.topic_totals("t").add(Counts(dropped=1)),
+    "CallsFailing": lambda metrics: metrics.call_ended("a", "TIMEOUT", 0.1),
+    "CallsSlow": lambda metrics: metrics.call_ended("a", "OK", 2),
+    "LoopLag": lambda metrics: metrics.loop_lagged(0.3),
+    "ConnectionsRefused": lambda metrics: metrics.refused("banned"),
+    "ProtocolErrors": lambda metrics: metrics.protocol_error("bad_json"),
+    "SlowConsumer": lambda metrics: setattr(metrics, "gauges", lambda: HubGauges(slow_consumers=1)),
+    "SpokesStayOnRelay": lambda metrics: setattr(metrics, "gauges", lambda: HubGauges(spokes={("iroh", "relay"): 1})),
+}
+
+
+@pytest.mark.parametrize("name", TROUBLES)
+def test_an_alert_waits_fires_ends_and_is_forgotten(name):
+    def alerts(now):
+        return [(one["name"], one["since"], one["until"]) for one in health.look(now, 1_000 + now)["alerts"]]
+
+    metrics, (wait,) = HubMetrics(), [rule.wait for rule in RULES if rule.name == name]
+    health = Health(metrics.collect, lambda: None)
+    assert alerts(0) == []
+    for _ in range(50):
+        TROUBLES[name](metrics)
+    assert bool(alerts(10)) == (wait == 0)
+    assert alerts(10 + wait) == [(name, 1_010, None)]
+    metrics.gauges = HubGauges
+    assert alerts(200) == [(name, 1_010, 1_200)]
+    assert alerts(90_000) == []
+
+
+def test_rates_and_readiness():
+    metrics = HubMetrics()
+    health = Health(metrics.collect, lambda: "draining")
+    for now, published in [(0, 0), (10, 50), (11, 51), (12, 90)]:
+        metrics.topic("t").published = published
+        seen = health.look(now, now)
+    assert seen["figures"]["published"] == [5, 20]
+    assert [one["summary"] for one in seen["alerts"]] == ["draining"]
+
+
+async def test_alerts_of_the_store(tmp_path):
+    async with a_hub(data=tmp_path) as hub:
+        health, kept = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.kept
+        health.look(0, 0)
+        kept.errors += 1
+        kept.commits.add(2.0)
+        kept.retention.removed["room"] += 1
+        assert [one["name"] for one in health.look(1, 1)["alerts"]] == ["StoreFails", "StoreSlow", "StoreFull"]
+
+
+@pytest.mark.parametrize(
+    ("key", "name"),
+    [("lost", "NameLoses"), ("aged", "NameNearLoss"), ("waiting", "NameUnattended"), ("dead", "DeadLetters")],
+)
+def test_alerts_of_names(key, name):
+    registry, row = HubMetrics().registry, dict.fromkeys(FAMILIES, 0)
+    busy = {**row, "connected": 1, "waiting": 9}
+    registry.register(NameMetrics(lambda: {"mail": row, "busy": busy}))
+    health = Health(registry.collect, lambda: None)
+    health.look(0, 0)
+    row[key] = 1
+    health.look(10, 10)
+    assert [one["name"] for one in health.look(310, 310)["alerts"]] == [name]

@@ -1,0 +1,139 @@
+"""A hub with many distant ``gossip/2`` subscribers, without a network and on a manual clock (tests/fuzz/endpoint.py).
+
+The subscribers do only what a test tells them to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import orjson
+
+from broker.config import HubConfig
+from broker.hub.gossip.swarms import STANDBY_SUBSCRIBERS
+from broker.protocol.codec import encode
+from broker.protocol.wire import GOSSIP, MANAGED_GOSSIP
+from tests.clock import ManualClock
+from tests.fuzz.endpoint import FakeEndpoint, FakeSwarm
+from tests.fuzz.hub import router_on
+from tests.hub.gossip.gossips import EPOCH, MESSAGE_BYTES, event
+
+MEMBERS = range(1, STANDBY_SUBSCRIBERS + 1)
+PUBLISHER = 100
+STEP = 0.02
+
+
+def node(conn: int) -> str:
+    return f"{conn:064x}"
+
+
+class Fleet:
+    """`MEMBERS` subscribe to the topic "a", and `PUBLISHER` is connected. ``tables`` are those of the hub's config."""
+
+    def __init__(self, **tables: Any) -> None:
+        self.endpoint, self.clock = FakeEndpoint(), ManualClock()
+        self.endpoint.remote_addr, self.endpoint.rtt = "192.0.2.1:1", 0.04
+        self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
+        self.newest: dict[tuple[int, str], int] = {}
+        for conn in MEMBERS:
+            self.connect(conn, GOSSIP, MANAGED_GOSSIP)
+            self.subscribe(conn)
+        self.connect(PUBLISHER)
+
+    def connect(self, conn: int, *capabilities: str) -> None:
+        self.endpoint.opened(conn, node(conn))
+        self.router.opened(conn, node(conn), True, 0)
+        place = {"gossip": {"addrs": [], "relays": [], "max": MESSAGE_BYTES}} if capabilities else {}
+        self.say(conn, "hub.register", name=str(conn), operations=[], protocol=1, capabilities=capabilities, **place)
+
+    def send(self, conn: int, frames: list[bytes]) -> None:
+        self.router.frames(conn, frames)
+        self.router.batch_done(1)
+
+    def say(self, conn: int, type: str, **detail: Any) -> None:
+        self.send(conn, [encode(type, detail)])
+
+    def subscribe(self, conn: int, topic: str = "a", **options: Any) -> None:
+        self.say(conn, "__subscribe", topics=[topic], **options)
+
+    def publish(self, count: int = 1, size: int = 1, *, conn: int = PUBLISHER, epoch: str = EPOCH) -> None:
+        first = self.newest.get((conn, epoch), 0) + 1
+        self.newest[conn, epoch] = first + count - 1
+        self.send(conn, [event(node(conn), seq, "x" * size, epoch=epoch) for seq in range(first, first + count)])
+
+    def drain(self, conn: int) -> None:
+        self.endpoint.full.discard(conn)
+        self.router.drained(conn)
+        self.router.batch_done(1)
+
+    def run(self, seconds: float, step: float = STEP) -> None:
+        for _ in range(round(seconds / step)):
+            self.clock.advance(step)
+
+    def run_until(self, done: Callable[[], object], seconds: float = 30.0) -> None:
+        deadline = self.clock.now + seconds
+        while not done():
+            assert self.clock.now < deadline
+            self.clock.advance(STEP)
+
+    # -- what the hub has sent
+
+    def got(self, conn: int, *types: str) -> list[dict[str, Any]]:
+        messages = (orjson.loads(sent.frame) for sent in self.endpoint.sent if sent.conn == conn)
+        return [message for message in messages if message["type"] in types]
+
+    def streamed(self, conn: int, topic: str = "a") -> list[int]:
+        """The sequence numbers of the events that a connection was sent."""
+        return [message["meta"]["seq"] for message in self.got(conn, topic)]
+
+    def invitation(self, conn: int = MEMBERS[0]) -> dict[str, Any]:
+        """The last ``topic.swarm``, or nothing."""
+        return next((message["detail"] for message in reversed(self.got(conn, "topic.swarm"))), {})
+
+    @property
+    def swarm(self) -> FakeSwarm:
+        (swarm,) = self.endpoint.swarms.values()
+        return swarm
+
+    def gossiped(self) -> list[int]:
+        return [orjson.loads(frame)["meta"]["seq"] for frame in self.swarm.published]
+
+    # -- what members do
+
+    def join(self) -> None:
+        for conn in MEMBERS:
+            generation = self.invitation(conn)["generation"]
+            self.say(conn, "topic.swarm", topic="a", generation=generation, joined=True, linked=True)
+
+    def leave(self) -> None:
+        for conn in MEMBERS:
+            self.say(conn, "topic.swarm", topic="a", generation=0, joined=False)
+
+    def confirm(self, members: Iterable[int] = MEMBERS) -> None:
+        """Members report all that has entered the swarm."""
+        metas = (orjson.loads(frame)["meta"] for frame in self.swarm.published)
+        newest = {(meta["author"], meta["epoch"]): meta["seq"] for meta in metas}
+        for conn in members:
+            for (author, epoch), seq in newest.items():
+                self.say(conn, "topic.head", topic="a", author=author, epoch=epoch, seq=seq)
+
+    def stand_by(self) -> None:
+        """One event makes the hub form a standby swarm, which all members join."""
+        self.publish()
+        self.run_until(self.invitation)
+        assert self.invitation()["mode"] == "standby"
+        self.join()
+        self.run(2.0)
+
+    def burst(self, count: int = 100, size: int = 4_000) -> None:
+        """Publishes enough to move the topic to its standby swarm."""
+        self.publish(count, size)
+        self.run_until(lambda: self.swarm.published)
+        assert self.invitation()["mode"] == "hub"
+
+    def pin(self) -> None:
+        """A member's program asks for gossip."""
+        self.say(MEMBERS[0], "topic.swarm", topic="a", generation=0, joined=False, want=True, pin=True)
+        self.run_until(lambda: self.invitation().get("mode") == "gossip")
+        self.join()
+        self.run(1.0)

@@ -1,0 +1,83 @@
+"""The failing disk of disk.c. As a program, with that preloaded: a store's life, ended at each of its steps in turn."""
+
+import itertools
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from broker.hub.store import Sequence, sqlite
+from broker.hub.store.memory import MemoryStore
+from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
+
+LIFE = [
+    batch_of(run(0, 1, 3), sequences={("t", ANN, EPOCH): Sequence(1, 3, 0, 2, 1)}),
+    batch_of(run(3, 4, 2, size=3_000), records={("name", "w"): b"1"}),
+    batch_of(run(0, 1, 1, topic="hub.dead.w"), records={("name", "w"): b"2"}),
+    batch_of(run(5, 6, 1), cuts={"t": 5}),
+    batch_of(ended={"hub.dead.w"}),
+]
+"""Events, an outcome, a dead letter with the outcome that it settles, a removal, a topic's end."""
+
+
+def failing_disk(directory):
+    """The environment of a process that has it."""
+    library = directory / "disk.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c")], check=True)
+    return {"LD_PRELOAD": str(library)}
+
+
+def cut_power(data):
+    """Of the store of a dead process there stays what was synced."""
+    for path in [data / f"topics.db{end}" for end in ("", "-wal", "-shm", "-journal")]:
+        if path.exists():
+            synced = Path(f"{path}.synced")
+            path.write_bytes(synced.read_bytes() if synced.exists() else b"")
+
+
+def content(store):
+    state = store.load()
+    runs = [store.read(topic, 0, ALL) for topic in ("t", "hub.dead.w")]
+    store.close()
+    return state, runs
+
+
+def after(count):
+    store = MemoryStore()
+    for batch in LIFE[:count]:
+        store.write(batch)
+    return content(store)
+
+
+def live(data):
+    store = sqlite.SqliteStore(data / "topics.db")
+    for number, batch in enumerate(LIFE):
+        store.write(batch)
+        (data / f"confirmed-{number}").touch()
+    store.close()
+
+
+def main(directory, synchronous):
+    sqlite.SETTINGS = sqlite.SETTINGS.replace("FULL", synchronous)
+    for step in itertools.count(1):
+        killed, dark = Path(directory, "killed"), Path(directory, "dark")
+        killed.mkdir()
+        (killed / "die").write_text(str(step))
+        if not (child := os.fork()):
+            live(killed)
+            os._exit(0)
+        _, status = os.waitpid(child, 0)
+        (killed / "die").unlink()
+        cut_power(shutil.copytree(killed, dark))
+        confirmed = len(list(killed.glob("confirmed-*")))
+        for data in (killed, dark):
+            if content(sqlite.SqliteStore(data / "topics.db")) not in (after(confirmed), after(confirmed + 1)):
+                return f"{data.name} at step {step}: not what {confirmed} commits left"
+            shutil.rmtree(data)
+        if not os.WIFSIGNALED(status):
+            return f"{confirmed} commits are whole at all {step} steps"
+
+
+if __name__ == "__main__":
+    sys.stdout.write(main(*sys.argv[1:]))

@@ -1,0 +1,58 @@
+"""The engines that need no server, and the file's format."""
+
+import contextlib
+import sqlite3
+
+import pytest
+
+from broker.hub.store import Batch, StoreError, Topic, sqlite
+from broker.hub.store.memory import MemoryStore
+from broker.hub.store.sqlite import SqliteStore
+from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
+
+
+class TestMemory(Contract):
+    @pytest.fixture
+    def opened(self):
+        store = MemoryStore()
+        return lambda: store
+
+
+class TestSqlite(Contract):
+    @pytest.fixture
+    def opened(self, tmp_path):
+        return lambda: SqliteStore(tmp_path / "what? #1.db")
+
+    def test_only_its_owner_reads_it(self, store, tmp_path):
+        assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.db*")} == {0o600}
+
+    def test_an_older_format_is_brought_up_in_one_step_and_a_newer_one_refused(self, store, monkeypatch):
+        store.write(batch_of(*RUNS))
+        store.close()
+        steps = sqlite.STEPS
+        with monkeypatch.context() as newer:
+            newer.setattr(sqlite, "FORMAT", len(steps) + 1)
+            newer.setattr(sqlite, "STEPS", (*steps, "DELETE FROM run; SELECT nothing_like_it;"))
+            with pytest.raises(StoreError, match="nothing_like_it"):
+                store.load()
+            newer.setattr(sqlite, "STEPS", (*steps, "CREATE TABLE more (one);"))
+            assert store.read("t", 0, ALL) == RUNS
+            store.close()
+        before = store.path.read_bytes()
+        with pytest.raises(StoreError, match="run a newer one"):
+            store.load()
+        assert store.path.read_bytes() == before
+
+    def test_the_file_of_another_program_is_left_alone(self, opened):
+        store = opened()
+        with contextlib.closing(sqlite3.connect(store.path)) as db:
+            db.execute("CREATE TABLE theirs (one)")
+        with pytest.raises(StoreError, match="another program"):
+            store.load()
+
+    def test_room_that_is_free_goes_back_to_the_disk(self, store, monkeypatch):
+        monkeypatch.setattr(sqlite, "SPARE_PAGES", 100)
+        store.write(batch_of(run(0, 1, 1, size=1 << 20)))
+        store.write(Batch(cuts={"t": 1}, topics={"t": Topic(1, 1)}))
+        store.close()
+        assert store.path.stat().st_size < 800_000

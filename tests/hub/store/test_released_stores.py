@@ -1,0 +1,151 @@
+"""The current code opens the stores that a release wrote, and finds everything in them. See write_fixtures.py."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from broker import connect, keys
+from broker.protocol.ticket import Ticket
+from broker.protocol.topics.patterns import matches
+from tests.redis.servers import RedisServer
+from tests.rig import PATIENCE, a_hub, take
+from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
+
+FIXTURES = Path(__file__).with_name("written_by_b985b8f")
+NO_AGE_LIMIT = {"keep": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
+"""The default retention would remove the events a week after the fixture was written."""
+NOTHING_MISSING = ("complete", "repaired")
+"""Events that a resumed subscription catches up on count as repaired, in the release too."""
+
+
+@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
+def fixture(request):
+    return FIXTURES / request.param
+
+
+@pytest.fixture
+def expected(fixture):
+    return json.loads((fixture / "expected.json").read_text())
+
+
+@pytest.fixture
+def engine(fixture, tmp_path):
+    if fixture.name == "sqlite":
+        yield "sqlite"
+        return
+    (tmp_path / "redis").mkdir()
+    shutil.copy(fixture / "dump.rdb", tmp_path / "redis")
+    with RedisServer(tmp_path / "redis", "appendfsync always") as server:
+        server.client.config_set("appendonly", "yes")  # set at the start, it makes Redis ignore the dump
+        yield server.url
+
+
+@pytest.fixture
+async def start_hub(fixture, engine, tmp_path):
+    data = shutil.copytree(fixture / "data", tmp_path / "data")
+    for name, secret in (("hub", HUB), ("admin", ADMIN), ("realm", REALM)):
+        keys.save(data / f"{name}.key", secret)
+    async with a_hub() as probe:  # the saved port may be in use
+        (address,) = Ticket.decode(probe.ticket).addrs
+    state = json.loads((data / "state.json").read_text()) | {"port": int(address.rpartition(":")[2])}
+    (data / "state.json").write_text(json.dumps(state))
+    return lambda: a_hub(data=data, store={"engine": engine}, topics=NO_AGE_LIMIT)
+
+
+@pytest.fixture
+async def spoke(start_hub):
+    async with start_hub() as hub, connect(hub.ticket, secret=ADMIN, timeout=PATIENCE) as spoke:
+        yield spoke
+
+
+def matching(expected, pattern, without=()):
+    return [one for one in expected["events"] if matches(pattern, one["topic"]) and one["detail"]["n"] not in without]
+
+
+def number(event):
+    return event.detail["n"]
+
+
+def assert_same(events, wanted):
+    """Compare topic, detail and published metadata, in any order."""
+    events = sorted(events, key=number)
+    assert [(event.type, event.detail) for event in events] == [(one["topic"], one["detail"]) for one in wanted]
+    for event, one in zip(events, wanted, strict=True):
+        assert one["meta"].items() <= event.meta.items()
+
+
+async def assert_yields_exactly(subscription, wanted, verdicts=("complete",)):
+    async with subscription as events:
+        got = await take(events, len(wanted))
+        assert (await events.settle(PATIENCE)).partition("(")[0] in verdicts
+        assert events.queued == 0
+    assert_same(got, wanted)
+    for topic in {event.type for event in got}:
+        numbers = [number(event) for event in got if event.type == topic]
+        assert numbers == sorted(numbers)
+
+
+async def acknowledge(events, count):
+    got = []
+    for _ in range(count):
+        got += await take(events, 1)
+        await got[-1].done(PATIENCE)
+    assert await events.settle(PATIENCE) == "complete"
+    return got
+
+
+async def test_every_event_is_there(spoke, expected):
+    await assert_yields_exactly(spoke.subscribe(">", since="start"), expected["events"])
+
+
+async def test_last_values_are_there(spoke, expected):
+    await assert_yields_exactly(spoke.subscribe("state.door", since="last"), matching(expected, "state.door")[-1:])
+
+
+async def test_saved_positions_resume_with_exactly_the_rest(spoke, expected):
+    for saved in expected["positions"].values():
+        rest = matching(expected, saved["pattern"], without=saved["read"])
+        await assert_yields_exactly(spoke.subscribe(saved["pattern"], since=saved["positions"]), rest, NOTHING_MISSING)
+
+
+async def test_groups_get_exactly_what_they_had_not_acknowledged(spoke, expected):
+    for name, group in expected["groups"].items():
+        finished = {*range(group["first"]), *group["acknowledged"], *group["dead"]}
+        rest = matching(expected, group["pattern"], without=finished)
+        async with spoke.subscribe(group["pattern"], name=name, in_order=group["in_order"]) as events:
+            got = await acknowledge(events, len(rest))
+        assert_same(got, rest)
+        assert {number(event): event.tries for event in got if event.tries} == dict.fromkeys(group["failed_once"], 1)
+        if group["in_order"]:
+            assert got == sorted(got, key=number)
+
+
+async def test_dead_letters_are_there_and_can_be_redelivered(spoke, expected):
+    group = expected["groups"]["billing"]
+    dead = [expected["events"][n] for n in group["dead"]]
+    async with spoke.subscribe("hub.dead.billing", since="start") as events:
+        letters = sorted(await take(events, len(dead)), key=number)
+        assert (await events.settle(PATIENCE), events.queued) == ("complete", 0)
+    for letter, one in zip(letters, dead, strict=True):
+        origin = {"topic": one["topic"], "tries": 2, **{key: one["meta"][key] for key in ("author", "epoch", "seq")}}
+        assert letter.detail == one["detail"]
+        assert origin.items() <= letter.meta["dead"].items()
+
+    assert (await spoke.call("hub.name", {"name": "billing", "retryDead": True}))["retried"] == len(dead)
+    rest = matching(expected, group["pattern"], without=group["acknowledged"])
+    async with spoke.subscribe(group["pattern"], name="billing") as events:
+        got = await acknowledge(events, len(rest))
+    assert sorted(map(number, got)) == [one["detail"]["n"] for one in rest]
+
+
+async def test_new_events_follow_the_old_ones_after_a_restart(start_hub, expected):
+    new = {"topic": "orders.eu", "detail": {"n": len(expected["events"])}, "meta": {}}
+    async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=PATIENCE) as publisher:
+        await publisher.publish(new["topic"], new["detail"])
+        await publisher.flush(PATIENCE)
+    async with start_hub() as hub, connect(hub.ticket, secret=READER, timeout=PATIENCE) as reader:
+        await assert_yields_exactly(reader.subscribe(">", since="start"), [*expected["events"], new])
+        saved = expected["positions"]["at the end"]["positions"]
+        await assert_yields_exactly(reader.subscribe(">", since=saved), [new], NOTHING_MISSING)

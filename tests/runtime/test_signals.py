@@ -1,0 +1,222 @@
+"""Programs that run by `broker.run`, in processes of their own, and what SIGTERM and control-C do to them."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from broker.runtime.signals import ECHO
+from tests.faults.hub_process import hub_process
+from tests.rig import PATIENCE, a_hub, details, spokes, take
+
+ROOT = Path(__file__).parents[2]
+COUNT = 25
+
+PRELUDE = """
+import asyncio, multiprocessing, os, signal, sys, time
+import broker
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job is started with it ignored
+
+def ready():
+    print("ready", flush=True)
+"""
+
+PUBLISHES = f"""
+async def main():
+    async with broker.connect(sys.argv[1], timeout={PATIENCE}) as spoke:
+        await spoke.publish("notes", -1)
+        await spoke.flush()
+        ready()
+        await asyncio.to_thread(sys.stdin.readline)
+        for n in range({COUNT}):
+            await spoke.publish("notes", n)
+        os.kill(os.getpid(), signal.SIGNAL)
+        await asyncio.sleep({PATIENCE})
+broker.run(main())
+"""
+
+
+class Program:
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self.process = process
+
+    async def line(self) -> str:
+        assert self.process.stdout is not None
+        return (await self.process.stdout.readline()).decode().strip()
+
+    def tell(self, number: signal.Signals) -> None:
+        self.process.send_signal(number)
+
+    async def end(self) -> tuple[int, str]:
+        """Its status, and what it has written to stderr."""
+        _, errors = await self.process.communicate()
+        assert self.process.returncode is not None
+        return self.process.returncode, errors.decode()
+
+
+@asynccontextmanager
+async def program(text: str, *args: str) -> AsyncIterator[Program]:
+    """One that has said that it is ready."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", PRELUDE + text, *args), stdin=pipe, stdout=pipe, stderr=pipe, cwd=ROOT
+    )
+    try:
+        async with asyncio.timeout(2 * PATIENCE):
+            made = Program(process)
+            assert await made.line() == "ready", await made.end()
+            yield made
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+
+
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)], ids=["TERM", "INT"])
+async def test_what_it_published_arrives_though_it_is_told_to_stop(number: signal.Signals, status: int) -> None:
+    async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("notes", since="start") as events:
+        async with program(PUBLISHES.replace("SIGNAL", number.name), hub.ticket) as told:
+            assert told.process.stdin is not None
+            told.process.stdin.write(b"\n")
+            assert await told.end() == (status, "")
+        assert details(await take(events, COUNT + 1)) == list(range(-1, COUNT))
+
+
+async def test_the_same_signal_twice_at_once_is_one_and_another_one_ends_it(tmp_path: Path) -> None:
+    """Its hub takes nothing any more, and it would wait an hour for that hub: only a signal can end it."""
+    text = f"""
+async def main():
+    async with broker.connect(sys.argv[1], timeout={PATIENCE}, leave_timeout=3600) as spoke:
+        ready()
+        await asyncio.to_thread(sys.stdin.readline)
+        await spoke.publish("notes", 1)
+        ready()
+        try:
+            await asyncio.sleep({PATIENCE})
+        finally:
+            ready()
+broker.run(main())
+"""
+    async with hub_process(tmp_path) as (process, hub), program(text, hub["ticket"]) as told:
+        process.send_signal(signal.SIGSTOP)
+        assert told.process.stdin is not None
+        told.process.stdin.write(b"\n")
+        assert await told.line() == "ready"
+        told.tell(signal.SIGTERM)
+        told.tell(signal.SIGTERM)
+        assert await told.line() == "ready"
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(told.process.wait(), 5 * ECHO)
+        told.tell(signal.SIGTERM)
+        status, errors = await told.end()
+        assert status == 143
+        assert "notes 1 to 1" in errors
+        assert "Traceback" not in errors
+
+
+async def test_programs_catch_control_c_as_they_do_with_asyncio() -> None:
+    text = """
+async def main():
+    ready()
+    await asyncio.sleep(60)
+try:
+    broker.run(main())
+except KeyboardInterrupt:
+    print("caught")
+print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL, signal.getsignal(signal.SIGINT) is signal.default_int_handler)
+"""
+    async with program(text) as told:
+        told.tell(signal.SIGINT)
+        assert await told.line() == "caught"
+        assert await told.line() == "True True"
+        assert await told.end() == (0, "")
+
+
+async def test_a_loop_that_has_no_turn_is_interrupted_by_the_second_signal() -> None:
+    text = """
+async def main():
+    ready()
+    try:
+        time.sleep(60)
+    finally:
+        ready()
+broker.run(main())
+"""
+    async with program(text) as told:
+        told.tell(signal.SIGTERM)
+        await asyncio.sleep(0.3)  # else it is the same word
+        told.tell(signal.SIGTERM)
+        assert await told.line() == "ready"
+        assert await told.end() == (143, "")
+
+
+async def test_a_program_that_sees_to_a_signal_itself_goes_on_doing_so() -> None:
+    text = """
+signal.signal(signal.SIGTERM, lambda *_: print("mine", flush=True))
+async def main():
+    ready()
+    await asyncio.to_thread(sys.stdin.readline)
+broker.run(main())
+"""
+    async with program(text) as told:
+        told.tell(signal.SIGTERM)
+        assert await told.line() == "mine"
+        assert told.process.stdin is not None
+        told.process.stdin.write(b"\n")
+        assert await told.end() == (0, "")
+
+
+async def test_a_child_process_can_be_ended() -> None:
+    text = """
+def works():
+    begun.set()
+    time.sleep(60)
+context = multiprocessing.get_context("fork")
+begun = context.Event()
+async def main():
+    child = context.Process(target=works)
+    child.start()
+    begun.wait()
+    ready()
+    child.terminate()
+    await asyncio.to_thread(child.join)
+    print(child.exitcode, flush=True)
+broker.run(main())
+"""
+    async with program(text) as told:
+        assert await told.line() == str(-signal.SIGTERM)
+
+
+async def test_two_loops_in_two_threads() -> None:
+    """A hub on one, a spoke on the other."""
+    text = """
+import threading
+tickets, stop = [], threading.Event()
+async def hub():
+    async with broker.Hub(broker.HubConfig(open=True, http="")) as hub:
+        tickets.append(hub.ticket)
+        begun.set()
+        await asyncio.to_thread(stop.wait)
+async def main():
+    async with broker.connect(tickets[0]) as spoke, spoke.subscribe("t") as events:
+        await spoke.publish("t", "heard")
+        ready()
+        print((await anext(events)).detail, flush=True)
+begun = threading.Event()
+thread = threading.Thread(target=lambda: broker.run(hub()))
+thread.start()
+begun.wait()
+broker.run(main())
+stop.set()
+thread.join()
+broker.run(asyncio.sleep(0))
+"""
+    async with program(text) as both:
+        assert await both.line() == "heard"
+        assert await both.end() == (0, "")

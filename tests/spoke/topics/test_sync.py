@@ -1,0 +1,97 @@
+"""A spoke sends ``topic.sync`` before it asks for a gap or gives it up. No network: the test is the hub."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker.protocol.codec import encode
+from broker.protocol.registration import Registration
+from broker.protocol.wire import BEGIN, SYNC
+from broker.spoke.part import Welcome
+from broker.spoke.topics.subscription import Subscription
+from broker.spoke.topics.subscriptions import SYNC_TIMEOUT, Subscriptions
+from tests.clock import ManualClock
+from tests.spoke.topics.test_subscriptions import HUB, LIFE, A, E, T, events
+
+REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to": 2})
+
+
+class Hub:
+    """The hub of one subscription that has events 1 and 3."""
+
+    def __init__(self, *capabilities: str) -> None:
+        self.clock, self.said = ManualClock(), list[tuple[str, Any]]()
+        self.spoke = Subscriptions(lambda type, detail: self.said.append((type, detail)), self.clock)
+        self.capabilities = (BEGIN, *capabilities)
+        self.events = Subscription(
+            (T,), since=None, policy="block", patience=2.0, bound=64, owner=self.spoke, gap_patience={}
+        )
+        self.spoke.begin(self.events)
+        self.connect()
+        self.send(1)
+        self.send(3)
+
+    def connect(self) -> None:
+        self.spoke.hub_up(Welcome(HUB, Registration(operations=(), capabilities=self.capabilities), 1 << 20))
+        for tag in [detail["tag"] for _, detail in self.said if "tag" in detail]:
+            self.spoke.on_begin({"at": [], "tag": tag, "mark": [LIFE, 1]})
+        self.said.clear()
+
+    def send(self, seq: int) -> None:
+        (event,) = events(seq, seq)
+        self.spoke.on_event(event, [encode(*event)], 0)
+        self.spoke.on_batch()
+
+    def sync(self) -> None:
+        self.spoke.controls[SYNC]({})
+
+    def hears_within(self, seconds: float) -> list[tuple[str, Any]]:
+        """Advances the clock, and returns what the spoke has sent since the last call."""
+        for _ in range(int(seconds * 10)):
+            self.clock.advance(0.1)
+        said, self.said = self.said, []
+        return said
+
+
+async def test_an_event_that_is_only_late_is_not_asked_for() -> None:
+    hub = Hub(SYNC)
+    assert hub.hears_within(100) == [(SYNC, {})]
+    hub.send(2)
+    hub.sync()
+    assert hub.hears_within(100) == []
+    assert await anext(hub.events.details()) == [1, 2, 3]
+
+
+async def test_a_late_answer_is_neither_asked_for_twice_nor_called_lost() -> None:
+    hub = Hub(SYNC)
+    assert hub.hears_within(1) == [(SYNC, {})]
+    hub.sync()
+    assert hub.hears_within(200) == [REPAIR, (SYNC, {})]
+    assert hub.events.verdict == "pending"
+    hub.send(2)
+    hub.sync()
+    assert hub.hears_within(100) == []
+    assert await anext(hub.events.details()) == [1, 2, 3]
+    assert hub.events.verdict == "repaired(1)"
+
+
+async def test_a_hub_that_never_answers_the_sync_is_asked_after_the_timeout() -> None:
+    hub = Hub(SYNC)
+    assert hub.hears_within(SYNC_TIMEOUT - 1) == [(SYNC, {})]
+    assert hub.hears_within(2)[0] == REPAIR
+
+
+async def test_a_sync_is_not_awaited_from_a_connection_that_has_ended() -> None:
+    hub = Hub(SYNC)
+    assert hub.hears_within(1) == [(SYNC, {})]
+    hub.spoke.hub_down()
+    hub.connect()
+    assert hub.hears_within(20) == [(SYNC, {})]
+    hub.sync()
+    assert hub.said == [REPAIR]
+
+
+async def test_a_released_hub_is_asked_without_a_sync() -> None:
+    said = Hub().hears_within(1)
+    assert said[0] == REPAIR
+    assert (SYNC, {}) not in said

@@ -1,0 +1,32 @@
+"""The two WebSocket transports without hub and spoke around them. No test is in here."""
+
+from contextlib import asynccontextmanager
+
+from broker import HubConfig
+from broker import _gossip_ext as ext
+from broker.runtime.clock import SystemClock
+from broker.monitoring.http import serve_http
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.web import Web
+from broker.transport.base import Bounds
+from broker.transport.websocket.client import WebSocketClient
+
+
+def a_port(routes):
+    return serve_http("127.0.0.1:0", registry=None, not_ready=lambda: None, status=str, routes=routes)
+
+
+@asynccontextmanager
+async def a_server(node_id=None, **limits):
+    """Open to all, with its URL."""
+    web = Web(HubConfig(limits=limits), node_id or ext.node_id(ext.generate_secret()), HubMetrics(), SystemClock())
+    web.transport.admit(open=True, allow=[], deny=[])
+    async with a_port(web.routes(str)) as address:
+        try:
+            yield web.transport, f"ws://{address}/ws"
+        finally:
+            await web.transport.aclose()
+
+
+def a_client():
+    return WebSocketClient(ext.generate_secret(), SystemClock(), Bounds())
