@@ -13,9 +13,9 @@ from benchmarks.load import event_value
 from benchmarks.ours import native
 from benchmarks.processes import WorkerIO
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
+from broker.runtime.ffi import attach
 
 __all__ = ["hub", "native"]
 

@@ -13,7 +13,7 @@ from nats.aio.msg import Msg
 from nats.aio.transport import TcpTransport
 
 from benchmarks.interpreter import tune_garbage_collector
-from broker.lab.fleet_worker import Worker, serve
+from broker.lab.fleet_worker import FleetWorker, serve
 
 
 class BoundTransport(TcpTransport):
@@ -31,7 +31,7 @@ class BoundTransport(TcpTransport):
         self._io_reader, self._io_writer = self._bare_io_reader, self._bare_io_writer = streams
 
 
-class NatsWorker(Worker):
+class NatsWorker(FleetWorker):
     def __init__(self) -> None:
         super().__init__()
         self._clients: dict[int, Client] = {}

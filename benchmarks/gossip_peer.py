@@ -35,13 +35,13 @@ async def hub(job: dict[str, Any], io: WorkerIO) -> None:
 
         async def do(order: dict[str, Any]) -> dict[str, Any]:
             router = hub.router
-            channel = router.topics.channels.get(TOPIC)
+            channel = router.topics.by_name.get(TOPIC)
             return {
                 "bytes": router.endpoint.counters()["direct_bytes_out"],
                 "repairs": router.swarms.totals.repairs_served,
                 "merged": router.swarms.totals.repairs_merged,
                 "repaired": channel.counters.repaired if channel is not None else 0,
-                "carrier": "stream" if channel is None else channel.intake.name,
+                "carrier": "stream" if channel is None else channel.ingress.name,
             }
 
         await io.serve(do, ticket=hub.ticket)

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import broker
 from benchmarks.load import call_value, event_value
-from broker.runtime.clock import SystemClock, Timer
 from broker.config import HubConfig, LimitsConfig, TopicsConfig
+from broker.runtime.clock import SystemClock, Timer
 from broker.spoke import SpokeOptions
 
 __all__ = ["count_instructions", "instruction_rows"]

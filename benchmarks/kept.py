@@ -160,10 +160,10 @@ def _fill(data: Path, events: int) -> None:
         for topic in (f"t.{number}" for number in range(TOPICS)):
             frames = [encode(topic, 0)] * RUN
             rest = RUN, RUN * len(frames[0]), 1, time.time(), 0.0, frames
-            batch = store.Batch(
-                topics={topic: store.Topic(next=each, size=each * len(frames[0]))},
-                runs=[store.Run(topic, place, who, epoch, place + 1, *rest) for place in range(0, each, RUN)],
-                sequences={(topic, who, epoch): store.Sequence(1, each, 0, each - 1, 1)},
+            batch = store.WriteBatch(
+                topics={topic: store.TopicRow(next=each, size=each * len(frames[0]))},
+                runs=[store.StoredRun(topic, place, who, epoch, place + 1, *rest) for place in range(0, each, RUN)],
+                sequences={(topic, who, epoch): store.SequenceRow(1, each, 0, each - 1, 1)},
             )
             full.write(batch)
 

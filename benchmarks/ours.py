@@ -12,12 +12,12 @@ from benchmarks.load import QUIET_SECONDS, STEP, Counter, measure_calls, publish
 from benchmarks.processes import WorkerIO
 from broker import Hub, HubConfig, Spoke, connect
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.config import TopicsConfig
-from broker.monitoring.exposition import encode as encode_metrics
 from broker.hub.metrics.metrics import HubMetrics
+from broker.monitoring.exposition import encode as encode_metrics
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
+from broker.runtime.ffi import attach
 from broker.spoke import SpokeOptions
 
 CONNECTING = asyncio.Semaphore(16)
@@ -51,7 +51,7 @@ async def hub(job: dict[str, Any], io: WorkerIO) -> None:
                     return {"seconds": [_encoded(hub.router.metrics) for _ in range(order["times"])]}
                 case _:
                     sessions = hub.router.sessions.values()
-                    return {"connected": len(sessions), "slow": sum(session.slow for session in sessions)}
+                    return {"connected": len(sessions), "slow": sum(session.times_queue_full for session in sessions)}
 
         await io.serve(do, ticket=hub.ticket, http=hub.http_address)
 

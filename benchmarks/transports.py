@@ -16,7 +16,7 @@ from benchmarks.load import WARM_CALLS
 from benchmarks.measure import fan_out
 from benchmarks.processes import Cpu, Worker
 from benchmarks.servers import Server
-from broker.lab.network import do
+from broker.lab.network import run_command
 
 __all__ = ["goals", "measure"]
 
@@ -122,14 +122,14 @@ class _Run:
 @contextmanager
 def _lossy() -> Iterator[str]:
     space = f"transports{os.getpid()}"
-    do("ip", "netns", "add", space)
+    run_command("ip", "netns", "add", space)
     try:
-        do("ip", "-n", space, "link", "set", "lo", "up", "mtu", "1500", "gso_max_segs", "1")
+        run_command("ip", "-n", space, "link", "set", "lo", "up", "mtu", "1500", "gso_max_segs", "1")
         chain = "chain arriving { type filter hook input priority 0; numgen random mod 100 < 1 drop; }"
-        do("ip", "netns", "exec", space, "nft", f"table inet loss {{ {chain}; }}")
+        run_command("ip", "netns", "exec", space, "nft", f"table inet loss {{ {chain}; }}")
         yield space
     finally:
-        do("ip", "netns", "delete", space, check=False)
+        run_command("ip", "netns", "delete", space, check=False)
 
 
 async def measure(files: dict[str, str], log: Path, rounds: int, tell: Callable[[dict[str, Any]], None]) -> None:

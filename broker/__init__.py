@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from broker import moved as _moved  # noqa: F401 - older names of modules
 from broker.errors import Retry
 from broker.events import Event
-from broker.runtime.loop import run
 from broker.protocol.topics.sequence import Verdict
+from broker.runtime.loop import run
 from broker.spoke import Published, Spoke, SpokeOptions, Will, connect
 from broker.version import VERSION as __version__
 

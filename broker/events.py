@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker.protocol.codec import Message
-from broker.protocol.values import fit
+from broker.protocol.values import convert_to
 
 __all__ = ["Event"]
 
@@ -26,7 +26,7 @@ class Event(Message):
         """Its detail as a pydantic model, a dataclass, or any other type that JSON can be. ValueError says what does
         not fit."""
         try:
-            return fit(kind, self.detail)
+            return convert_to(kind, self.detail)
         except ValueError as error:
             raise ValueError(f"{self.type}: {error}") from None
 

@@ -184,7 +184,7 @@ class HubState:
     node_id: str | None = None
     """Who the hub was."""
     mark: tuple[str, int] | None = None
-    """Its last mark (hub/topics/marks.py), if it ended in order: what its subscribers knew then."""
+    """Its last mark (hub/topics/watermarks.py), if it ended in order: what its subscribers knew then."""
     life: str | None = None
     """That of its marks, if it had a store that lasts. A store that names another one has missed something."""
 

@@ -30,10 +30,10 @@ from broker import _gossip_ext as ext
 from broker.config import Table, split_address
 from broker.config.values import HttpAddress, NodeId, UdpAddress
 from broker.errors import ConfigError
-from broker.monitoring.http import serve_http
 from broker.keys import Watched
-from broker.runtime.loop import run_network
+from broker.monitoring.http import serve_http
 from broker.protocol.values import as_utf8
+from broker.runtime.loop import run_network
 from broker.version import VERSION
 
 __all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer"]
@@ -41,10 +41,10 @@ __all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer"]
 log = logging.getLogger("broker.relay")
 
 RELAY_PREFIX: Final = "BROKER_RELAY_"
-LOOK_INTERVAL: Final = 1.0
+FILE_POLL_INTERVAL: Final = 1.0
 """Seconds between looks at files that may have changed."""
 HTTPS_PORT: Final = 443
-MOST_LIST_BYTES: Final = 64 * 1024 * 1024
+MAX_FILE_BYTES: Final = 64 * 1024 * 1024
 """A list of a million NodeIds."""
 
 
@@ -83,7 +83,7 @@ class RelayConfig(Table):
 
     @field_validator("tls_key")
     @classmethod
-    def _together(cls, value: Path | None, info: ValidationInfo) -> Path | None:
+    def _require_cert_and_key(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         if (value is None) != (info.data.get("tls_cert") is None):
             raise ValueError("tls_cert and tls_key go together")
         return value
@@ -133,9 +133,9 @@ class RelayServer:
     async def _start(self) -> None:
         config = self.config
         run_network(asyncio.get_running_loop())
-        certificate = _Certificate(config)
-        admitted = _Admitted(config)
-        self._relay = _started(config, certificate, admitted)
+        certificate = _CertificateFiles(config)
+        admitted = _AllowList(config)
+        self._relay = _start_relay(config, certificate, admitted)
         self._stack.callback(self._relay.close, config.drain_timeout)
         if config.tls_cert is None:
             log.warning(
@@ -145,16 +145,16 @@ class RelayServer:
         registry = CollectorRegistry()
         registry.register(RelayCollector(self._relay))
         ProcessCollector(registry=registry)
-        watching = asyncio.create_task(self._watch(certificate, admitted), name="broker-relay-files")
-        self._stack.push_async_callback(_cancelled, watching)
+        watching = asyncio.create_task(self._reload_changed_files(certificate, admitted), name="broker-relay-files")
+        self._stack.push_async_callback(_cancel_and_wait, watching)
         if config.http:
             self.http_address = await self._stack.enter_async_context(
-                serve_http(config.http, registry=registry, not_ready=self._not_ready, status=self._status)
+                serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
             )
 
-    async def _watch(self, certificate: _Certificate, admitted: _Admitted) -> None:
+    async def _reload_changed_files(self, certificate: _CertificateFiles, admitted: _AllowList) -> None:
         while True:
-            await asyncio.sleep(LOOK_INTERVAL)
+            await asyncio.sleep(FILE_POLL_INTERVAL)
             try:
                 if admitted.changed():
                     cut = self.relay.admit(open=self.config.open, allow=admitted.read())
@@ -165,15 +165,15 @@ class RelayServer:
             except (ConfigError, ValueError) as error:
                 log.error("what was there before stays in force: %s", error)
 
-    def _not_ready(self) -> str | None:
+    def _not_ready_reason(self) -> str | None:
         return "draining" if self.draining else None
 
-    def _status(self) -> str:
+    def _status_page(self) -> str:
         counters = self.relay.counters()
         return f"broker relay {VERSION}\n{self.url}\nclients {counters['clients']}\n\n/metrics /healthz /readyz\n"
 
 
-def _started(config: RelayConfig, certificate: _Certificate, admitted: _Admitted) -> ext.Relay:
+def _start_relay(config: RelayConfig, certificate: _CertificateFiles, admitted: _AllowList) -> ext.Relay:
     allow = admitted.read()
     if not config.open and not allow and config.allow_file is None:
         log.warning("nobody is admitted yet: --allow NODE_ID, --allow-file F or --open changes that")
@@ -187,7 +187,7 @@ def _started(config: RelayConfig, certificate: _Certificate, admitted: _Admitted
         raise ConfigError(f"{getattr(config, name)}: {text}", key=name) from None
 
 
-class _Certificate(Watched):
+class _CertificateFiles(Watched):
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.tls_cert, config.tls_key)
         self._cert, self._key = config.tls_cert, config.tls_key
@@ -195,10 +195,10 @@ class _Certificate(Watched):
     def read(self) -> tuple[bytes, bytes] | tuple[None, None]:
         if self._cert is None or self._key is None:
             return None, None
-        return _content(self._cert, "tls_cert"), _content(self._key, "tls_key")
+        return _read_file(self._cert, "tls_cert"), _read_file(self._key, "tls_key")
 
 
-class _Admitted(Watched):
+class _AllowList(Watched):
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.allow_file)
         self._file, self._allow, self._count = config.allow_file, config.allow, 0
@@ -207,12 +207,12 @@ class _Admitted(Watched):
         """NodeIds. Raises ConfigError, which names the line that is none."""
         found = list(self._allow)
         if self._file is not None:
-            lines = as_utf8(_content(self._file, "allow_file")).decode("utf-8", "replace").splitlines()
-            found += [node_id for node_id in map(self._line, range(1, len(lines) + 1), lines) if node_id]
+            lines = as_utf8(_read_file(self._file, "allow_file")).decode("utf-8", "replace").splitlines()
+            found += [node_id for node_id in map(self._parse_line, range(1, len(lines) + 1), lines) if node_id]
         self._count = len(set(found))
         return found
 
-    def _line(self, number: int, line: str) -> str:
+    def _parse_line(self, number: int, line: str) -> str:
         text = line.partition("#")[0].strip()
         if text and not re.fullmatch(r"[0-9a-fA-F]{64}", text):
             message = f"{text[:80]!r} is not a NodeId, which is 64 hex digits"
@@ -223,14 +223,14 @@ class _Admitted(Watched):
         return self._file, self._count, cut
 
 
-def _content(path: Path, key: str) -> bytes:
+def _read_file(path: Path, key: str) -> bytes:
     try:
         with path.open("rb") as file:
-            content = file.read(MOST_LIST_BYTES + 1)
+            content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}", key=key) from None
-    if len(content) > MOST_LIST_BYTES:
-        raise ConfigError(f"{path} is longer than {MOST_LIST_BYTES} bytes, which hold a million NodeIds", key=key)
+    if len(content) > MAX_FILE_BYTES:
+        raise ConfigError(f"{path} is longer than {MAX_FILE_BYTES} bytes, which hold a million NodeIds", key=key)
     return content
 
 
@@ -256,6 +256,6 @@ class RelayCollector(Collector):
             yield family
 
 
-async def _cancelled(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

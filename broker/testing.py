@@ -9,24 +9,24 @@ from random import SystemRandom
 from typing import Final, NamedTuple, cast
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import Handler, SwarmHandler
 from broker.config import HubConfig
+from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.cluster.realm import Realm
 from broker.hub.wiring import HubRouter
 from broker.protocol.ticket import Ticket
+from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke import Spoke, SpokeOptions
-from broker.spoke.link.network import Bound
+from broker.spoke.link.network import BoundTransport
 from broker.spoke.options import transport_frame_limit
 from broker.transport.memory import Network
 
 __all__ = ["in_memory"]
 
-PATIENCE: Final = 10.0
+CONNECT_TIMEOUT: Final = 10.0
 """Seconds for a spoke to connect, which takes a few turns of the loop."""
 
 
-class _Nowhere(NamedTuple):
+class _StubEndpoint(NamedTuple):
     """What a hub without gossip asks of iroh."""
 
     node_id: str
@@ -47,18 +47,20 @@ async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
     network, chance, key = Network(), SystemRandom(), ext.generate_secret()
     hub = network.transport(ext.node_id(key), open=True)
 
-    def bind(secret: bytes, options: SpokeOptions, _ticket: Ticket | None, handler: Handler, _: SwarmHandler) -> Bound:
+    def bind(
+        secret: bytes, options: SpokeOptions, _ticket: Ticket | None, handler: Handler, _: SwarmHandler
+    ) -> BoundTransport:
         transport = network.transport(ext.node_id(secret), max_frame_bytes=transport_frame_limit(options))
-        return Bound(transport, transport.attach(handler), transport.close)
+        return BoundTransport(transport, transport.attach(handler), transport.close)
 
     router = HubRouter(
         HubConfig.model_validate({"open": True, "http": "", "gossip": {"enabled": False}}),
         hub,
-        cast("ext.Endpoint", _Nowhere(hub.node_id)),
+        cast("ext.Endpoint", _StubEndpoint(hub.node_id)),
         HubMetrics(),
-        Realm.of(None, hub.node_id, chance),
+        Cluster.load(None, hub.node_id, chance),
         clock=network.clock,
-        chance=chance,
+        rng=chance,
         sign=partial(ext.sign, key),
         ticket=lambda secret: Ticket(hub.node_id, secret=secret),
     )
@@ -71,5 +73,5 @@ async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
             spoke.network = bind
             spoke.start(Ticket(hub.node_id))
             stack.push_async_callback(spoke.close)
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(CONNECT_TIMEOUT)
         yield client

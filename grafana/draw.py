@@ -32,7 +32,7 @@ from grafana.panel import RANGE, Board, Panel
 FOLDER: Final = Path(__file__).with_name("dashboards")
 SOURCE: Final = DataSourceRef(type_val="prometheus", uid="prometheus")
 TAG: Final = "broker"
-MARKS: Final = 60
+ANNOTATION_STEP: Final = 60
 """Seconds between the moments at which Grafana asks for annotations: each must see what has been since the last."""
 
 
@@ -63,15 +63,15 @@ def _series(panel: Panel) -> timeseries.Panel:
     return drawn.stacking(common.StackingConfig().mode(StackingMode.NORMAL)) if panel.stacked else drawn
 
 
-def _number(_panel: Panel) -> stat.Panel:
+def _stat(_panel: Panel) -> stat.Panel:
     return stat.Panel().reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"])).height(4)
 
 
 def _draw(panel: Panel) -> stat.Panel | timeseries.Panel:
-    drawn = _number(panel) if panel.kind == "stat" else _series(panel)
+    drawn = _stat(panel) if panel.kind == "stat" else _series(panel)
     drawn = drawn.title(panel.title).datasource(SOURCE).unit(panel.unit).span(panel.width)
-    drawn = drawn.thresholds(_thresholds(panel)).no_value(panel.nothing or "no data")
-    if text := "\n\n".join(filter(None, [panel.text, panel.nothing and f"May be empty: {panel.nothing}."])):
+    drawn = drawn.thresholds(_thresholds(panel)).no_value(panel.empty_reason or "no data")
+    if text := "\n\n".join(filter(None, [panel.text, panel.empty_reason and f"May be empty: {panel.empty_reason}."])):
         drawn = drawn.description(text)
     for target in _targets(panel):
         drawn = drawn.with_target(target)
@@ -86,13 +86,13 @@ def _variable(name: str, metric: str) -> builders.QueryVariable:
 def _restarts() -> builders.AnnotationQuery:
     """A line wherever a process began anew, however long it was away: where its start is new, not where it changes."""
     query = builders.AnnotationQuery().name("restarts").datasource(SOURCE).enable(True).icon_color("purple")
-    return query.expr(f'process_start_time_seconds{{job=~"hub|spoke|observer|relay"}} > time() - {MARKS}')
+    return query.expr(f'process_start_time_seconds{{job=~"hub|spoke|observer|relay"}} > time() - {ANNOTATION_STEP}')
 
 
 def _chaos() -> builders.AnnotationQuery:
     """Where something was broken on purpose: the chaos profile says so itself."""
     query = builders.AnnotationQuery().name("chaos").datasource(SOURCE).enable(True).icon_color("red")
-    return query.expr(f"max_over_time(broker_chaos_active[{MARKS}s]) == 1")
+    return query.expr(f"max_over_time(broker_chaos_active[{ANNOTATION_STEP}s]) == 1")
 
 
 def dashboard(board: Board) -> str:

@@ -32,7 +32,7 @@ class Panel:
     """Single calls are marked, with their ids."""
 
     @property
-    def nothing(self) -> str:
+    def empty_reason(self) -> str:
         """Why there may be nothing; no word, and there must be something."""
         return self.empty or (self.profile and f"there is none without the profile {self.profile}")
 

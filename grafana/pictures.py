@@ -22,7 +22,7 @@ from grafana.boards import BOARDS
 from grafana.panel import Board, Panel
 from grafana.stage import Prometheus, stage
 
-__all__ = ["FOLDER", "amount", "legend", "main", "query", "rows", "step"]
+__all__ = ["FOLDER", "format_value", "legend", "main", "query", "rows", "step"]
 
 FOLDER: Final = Path(__file__).parent.parent / "docs/images"
 COLUMNS: Final = 24
@@ -38,7 +38,7 @@ HEAD: Final = 0.45
 DPI: Final = 80
 COLOURS: Final = 64
 """Of a picture: enough for lines, and a fifth of the bytes."""
-MOST_LINES: Final = 11
+MAX_LINES: Final = 11
 """In one panel; a legend takes no more."""
 POINTS: Final = 120
 TICKS: Final = 5
@@ -55,7 +55,7 @@ def legend(form: str, labels: dict[str, str]) -> str:
     return re.sub(r"{{\s*(\w+)\s*}}", lambda found: labels.get(found[1], ""), form).strip() or "value"
 
 
-def amount(value: float, unit: str) -> str:
+def format_value(value: float, unit: str) -> str:
     """A value with its unit, in Grafana's words for units."""
     if unit == "percentunit":
         return f"{value * 100:.3g}%"
@@ -143,7 +143,7 @@ def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> byt
 def _stat(axes: Any, panel: Panel, prometheus: Prometheus, _start: float, _end: float) -> None:
     axes.set_axis_off()
     values = [value for form in panel.queries.values() for _, value in prometheus.now(query(form))]
-    text, colour = (amount(values[0], panel.unit), _colour(panel, values[0])) if values else ("no data", PALE)
+    text, colour = (format_value(values[0], panel.unit), _colour(panel, values[0])) if values else ("no data", PALE)
     axes.text(0.0, 0.3, text, fontsize=24, color=colour, va="center", fontweight="bold")
 
 
@@ -155,16 +155,18 @@ def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: 
     ]
     found = [(name, real) for name, points in found if (real := [one for one in points if one[1] == one[1]])]
     found.sort(key=lambda one: (-max(value for _, value in one[1]), one[0]))
-    more, found = len(found) - MOST_LINES, found[:MOST_LINES]
+    more, found = len(found) - MAX_LINES, found[:MAX_LINES]
     axes.set_xlim(0, end - start)
     axes.tick_params(labelsize=7, length=2)
     axes.xaxis.set_major_formatter(lambda seconds, _: f"{seconds:.0f} s")
-    axes.yaxis.set_major_formatter(lambda value, _: amount(value, panel.unit))
+    axes.yaxis.set_major_formatter(lambda value, _: format_value(value, panel.unit))
     axes.grid(alpha=0.3)
     for side in ("top", "right"):
         axes.spines[side].set_visible(False)
     if not found:
-        axes.text(0.5, 0.5, panel.nothing or "no data", transform=axes.transAxes, ha="center", va="center", color=PALE)
+        axes.text(
+            0.5, 0.5, panel.empty_reason or "no data", transform=axes.transAxes, ha="center", va="center", color=PALE
+        )
         axes.set_yticks([])
         return
     if panel.stacked:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from broker.lab.cluster import Cluster
+from broker.lab.process_lab import ProcessLab
 
 __all__ = ["Prometheus", "stage"]
 
@@ -28,9 +28,9 @@ RULES: Final = Path(__file__).with_name("prometheus")
 SPOKES: Final = 10
 EVENTS, CALLS = 20.0, 5.0
 """A second and spoke."""
-PATIENCE: Final = 60.0
-SCRAPES: Final = "1s"
-WARM: Final = 35.0
+TIMEOUT: Final = 60.0
+SCRAPE_INTERVAL: Final = "1s"
+WARM_UP_SECONDS: Final = 35.0
 """Seconds of traffic before the pictures begin: a rate looks back 30 s."""
 
 
@@ -57,13 +57,13 @@ class Prometheus:
         rows = self._get("query_range", query=expression, start=start, end=end, step=step)
         return [(row["metric"], [(float(at), float(value)) for at, value in row["values"]]) for row in rows]
 
-    def until(self, expression: str, least: float) -> None:
+    def wait_until(self, expression: str, minimum: float) -> None:
         """Returns when the sum over the expression's series is that much."""
-        _until(lambda: sum(value for _, value in self.now(expression)) >= least, f"{expression} >= {least:g}")
+        _wait_until(lambda: sum(value for _, value in self.now(expression)) >= minimum, f"{expression} >= {minimum:g}")
 
 
-def _until(true: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE
+def _wait_until(true: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             if true():
@@ -71,7 +71,7 @@ def _until(true: Callable[[], bool], what: str) -> None:
         except OSError:
             pass  # it does not answer yet
         if time.monotonic() > deadline:
-            raise SystemExit(f"not within {PATIENCE:g} s: {what}; the logs are in the lab's directory")
+            raise SystemExit(f"not within {TIMEOUT:g} s: {what}; the logs are in the lab's directory")
         time.sleep(0.2)
 
 
@@ -82,21 +82,21 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
     program = shutil.which("prometheus")
     if program is None:
         raise SystemExit("prometheus is needed for the pictures: `make system-packages` as root, or Debian's package")
-    cluster = _cluster(directory)
+    cluster = _build_lab(directory)
     try:
         for name in cluster.members:
-            if not cluster.running(name):
+            if not cluster.is_running(name):
                 cluster.start(name)
         with _prometheus(program, directory) as prometheus:
-            prometheus.until("sum(broker_spokes_connected)", SPOKES + 1)
-            time.sleep(WARM)
+            prometheus.wait_until("sum(broker_spokes_connected)", SPOKES + 1)
+            time.sleep(WARM_UP_SECONDS)
             began = time.time()
             time.sleep(seconds / 3)
             cluster.send("spoke2", signal.SIGSTOP)
             time.sleep(seconds / 3)
             cluster.send("spoke2", signal.SIGCONT)
-            cluster.end("hub1", signal.SIGKILL)
-            prometheus.until("sum(1 - up)", 1)
+            cluster.stop("hub1", signal.SIGKILL)
+            prometheus.wait_until("sum(1 - up)", 1)
             cluster.start("hub1")
             time.sleep(seconds / 3)
             yield prometheus, began, time.time()
@@ -104,9 +104,9 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
         cluster.down()
 
 
-def _cluster(directory: Path) -> Cluster:
-    cluster = Cluster(directory, network=None)
-    cluster.begin()
+def _build_lab(directory: Path) -> ProcessLab:
+    cluster = ProcessLab(directory, network=None)
+    cluster.create()
     relay = cluster.add_relay("relay")
     cluster.start("relay")
     cluster.add_hub("hub1", *relay)
@@ -124,13 +124,17 @@ def _prometheus(program: str, directory: Path) -> Iterator[Prometheus]:
     folder = directory / "pictures"
     folder.mkdir()
     targets = folder / "targets.json"
-    cluster = Cluster.load(directory)
+    cluster = ProcessLab.load(directory)
     rows = [
         {"targets": [one.http], "labels": {"job": one.role, "instance": one.name}}
-        for one in cluster.of("hub", "spoke", "observer", "relay")
+        for one in cluster.with_role("hub", "spoke", "observer", "relay")
     ]
     targets.write_text(json.dumps(rows))
-    every = {"scrape_interval": SCRAPES, "scrape_timeout": SCRAPES, "evaluation_interval": SCRAPES}
+    every = {
+        "scrape_interval": SCRAPE_INTERVAL,
+        "scrape_timeout": SCRAPE_INTERVAL,
+        "evaluation_interval": SCRAPE_INTERVAL,
+    }
     config = {
         "global": every,
         "rule_files": [str(RULES / "rules.yml"), str(RULES / "alerts.yml")],

@@ -14,9 +14,9 @@ from aiohttp import web
 
 from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
+from broker.runtime.ffi import attach
 from broker.spoke import Subscription
 
 PATIENCE = 20.0

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker.config import HubConfig
-from broker.hub.part import Part
+from broker.hub.component import Component
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
@@ -17,7 +17,7 @@ from tests.fuzz.hub import router_on
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
 OUTSIDE = {
-    "hub/hub.py", "monitoring/http.py", "hub/relay_watch.py", "hub/whereabouts.py", "hub/realm/joining.py",
+    "hub/hub.py", "monitoring/http.py", "hub/relay_watch.py", "hub/addresses.py", "hub/realm/joining.py",
     "hub/metrics/metrics.py", "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/sharing/copying.py", "hub/sharing/terms.py",
 }  # fmt: skip
@@ -57,9 +57,9 @@ def test_a_folder_does_not_know(folder, others):
 
 def test_each_part_is_in_the_table_once_and_each_message_has_one():
     router = router_on(FakeEndpoint(), HubConfig(open=True), ManualClock())
-    assert len(set(router.parts)) == len(router.parts)
-    assert {one for one in vars(router).values() if isinstance(one, Part)} <= set(router.parts)
-    types = [type for part in router.parts for type in part.controls]
+    assert len(set(router.components)) == len(router.components)
+    assert {one for one in vars(router).values() if isinstance(one, Component)} <= set(router.components)
+    types = [type for part in router.components for type in part.controls]
     assert sorted(set(types)) == sorted(types)
 
 

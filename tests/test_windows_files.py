@@ -9,8 +9,8 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import keys
 from broker.config import load_config
-from broker.relay_server import RelayConfig, _Admitted
 from broker.discovery.ticket_file import read_ticket
+from broker.relay_server import RelayConfig, _AllowList
 
 SECRET = b"k" * 32
 
@@ -27,4 +27,4 @@ def test_they_are_read(tmp_path: Path, encoding: str) -> None:
     assert load_config(saved("# a hub\nopen = true\n"), {}).open
     assert keys.load(saved(f"{SECRET.hex()}\n")) == SECRET
     assert read_ticket(f"@{saved('hub1abc')}") == "hub1abc"
-    assert _Admitted(RelayConfig(allow_file=saved(f"# one\n{node_id}\n"))).read() == [node_id]
+    assert _AllowList(RelayConfig(allow_file=saved(f"# one\n{node_id}\n"))).read() == [node_id]

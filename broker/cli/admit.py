@@ -15,11 +15,11 @@ from typing import Annotated, Any
 import typer
 
 from broker.cli.options import (
-    Common,
+    ClientOptions,
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter, tell
+from broker.cli.output import LineWriter, print_stderr
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.ticket import Ticket
@@ -54,7 +54,7 @@ def invite(
         typer.Option("--web", metavar="URL", help="Prints a link to the hub at this https:// URL.", show_default=False),
     ] = None,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Prints a ticket that admits one NodeId, once: the first that connects with it."""
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
@@ -65,12 +65,12 @@ def invite(
     return run(_invite(common, ticket, page, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
 
 
-async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[str, Any]) -> int:
+async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker invite") as spoke:
         answer = await spoke.call("hub.invite", input)
     if warning := answer.get("warning"):
-        tell(logging.WARNING, [f"warning: {warning}"])
+        print_stderr(logging.WARNING, [f"warning: {warning}"])
     shown = answer["ticket"]
     if page is not None:
         shown = answer["link"] = page.link(Ticket.decode(shown).secret or "")
@@ -86,7 +86,7 @@ async def _invite(common: Common, ticket: str, page: HubUrl | None, input: dict[
     return 0
 
 
-def _change_of(verb: str, text: str) -> Callable[..., int]:
+def _node_command(verb: str, text: str) -> Callable[..., int]:
     """The command that changes what one NodeId may: they differ in the word alone."""
 
     @client_command
@@ -94,38 +94,40 @@ def _change_of(verb: str, text: str) -> Callable[..., int]:
         ticket: TicketArgument,
         node_id: NodeIdArgument,
         *,
-        common: Common,
+        common: ClientOptions,
     ) -> int:
-        return run(_change(common, ticket, verb, _checked(node_id)))
+        return run(_change(common, ticket, verb, _parse_node_id(node_id)))
 
     command.__name__, command.__doc__ = verb, text
     return command
 
 
-ban = _change_of("ban", "Ends a NodeId's connections and refuses it from now on.")
-unban = _change_of("unban", "Takes a ban back: the NodeId is admitted again if it was before, or if the hub is open.")
-kick = _change_of("kick", "Ends a NodeId's connections. It may come back at once.")
+ban = _node_command("ban", "Ends a NodeId's connections and refuses it from now on.")
+unban = _node_command(
+    "unban", "Takes a ban back: the NodeId is admitted again if it was before, or if the hub is open."
+)
+kick = _node_command("kick", "Ends a NodeId's connections. It may come back at once.")
 
 
-def _checked(node_id: str) -> str:
+def _parse_node_id(node_id: str) -> str:
     if not re.fullmatch(r"[0-9a-fA-F]{64}", node_id):
         where = "`broker ls TICKET spokes --json` lists them"
         raise UsageError(f"{node_id[:80]!r} is not a NodeId, which is 64 hex digits\n{where}")
     return node_id.lower()
 
 
-async def _change(common: Common, ticket: str, verb: str, node_id: str) -> int:
+async def _change(common: ClientOptions, ticket: str, verb: str, node_id: str) -> int:
     writer = LineWriter()
     async with common.connect(ticket, f"broker {verb}") as spoke:
         answer = await spoke.call(f"hub.{verb}", {"node_id": node_id})
     if common.plain(writer):
         await writer.json({"event": verb, **answer})
     else:
-        await writer.text(_told(verb, answer))
+        await writer.text(_describe(verb, answer))
     return 0
 
 
-def _told(verb: str, answer: dict[str, Any]) -> str:
+def _describe(verb: str, answer: dict[str, Any]) -> str:
     lasts = "" if answer.get("durable", True) else "; until this hub stops, which has no --data"
     ended = f"{answer.get('connections', 0)} of its connections ended"
     match verb:

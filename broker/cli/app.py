@@ -18,7 +18,7 @@ from rich.console import Console
 
 from broker.cli import admit, bench, bridge, call, check, demo, hub, key, lab, ls, pub, relay, serve, store, sub
 from broker.cli import group as name
-from broker.cli.output import error_lines, tell
+from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
 from broker.version import VERSION
@@ -34,7 +34,7 @@ ADVICE = {
     "EXECUTION_ERROR": "whoever runs the spoke that offers it finds more in its log",
 }
 """What to do about a remote's answer; it knows what happened, but not that it is read here."""
-WITH_TIMEOUT = ("call", "pub")
+COMMANDS_WITH_TIMEOUT = ("call", "pub")
 """The commands that have ``--timeout``."""
 
 HELP = {"help_option_names": ["-h", "--help"]}
@@ -97,7 +97,7 @@ def main(args: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return status if isinstance(status, int) else 0
     except BaseException as error:
-        return _failed(_innermost(error), command)
+        return _report_failure(_innermost(error), command)
 
 
 def _innermost(error: BaseException) -> BaseException:
@@ -109,7 +109,7 @@ def _innermost(error: BaseException) -> BaseException:
     return error
 
 
-def _failed(error: BaseException, command: str) -> int:
+def _report_failure(error: BaseException, command: str) -> int:
     if logging.getLogger("broker").getEffectiveLevel() <= logging.DEBUG:
         traceback.print_exception(error)
     match error:
@@ -124,37 +124,37 @@ def _failed(error: BaseException, command: str) -> int:
         case typer.Exit(exit_code=status):
             return status
         case typer.TyperException():
-            return _wrong_usage(error)
+            return _report_usage_error(error)
         case BrokerError():
-            code = _remotes_code(error)
+            code = _remote_error_code(error)
             advice = ADVICE.get(code or "", "")
-            if code == "TIMEOUT" and command in WITH_TIMEOUT:
+            if code == "TIMEOUT" and command in COMMANDS_WITH_TIMEOUT:
                 advice = f"--timeout S waits longer; {advice}"
-            _complain("\n".join(filter(None, [str(error), advice])), code)
+            _print_error("\n".join(filter(None, [str(error), advice])), code)
             return TIMED_OUT if isinstance(error, CallTimeout) else error.exit_status
         case OSError():
-            _complain(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}")
+            _print_error(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}")
             return 1
         case _:
             advice = "this is a fault of broker itself; --log-level debug shows where, for a report"
-            _complain(f"{type(error).__name__}: {error}\n{advice}")
+            _print_error(f"{type(error).__name__}: {error}\n{advice}")
             return 1
 
 
-def _remotes_code(error: BrokerError) -> str | None:
+def _remote_error_code(error: BrokerError) -> str | None:
     """The remote's word for it, where there is a remote that said one."""
     return error.code if isinstance(error, CallError | Refused) and not isinstance(error, HubAway) else None
 
 
-def _wrong_usage(error: typer.TyperException) -> int:
+def _report_usage_error(error: typer.TyperException) -> int:
     context = getattr(error, "ctx", None)
     if type(error).__name__ == "NoArgsIsHelpError":
         Console(stderr=True).print(error.format_message())
         return 2
     command = context.command_path if context is not None else "broker"
-    _complain(f"{error.format_message()}\n`{command} --help` shows how it is used")
+    _print_error(f"{error.format_message()}\n`{command} --help` shows how it is used")
     return 2
 
 
-def _complain(message: str, code: str | None = None) -> None:
-    tell(logging.ERROR, error_lines(message, code))
+def _print_error(message: str, code: str | None = None) -> None:
+    print_stderr(logging.ERROR, error_lines(message, code))

@@ -20,7 +20,7 @@ from rich.text import Text
 from broker.cli.options import (
     Carrier,
     CarrierOption,
-    Common,
+    ClientOptions,
     ConnectTimeout,
     Json,
     LogFormatOption,
@@ -29,10 +29,10 @@ from broker.cli.options import (
     RelaysOption,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, labelled, prose
+from broker.cli.output import LineWriter, join_lines, labelled
 from broker.cli.running import run
-from broker.errors import BrokerError, CallError, ConnectError, UsageError
 from broker.discovery.ticket_file import read_ticket
+from broker.errors import BrokerError, CallError, ConnectError, UsageError
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -73,7 +73,7 @@ def bench(
         raise UsageError(
             "bench counts to the last event, and nobody acknowledges a datagram; auto, stream and gossip go"
         )
-    common = Common.start(
+    common = ClientOptions.start(
         json=json,
         connect_timeout=connect_timeout,
         relay=relay,
@@ -81,11 +81,13 @@ def bench(
         log_level=log_level,
         log_format=log_format,
     )
-    load = _Load(read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes, direct)
+    load = _Benchmark(
+        read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes, direct
+    )
     return run(load.run(common))
 
 
-class _Load:
+class _Benchmark:
     """One run of a bench."""
 
     def __init__(
@@ -107,7 +109,7 @@ class _Load:
         self._native, self._processes = native, min(processes, subscribers)
         self._token = secrets.token_hex(4)
 
-    async def run(self, common: Common) -> int:
+    async def run(self, common: ClientOptions) -> int:
         writer = LineWriter()
         ca = str(common.relay_ca) if common.relay_ca else None
         self._hub = {"ticket": self._ticket, "relays": common.relays, "relay_ca": ca}
@@ -129,7 +131,7 @@ class _Load:
         if common.plain(writer):
             await writer.json(result)
         else:
-            await writer.text(_prose(result))
+            await writer.text(_format_result(result))
         return 0
 
     # Calls.
@@ -243,7 +245,7 @@ def percentiles(seconds: Sequence[float], unit: str, factor: float) -> dict[str,
     return {name: round(value * factor, 3) for name, value in picks.items()}
 
 
-def _prose(result: dict[str, Any]) -> Text:
+def _format_result(result: dict[str, Any]) -> Text:
     lines = list[Text]()
     if (calls := result.get("calls")) is not None:
         lines.append(
@@ -266,7 +268,7 @@ def _prose(result: dict[str, Any]) -> Text:
         if "p50_ms" in events:
             span = f"from publish to reader p50 {events['p50_ms']} ms, p99 {events['p99_ms']} ms (under this load)"
             lines.append(labelled("", span))
-    return prose(lines)
+    return join_lines(lines)
 
 
 class _Worker:
@@ -275,7 +277,7 @@ class _Worker:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
-    async def _line(self) -> dict[str, Any]:
+    async def _read_line(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
@@ -285,14 +287,14 @@ class _Worker:
             raise BrokerError(f"a bench process failed: {value['error']}")
         return value
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         async with asyncio.timeout(WORKER_READY_SECONDS):
-            await self._line()
+            await self._read_line()
 
     async def result(self) -> dict[str, Any]:
-        return await self._line()
+        return await self._read_line()
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         if self._process.returncode is None:
             self._process.terminate()
         await self._process.wait()
@@ -307,11 +309,11 @@ async def _workers(jobs: Sequence[dict[str, Any]]) -> AsyncIterator[list[_Worker
             worker = _Worker(await _start(job))
             workers.append(worker)  # one by one: what has started is ended, whatever becomes of the next
         for worker in workers:
-            await worker.ready()
+            await worker.wait_ready()
         yield workers
     finally:
         for worker in workers:
-            await worker.end()
+            await worker.stop()
 
 
 async def _start(job: dict[str, Any]) -> asyncio.subprocess.Process:

@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
+from broker.discovery.relays import read_authorities, way
 from broker.errors import ConnectionLost, Unreachable
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
-from broker.discovery.relays import read_authorities, way
+from broker.runtime.ffi import attach
 from broker.spoke.options import SpokeOptions
 
 __all__ = ["NativeReader", "native_reader"]

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 __all__: list[str] = []
 
-SAMPLE = 16
+SAMPLE_EVERY = 16
 """Every so many-th event's latency is kept."""
 POLL_SECONDS = 0.005
-ANSWER = 1.0
+VERDICT_TIMEOUT = 1.0
 """Seconds that the hub has to say whether it held anything back."""
-OPENING_AT_A_TIME = 50
+MAX_CONCURRENT_CONNECTS = 50
 
 
 async def main() -> None:
@@ -34,7 +34,7 @@ async def main() -> None:
     chunks = read_chunks(0)
     job = orjson.loads((await anext(chunks)).partition(b"\n")[0])
     work = asyncio.create_task(_answer(job) if job["role"] == "answer" else _subscribe(job))
-    ended = asyncio.create_task(_drained(chunks))
+    ended = asyncio.create_task(_read_to_end(chunks))
     await asyncio.wait((work, ended), return_when=asyncio.FIRST_COMPLETED)
     if work.done():
         work.result()
@@ -42,12 +42,12 @@ async def main() -> None:
     ended.cancel()
 
 
-async def _drained(chunks: AsyncIterator[bytes]) -> None:
+async def _read_to_end(chunks: AsyncIterator[bytes]) -> None:
     async for _ in chunks:
         pass
 
 
-def _say(value: dict[str, Any]) -> None:
+def _write_line(value: dict[str, Any]) -> None:
     sys.stdout.buffer.write(dumps(value))
     sys.stdout.buffer.flush()
 
@@ -72,25 +72,25 @@ async def _answer(job: dict[str, Any]) -> None:
     spoke.offer(job["operation"], echo, kind="query", description="answers with its input")
     serving = asyncio.create_task(spoke.run(job["ticket"]))
     await spoke.wait_connected(10.0)
-    _say({"ready": True})
+    _write_line({"ready": True})
     await serving
 
 
 async def _subscribe(job: dict[str, Any]) -> None:
-    open_one = _native if job["native"] and job["carrier"] != "gossip" else _spoke
+    open_one = _native_subscriber if job["native"] and job["carrier"] != "gossip" else _python_subscriber
     async with AsyncExitStack() as stack:
-        gate = asyncio.Semaphore(OPENING_AT_A_TIME)
+        gate = asyncio.Semaphore(MAX_CONCURRENT_CONNECTS)
 
         async def opened() -> Any:
             async with gate:
                 return await stack.enter_async_context(open_one(job))
 
         readers = await asyncio.gather(*(opened() for _ in range(job["subscribers"])))
-        _say({"ready": True})
+        _write_line({"ready": True})
         async with asyncio.TaskGroup() as group:
             counting = [group.create_task(reader.count()) for reader in readers]
         reports = [task.result() for task in counting]
-    _say(
+    _write_line(
         {
             "received": sum(report["received"] for report in reports),
             "ended": max(report["ended"] for report in reports),
@@ -100,7 +100,7 @@ async def _subscribe(job: dict[str, Any]) -> None:
     )
 
 
-class _Reader:
+class _CountingSubscriber:
     """A subscription whose events are decoded, as a program would; or, of a spoke that counts, are not."""
 
     def __init__(self, events: Subscription, job: dict[str, Any]) -> None:
@@ -119,16 +119,16 @@ class _Reader:
                 break
             ended, now = time.perf_counter(), time.monotonic_ns()
             details = () if self._native else batch
-            latencies += [(now - detail["t"]) / 1e9 for detail in details if detail["n"] % SAMPLE == 0]
+            latencies += [(now - detail["t"]) / 1e9 for detail in details if detail["n"] % SAMPLE_EVERY == 0]
             received += len(batch)
-        by = time.monotonic() + ANSWER
+        by = time.monotonic() + VERDICT_TIMEOUT
         while self._events.verdict == "pending" and time.monotonic() < by:  # noqa: ASYNC110 - no event says so
             await asyncio.sleep(0.01)
         return {"received": received, "ended": ended, "latencies": latencies, "verdict": self._events.verdict}
 
 
 @asynccontextmanager
-async def _spoke(job: dict[str, Any]) -> AsyncIterator[_Reader]:
+async def _python_subscriber(job: dict[str, Any]) -> AsyncIterator[_CountingSubscriber]:
     from broker import connect
 
     async with (
@@ -136,11 +136,11 @@ async def _spoke(job: dict[str, Any]) -> AsyncIterator[_Reader]:
         spoke.subscribe(job["topic"], patience=job["quiet"], carrier=job["carrier"]) as events,
     ):
         await spoke.call("hub.topics")  # calls are answered in order after it: the hub has the subscription
-        yield _Reader(events, job)
+        yield _CountingSubscriber(events, job)
 
 
 @asynccontextmanager
-async def _native(job: dict[str, Any]) -> AsyncIterator[Any]:
+async def _native_subscriber(job: dict[str, Any]) -> AsyncIterator[Any]:
     from broker.cli.bench_native import native_reader
 
     async with native_reader(job["ticket"], _options(job), job["topic"], job["events"], job["quiet"]) as reader:
@@ -154,4 +154,4 @@ if __name__ == "__main__":
     try:
         run(main())
     except BrokerError as error:
-        _say({"error": str(error)})
+        _write_line({"error": str(error)})

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from broker.cli.options import (
-    Common,
+    ClientOptions,
     DrainTimeout,
     TicketArgument,
     client_command,
@@ -18,13 +18,13 @@ from broker.cli.output import LineWriter
 from broker.cli.running import run, stop_signal, wait_for_either
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
-from broker.targets.redis_bridge import Bridge
 from broker.redis.server import Server
 from broker.redis.stream import KEY
+from broker.targets.redis_bridge import Bridge
 
 __all__ = ["bridge"]
 
-SAYS = {
+STATUS_TEXTS = {
     "working": "{name} carries events between the hub and {redis}",
     "waiting": "another bridge called {name} works at {redis}: this one stands by (--name makes it one of its own)",
     "stopped": "{out:,} events out, {in:,} in, {lost:,} lost, {bad:,} unreadable, {gaps:,} gaps of unknown size",
@@ -54,7 +54,7 @@ def bridge(
     ] = "bridge",
     drain_timeout: DrainTimeout = 10.0,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Carries events between the hub and Redis until it is stopped. Started again, it goes on where it was."""
     outs, ins = outward or [], inward or []
@@ -71,11 +71,11 @@ def bridge(
 
         async def tell(event: str) -> None:
             row = {"event": event, "name": name, **one.counts}
-            text = SAYS[event].format(redis=server.name, **row)
+            text = STATUS_TEXTS[event].format(redis=server.name, **row)
             await (writer.json(row) if common.plain(writer) else writer.text(text))
 
         async with aclosing(server), common.connect(ticket, name) as spoke:
-            await server.ask(("PING",))  # a wrong address is said at once; later breaks are waited out
+            await server.execute(("PING",))  # a wrong address is said at once; later breaks are waited out
             one = Bridge(spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, tell=tell)
             with stop_signal() as stop:
                 work = asyncio.create_task(one.run())

@@ -12,15 +12,15 @@ import typer
 from rich.text import Text
 
 from broker.cli.options import (
-    Common,
+    ClientOptions,
     TicketArgument,
     client_command,
     read_json,
 )
 from broker.cli.output import LineWriter, table
 from broker.cli.running import run
-from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
 from broker.discovery.ticket_file import LOOK_INTERVAL, is_awaited
+from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -53,7 +53,7 @@ def call(
     ] = False,
     stream: Annotated[bool, typer.Option("--stream", help="Prints each item of a subscription as it comes.")] = False,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Calls an operation and prints its output, one JSON a line."""
     if all and stream:
@@ -67,7 +67,7 @@ def call(
 
 
 @asynccontextmanager
-async def _asking(common: Common, ticket: str, operation: str) -> AsyncIterator[Spoke]:
+async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) -> AsyncIterator[Spoke]:
     """A session for one call. When its hub goes away that is no answer of the spoke that was asked."""
     async with common.connect(ticket, "broker call") as spoke:
         try:
@@ -78,11 +78,11 @@ async def _asking(common: Common, ticket: str, operation: str) -> AsyncIterator[
             ) from None
 
 
-async def _call(common: Common, ticket: str, operation: str, value: Any, seconds: float) -> int:
+async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
     writer = LineWriter()
     # Where the hub has yet to write its ticket, all begins at once: who is asked may come a bit later.
     patience = common.connect_timeout if is_awaited(ticket) else 0.0
-    async with _asking(common, ticket, operation) as spoke:
+    async with _connect_for_call(common, ticket, operation) as spoke:
         until = time.monotonic() + patience
         while True:
             try:
@@ -96,11 +96,11 @@ async def _call(common: Common, ticket: str, operation: str, value: Any, seconds
                 return 0
 
 
-async def _stream(common: Common, ticket: str, operation: str, value: Any, seconds: float | None) -> int:
+async def _stream(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float | None) -> int:
     writer = LineWriter()
     async with (
-        writer.read(),
-        _asking(common, ticket, operation) as spoke,
+        writer.watch_reader(),
+        _connect_for_call(common, ticket, operation) as spoke,
         # It ends the call when this command ends before it.
         aclosing(cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds))) as items,
     ):
@@ -109,7 +109,7 @@ async def _stream(common: Common, ticket: str, operation: str, value: Any, secon
     return 0
 
 
-async def _show(common: Common, writer: LineWriter, value: Any) -> None:
+async def _show(common: ClientOptions, writer: LineWriter, value: Any) -> None:
     if common.plain(writer):
         await writer.json(value)
     else:
@@ -118,9 +118,9 @@ async def _show(common: Common, writer: LineWriter, value: Any) -> None:
         await writer.text(JSON.from_data(value))
 
 
-async def _roll_call(common: Common, ticket: str, operation: str, value: Any, seconds: float) -> int:
+async def _roll_call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
     writer = LineWriter()
-    async with _asking(common, ticket, operation) as spoke:
+    async with _connect_for_call(common, ticket, operation) as spoke:
         result = await spoke.roll_call(operation, value, timeout=seconds)
     rows = [_row(answer.node_id, answer.name, answer.output, answer.error) for answer in result.answers]
     missing = [{"node_id": one.node_id, "name": one.name} for one in result.missing]

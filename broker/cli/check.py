@@ -11,9 +11,9 @@ from rich.console import Console
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys, load
+from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
 from broker.keys import load as read_identity
-from broker.discovery.relays import read_authorities
 
 __all__ = ["check"]
 

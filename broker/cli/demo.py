@@ -25,7 +25,7 @@ from broker.cli.output import LineWriter, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, CallError
-from broker.lab.host import READINGS, load, processors
+from broker.lab.host import READINGS, cpu_usage, load
 
 if TYPE_CHECKING:
     from broker import Hub, Spoke
@@ -70,7 +70,7 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
     from broker import connect
 
     writer = LineWriter()
-    processors.percent()
+    cpu_usage.percent()
     async with AsyncExitStack() as stack:
         stop = stack.enter_context(stop_signal())
         hub = await stack.enter_async_context(_hub(http))
@@ -79,10 +79,10 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
         for number in range(1, count + 1):
             await stack.enter_async_context(_host(f"host-{number}", hub.ticket))
         viewer = await stack.enter_async_context(connect(hub.ticket, name="viewer"))
-        looking = asyncio.create_task(_look(hub, viewer, view))
-        stack.push_async_callback(_ended, looking)
+        looking = asyncio.create_task(_run_viewer(hub, viewer, view))
+        stack.push_async_callback(_cancel_and_wait, looking)
         stopped = await wait_for_either(looking, stop, seconds)
-        await _ended(looking)  # nothing is shown after the summary
+        await _cancel_and_wait(looking)  # nothing is shown after the summary
         await view.end()
     return INTERRUPTED if stopped is signal.SIGINT else 0
 
@@ -109,23 +109,23 @@ async def _host(name: str, ticket: str) -> AsyncIterator[None]:
 
     spoke = Spoke(name)
     for operation in OPERATIONS:
-        spoke.offer(operation, _measured(operation), kind="query", description=READINGS[operation].__doc__)
+        spoke.offer(operation, _make_handler(operation), kind="query", description=READINGS[operation].__doc__)
     serving = asyncio.create_task(spoke.run(ticket))
-    telling = asyncio.create_task(_tell(spoke, f"host.{name}.load"))
+    telling = asyncio.create_task(_publish_load(spoke, f"host.{name}.load"))
     try:
         await spoke.wait_connected(10.0)
         yield
     finally:
         await spoke.close()
-        await _ended(serving, telling)
+        await _cancel_and_wait(serving, telling)
 
 
-async def _tell(spoke: Spoke, topic: str) -> None:
+async def _publish_load(spoke: Spoke, topic: str) -> None:
     while True:
         await asyncio.gather(spoke.publish(topic, load()), asyncio.sleep(INTERVAL))
 
 
-def _measured(operation: str) -> Any:
+def _make_handler(operation: str) -> Any:
     async def handler(_input: Any, _call: Any) -> Any:
         # Reading every process takes tens of milliseconds: not on the loop.
         return await asyncio.to_thread(READINGS[operation])
@@ -133,13 +133,13 @@ def _measured(operation: str) -> Any:
     return handler
 
 
-async def _look(hub: Hub, viewer: Spoke, view: View) -> None:
+async def _run_viewer(hub: Hub, viewer: Spoke, view: View) -> None:
     """Read every event, call the operations in turn, and run the broadcast."""
     async with viewer.subscribe("host.>", since="start") as events, asyncio.TaskGroup() as group:
         group.create_task(_call_in_turn(viewer, view))
-        group.create_task(broadcast(hub, view.broadcast))
+        group.create_task(broadcast(hub, view.on_broadcast))
         async for event in events:
-            await view.event(event, events.verdicts)
+            await view.on_event(event, events.verdicts)
 
 
 async def _call_in_turn(viewer: Spoke, view: View) -> None:
@@ -151,12 +151,12 @@ async def _call_in_turn(viewer: Spoke, view: View) -> None:
             output: Any = await viewer.call(operation, timeout=5.0)
         except CallError as error:
             output = error
-        await view.called(operation, time.perf_counter() - began, output)
+        await view.on_call(operation, time.perf_counter() - began, output)
         turn += 1
         await asyncio.sleep(INTERVAL / 2)
 
 
-async def _ended(*tasks: asyncio.Task[Any]) -> None:
+async def _cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
     for task in tasks:
         task.cancel()
     with contextlib.suppress(asyncio.CancelledError):

@@ -64,7 +64,7 @@ async def broadcast(hub: Hub, show: Callable[[Broadcast], Awaitable[None]]) -> N
                 group.create_task(_listen(device))
             operator.start(hub.ticket)
             await operator.wait_connected(TIMEOUT)
-            await _swarm_formed(hub)
+            await _wait_for_swarm(hub)
             for version in count(1):
                 await show(await _push(hub, operator, version))
                 await asyncio.sleep(INTERVAL)
@@ -80,7 +80,7 @@ async def _listen(device: Spoke) -> None:
                 pass
 
 
-async def _swarm_formed(hub: Hub) -> None:
+async def _wait_for_swarm(hub: Hub) -> None:
     """Wait until gossip serves every device. After the timeout the others get their copy by stream."""
     deadline = time.monotonic() + TIMEOUT
     while _metric(hub, "broker_topic_subscribers", topic=TOPIC, carrier="gossip") < DEVICES:

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 __all__ = ["View", "make_view"]
 
-KEPT_LATENCIES = 1_000
-SHOWN_OUTPUT = 60
+MAX_LATENCY_SAMPLES = 1_000
+MAX_OUTPUT_CHARACTERS = 60
 REFRESH_PER_SECOND = 4
 
 
 @dataclass(slots=True)
-class _Operation:
+class _CallStats:
     calls: int = 0
     failed: int = 0
     seconds: list[float] = field(default_factory=list)
@@ -41,28 +41,28 @@ class View:
         self._hub, self._writer = hub, writer
         self._events: dict[str, int] = {}
         self._latest: dict[str, Any] = {}
-        self._operations: dict[str, _Operation] = {}
+        self._operations: dict[str, _CallStats] = {}
         self._verdicts: Sequence[Verdict] = ()
         self._broadcast: Broadcast | None = None
 
     async def begin(self) -> None:
         """The hub is there."""
 
-    async def event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
+    async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
         """One more event, and the verdicts so far."""
         self._events[event.type] = self._events.get(event.type, 0) + 1
         self._latest[event.type] = event.detail
         self._verdicts = verdicts
 
-    async def called(self, operation: str, seconds: float, output: Any) -> None:
+    async def on_call(self, operation: str, seconds: float, output: Any) -> None:
         """A call has ended, with its output or an exception."""
-        row = self._operations.setdefault(operation, _Operation())
+        row = self._operations.setdefault(operation, _CallStats())
         row.calls += 1
         row.failed += isinstance(output, Exception)
-        row.seconds = [*row.seconds[-KEPT_LATENCIES:], seconds]
+        row.seconds = [*row.seconds[-MAX_LATENCY_SAMPLES:], seconds]
         row.last = str(output) if isinstance(output, Exception) else dumps(output)[:-1].decode()
 
-    async def broadcast(self, result: Broadcast) -> None:
+    async def on_broadcast(self, result: Broadcast) -> None:
         """Record the result of a broadcast."""
         self._broadcast = result
 
@@ -104,18 +104,18 @@ class JsonView(View):
         row = {"event": "ready", "node_id": hub.node_id, "ticket": hub.ticket, "http": hub.http_address}
         await self._writer.json(row)
 
-    async def event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
-        await super().event(event, verdicts)
+    async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
+        await super().on_event(event, verdicts)
         await self._writer.json({"type": event.type, "detail": event.detail, "meta": event.meta})
 
-    async def called(self, operation: str, seconds: float, output: Any) -> None:
-        await super().called(operation, seconds, output)
+    async def on_call(self, operation: str, seconds: float, output: Any) -> None:
+        await super().on_call(operation, seconds, output)
         row: dict[str, Any] = {"event": "call", "operation": operation, "ms": round(seconds * 1000, 3)}
         row |= {"error": str(output)} if isinstance(output, Exception) else {"output": output}
         await self._writer.json(row)
 
-    async def broadcast(self, result: Broadcast) -> None:
-        await super().broadcast(result)
+    async def on_broadcast(self, result: Broadcast) -> None:
+        await super().on_broadcast(result)
         await self._writer.json({"event": "broadcast", **_broadcast_row(result)})
 
     async def end(self) -> None:
@@ -128,17 +128,17 @@ class LineView(View):
     async def begin(self) -> None:
         await self._writer.write("\n".join([f"hub      {self._hub.node_id}", *self._addresses(), ""]).encode())
 
-    async def event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
-        await super().event(event, verdicts)
+    async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
+        await super().on_event(event, verdicts)
         await self._writer.write(f"event  {event.type:<24} #{event.seq:<5} {dumps(event.detail).decode()}".encode())
 
-    async def called(self, operation: str, seconds: float, output: Any) -> None:
-        await super().called(operation, seconds, output)
+    async def on_call(self, operation: str, seconds: float, output: Any) -> None:
+        await super().on_call(operation, seconds, output)
         shown = self._operations[operation].last
         await self._writer.write(f"call   {operation:<24} {seconds * 1000:5.2f} ms {shown:.200}\n".encode())
 
-    async def broadcast(self, result: Broadcast) -> None:
-        await super().broadcast(result)
+    async def on_broadcast(self, result: Broadcast) -> None:
+        await super().on_broadcast(result)
         await self._writer.write(f"gossip {result}\n".encode())
 
 
@@ -176,7 +176,7 @@ class LiveView(View):
         )
         for name, row in sorted(self._operations.items()):
             p50 = f"{statistics.median(row.seconds) * 1000:.2f}"
-            table.add_row(name, str(row.calls), str(row.failed), p50, Text(row.last[:SHOWN_OUTPUT]))
+            table.add_row(name, str(row.calls), str(row.failed), p50, Text(row.last[:MAX_OUTPUT_CHARACTERS]))
         return table
 
 

@@ -59,10 +59,10 @@ class Command:
         operation, equals, line = text.partition("=")
         if not equals or not operation.strip():
             raise UsageError(f"{option} {text!r}: give it as NAME=COMMAND, as in {option} 'uptime=cat /proc/uptime'")
-        return Command.of(operation.strip(), line, f"{option} {operation}", f"{operation}=")
+        return Command.from_command_line(operation.strip(), line, f"{option} {operation}", f"{operation}=")
 
     @staticmethod
-    def of(operation: str, line: str, where: str, before: str = "") -> Command:
+    def from_command_line(operation: str, line: str, where: str, before: str = "") -> Command:
         """The same of the command alone. Errors say ``where`` it was given, and what stands ``before`` it there."""
         try:
             argv = tuple(shlex.split(line))
@@ -77,26 +77,26 @@ class Command:
             )
         return Command(operation, argv)
 
-    async def once(self, input: Any, call: Call) -> Any:
+    async def handle_call(self, input: Any, call: Call) -> Any:
         """The handler of a query: the whole of stdout is one JSON value."""
         async with self._process(input) as (process, stderr):
-            stdout = await self._bounded(process)
-            self._check(await process.wait(), await stderr)
-        return self._value(stdout)
+            stdout = await self._read_output(process)
+            self._check_status(await process.wait(), await stderr)
+        return self._parse_output(stdout)
 
-    async def items(self, input: Any, call: Call) -> AsyncIterator[Any]:
+    async def handle_stream(self, input: Any, call: Call) -> AsyncIterator[Any]:
         """The handler of a subscription: each line of stdout is an item."""
         async with self._process(input) as (process, stderr):
             assert process.stdout is not None
             async for line in _lines(self.operation, process.stdout):
                 if line.strip():
-                    yield self._value(line)
-            self._check(await process.wait(), await stderr)
+                    yield self._parse_output(line)
+            self._check_status(await process.wait(), await stderr)
 
     async def run(self, input: Any, variables: Mapping[str, str]) -> None:
         """Run the command as a job. Its stdout and stderr go to ours. Raises ExecutionFailed unless it exits with 0."""
         async with self._process(input, pass_through=True, env={**os.environ, **variables}) as (process, stderr):
-            self._check(await process.wait(), await stderr)
+            self._check_status(await process.wait(), await stderr)
 
     @asynccontextmanager
     async def _process(
@@ -128,7 +128,7 @@ class Command:
         except OSError as error:
             raise ExecutionFailed(f"{self.program} cannot be started: {error.strerror}") from None
 
-    async def _bounded(self, process: Process) -> bytes:
+    async def _read_output(self, process: Process) -> bytes:
         assert process.stdout is not None
         content = bytearray()
         while chunk := await process.stdout.read(READ_BYTES):
@@ -137,7 +137,7 @@ class Command:
                 raise ExecutionFailed(f"{self.operation}: the command printed more than {MAX_OUTPUT_BYTES} bytes")
         return bytes(content)
 
-    def _check(self, status: int, stderr: bytes) -> None:
+    def _check_status(self, status: int, stderr: bytes) -> None:
         if status == 0:
             return
         how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
@@ -147,7 +147,7 @@ class Command:
             details={"status": status, "stderr": text},
         )
 
-    def _value(self, text: bytes) -> Any:
+    def _parse_output(self, text: bytes) -> Any:
         try:
             return loads(text)
         except ValueError as error:
@@ -168,7 +168,7 @@ def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:
 
 
 def _offer(spoke: Spoke, command: Command, kind: Any) -> None:
-    handler = command.items if kind == "subscription" else command.once
+    handler = command.handle_stream if kind == "subscription" else command.handle_call
     spoke.offer(command.operation, handler, kind=kind, description=f"runs {command.program}")
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from broker.cli.options import (
-    Common,
+    ClientOptions,
     TicketArgument,
     client_command,
 )
@@ -57,7 +57,7 @@ def name(
         ),
     ] = False,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of the store.
 
@@ -65,7 +65,7 @@ def name(
     flags = {"forget": forget, "retryDead": retry_dead, "acceptLoss": accept_loss}
     input: dict[str, Any] = {key: True for key, given in flags.items() if given}
     if rewind is not None:
-        input["rewind"] = _when(rewind)
+        input["rewind"] = _parse_when(rewind)
     if len(input) != 1:
         raise UsageError(
             "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss; `broker ls TICKET names` only looks"
@@ -77,7 +77,7 @@ def name(
     return run(_change(common, ticket, input))
 
 
-def _when(text: str) -> Any:
+def _parse_when(text: str) -> Any:
     if text in ("start", "now"):
         return text
     if ago := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?)([smhd])", text):
@@ -91,7 +91,7 @@ def _when(text: str) -> Any:
     return at
 
 
-async def _change(common: Common, ticket: str, input: dict[str, Any]) -> int:
+async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker name") as spoke:
         try:

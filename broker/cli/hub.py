@@ -12,11 +12,11 @@ import typer
 from rich.text import Text
 
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, labelled, note, prose, start_logging
+from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import HubConfig, load_config
-from broker.errors import ExecutionFailed
 from broker.discovery.ticket_file import read_ticket
+from broker.errors import ExecutionFailed
 
 if TYPE_CHECKING:
     from broker import Hub
@@ -158,16 +158,16 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         labelled("metrics", f"{scheme}://{hub.http_address}/metrics" if hub.http_address else "off"),
         "",
         *([] if hub.config.open else ["Only NodeIds of its allow list may connect (--open lets everybody in).", ""]),
-        *_console(hub),
+        *_console_lines(hub),
         "Next, in other terminals:",
         f"  broker ls {ticket}",
         f"  broker sub {ticket} 'demo.>'",
         f"  broker pub {ticket} demo.hello '{{\"n\": 1}}'",
     ]
-    await writer.text(prose(lines), wrap=False)
+    await writer.text(join_lines(lines), wrap=False)
 
 
-def _console(hub: Hub) -> list[str]:
+def _console_lines(hub: Hub) -> list[str]:
     """For a terminal alone: a log is no place for an administrator's invite."""
     try:
         link = hub.console_link()

@@ -26,8 +26,8 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, note, start_logging, table
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
-from broker.errors import UsageError
 from broker.discovery.ticket_file import read_ticket
+from broker.errors import UsageError
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -58,13 +58,13 @@ def node(
     log_format: LogFormatOption = None,
 ) -> int:
     """Runs a spoke with this host's live data and a load to order. Waits for a ticket file that is not there yet."""
-    from broker.lab.node import Load, make_node, work
+    from broker.lab.node import Workload, generate_load, make_node
 
     start_logging(log_level or "info", log_format or "text")
-    load = Load(events=rate, bytes=size, calls=calls)
+    load = Workload(events=rate, bytes=size, calls=calls)
     secret = keys.load(key) if key is not None else None
     spoke = make_node(name or socket.gethostname(), secret, relay_ca=relay_ca)
-    return run(_Role(spoke, ticket, http, json).serve(lambda: work(spoke, load)))
+    return run(_LabSpoke(spoke, ticket, http, json).serve(lambda: generate_load(spoke, load)))
 
 
 @app.command()
@@ -91,7 +91,7 @@ def observer(
             async for _ in events.batches():
                 pass
 
-    return run(_Role(spoke, ticket, http, json, (VerdictCollector(events),)).serve(read))
+    return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events),)).serve(read))
 
 
 @app.command(hidden=True)
@@ -143,7 +143,7 @@ def up(
     json: Json = False,
 ) -> int:
     """Starts hubs, spokes, an observer and (where it is installed) Prometheus as processes of this machine."""
-    from broker.lab.cluster import build
+    from broker.lab.process_lab import build
 
     if nat and plain:
         raise UsageError("--nat needs routers, --plain has none: give one of them")
@@ -155,17 +155,17 @@ def up(
 @app.command()
 def status(directory: Directory = DIRECTORY, json: Json = False) -> int:
     """Who is there, and where its log is."""
-    from broker.lab.cluster import Cluster
+    from broker.lab.process_lab import ProcessLab
 
-    return run(_show(Cluster.load(directory).rows(), json))
+    return run(_show(ProcessLab.load(directory).rows(), json))
 
 
 @app.command()
 def down(directory: Directory = DIRECTORY) -> int:
     """Ends everything that `lab up` has started. The logs stay."""
-    from broker.lab.cluster import Cluster
+    from broker.lab.process_lab import ProcessLab
 
-    Cluster.load(directory).down()
+    ProcessLab.load(directory).down()
     note(f"gone; the logs are in {directory / 'logs'}")
     return 0
 
@@ -180,7 +180,7 @@ async def _show(rows: list[dict[str, Any]], json: bool) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class _Role:
+class _LabSpoke:
     """A spoke of the testbed, from its start to a signal."""
 
     spoke: Spoke
@@ -200,7 +200,7 @@ class _Role:
                 page = spoke_http(
                     self.http,
                     self.spoke,
-                    not_yet=lambda: waiting[-1] if waiting else None,
+                    not_ready_reason=lambda: waiting[-1] if waiting else None,
                     collectors=self.collectors,
                 )
                 address = await stack.enter_async_context(page)
@@ -214,7 +214,7 @@ class _Role:
         return INTERRUPTED if stopped is signal.SIGINT else 0
 
     async def _work(self, work: Callable[[], Awaitable[Any]], waiting: list[str], http: str | None) -> None:
-        from broker.lab.node import ticket_when_there
+        from broker.lab.node import wait_for_ticket
 
         writer = LineWriter()
 
@@ -225,7 +225,7 @@ class _Role:
                     await writer.json({"event": "waiting", "reason": why, "http": http})
             waiting[:] = [why]
 
-        await ticket_when_there(self.ticket, wait)
+        await wait_for_ticket(self.ticket, wait)
         self.spoke.start(self.ticket)
         waiting.clear()
         await self.spoke.wait_connected()

@@ -21,14 +21,14 @@ from broker.cli.running import in_thread, run
 from broker.errors import UsageError
 
 if TYPE_CHECKING:
-    from broker.lab.chaos import Judgement
-    from broker.lab.cluster import Cluster
+    from broker.lab.chaos import ScenarioResult
+    from broker.lab.process_lab import ProcessLab
     from broker.lab.rounds import Rounds
     from broker.lab.scenario import Scenario
 
 __all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
 
-LOOK = 1.0
+IDLE_POLL_INTERVAL = 1.0
 """Seconds until the next look whether most spokes are here."""
 DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 
@@ -58,14 +58,14 @@ def chaos(
 ) -> int:
     """Breaks a lab on purpose and judges what is seen. Makes one of 2 hubs and 6 spokes for it if none is up, and one
     behind NAT for scenarios of that."""
-    from broker.lab.cluster import STATE
+    from broker.lab.process_lab import STATE_FILE
 
-    chosen = _chosen(scenario)
+    chosen = _select_scenarios(scenario)
     if listing:
-        return run(_list(chosen, json))
-    if (directory / STATE).exists():
-        return run(_break_what_is_up(chosen, scenario is None, seed, directory, json))
-    return run(_break_own(chosen, seed, directory, json))
+        return run(_list_scenarios(chosen, json))
+    if (directory / STATE_FILE).exists():
+        return run(_run_on_existing_lab(chosen, scenario is None, seed, directory, json))
+    return run(_run_on_temporary_labs(chosen, seed, directory, json))
 
 
 def havoc(
@@ -87,14 +87,14 @@ def havoc(
     """Breaks a hub of docker-compose.yml from inside its container, again and again, and judges what is seen."""
     from broker.lab.rounds import Rounds
 
-    return run(_havoc(Rounds(hub, _chosen(scenario), seed, prometheus), rounds, rest, http, shared, json))
+    return run(_run_havoc(Rounds(hub, _select_scenarios(scenario), seed, prometheus), rounds, rest, http, shared, json))
 
 
 def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
     return {key: itemgetter(key) for key in keys}
 
 
-def _chosen(names: list[str] | None) -> list[Scenario]:
+def _select_scenarios(names: list[str] | None) -> list[Scenario]:
     """All of them without names. UsageError for one that there is not."""
     from broker.lab.scenario import scenarios
 
@@ -104,7 +104,7 @@ def _chosen(names: list[str] | None) -> list[Scenario]:
     return [known[name] for name in names or known]
 
 
-async def _list(known: Iterable[Scenario], json: bool) -> int:
+async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
     rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in known]
     writer = LineWriter()
     if json or not writer.terminal:
@@ -114,31 +114,37 @@ async def _list(known: Iterable[Scenario], json: bool) -> int:
     return 0
 
 
-async def _break_what_is_up(chosen: list[Scenario], fitting: bool, seed: int, directory: Path, json: bool) -> int:
+async def _run_on_existing_lab(
+    chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
+) -> int:
     """``fitting``: only those that are for such a lab. Status 1 if one of them did not end as it should."""
-    from broker.lab.cluster import Cluster
+    from broker.lab.process_lab import ProcessLab
 
-    cluster = Cluster.load(directory)
+    cluster = ProcessLab.load(directory)
     nat = cluster.internet is not None
-    return 1 if await _break(cluster, [one for one in chosen if not fitting or one.nat == nat], seed, json) else 0
+    return (
+        1
+        if await _run_scenarios(cluster, [one for one in chosen if not only_matching or one.nat == nat], seed, json)
+        else 0
+    )
 
 
-async def _break_own(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
+async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
     """In a lab that is made for it, and one for those behind NAT. Status 1 if one did not end as it should."""
-    from broker.lab.cluster import build
+    from broker.lab.process_lab import build
 
     failed = 0
     for nat in dict.fromkeys(one.nat for one in chosen):
         hubs = 1 if nat else 2
         cluster = build(directory, hubs=hubs, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
         try:
-            failed += await _break(cluster, [one for one in chosen if one.nat == nat], seed, json)
+            failed += await _run_scenarios(cluster, [one for one in chosen if one.nat == nat], seed, json)
         finally:
             cluster.down()
     return 1 if failed else 0
 
 
-async def _break(cluster: Cluster, chosen: list[Scenario], seed: int, json: bool) -> int:
+async def _run_scenarios(cluster: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
     """How many did not end as they should."""
     from broker.lab.chaos import Chaos
     from broker.lab.faults import LabFaults
@@ -148,11 +154,11 @@ async def _break(cluster: Cluster, chosen: list[Scenario], seed: int, json: bool
         note(f"{one.name}: {one.text}")
         stop = threading.Event()
         judged = Chaos(LabFaults(cluster, seed), one, lambda text: note(f"  {text}"), stop=stop)
-        failed += not await _tell(await in_thread(judged.run, stop), writer, json)
+        failed += not await _report_result(await in_thread(judged.run, stop), writer, json)
     return failed
 
 
-async def _tell(judgement: Judgement, writer: LineWriter, json: bool) -> bool:
+async def _report_result(judgement: ScenarioResult, writer: LineWriter, json: bool) -> bool:
     """Whether it passed."""
     if json:
         await writer.json(judgement.row())
@@ -161,23 +167,23 @@ async def _tell(judgement: Judgement, writer: LineWriter, json: bool) -> bool:
     return judgement.passed
 
 
-async def _havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
+async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
     """Status 1 if one of them did not end as it should."""
+    from broker.lab.rounds import register_scrape_target, take_turn
     from broker.monitoring.http import serve_http
-    from broker.lab.rounds import announced, turn
 
     writer, done, failed = LineWriter(), 0, 0
-    await asyncio.to_thread(rounds.put_back)
+    await asyncio.to_thread(rounds.restore)
     page = serve_http(http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n")
     async with page as address:
-        with announced(shared, rounds.hub, address.rpartition(":")[2]):
+        with register_scrape_target(shared, rounds.hub, address.rpartition(":")[2]):
             while not count or done < count:
-                async with turn(shared):
-                    if mine := await asyncio.to_thread(rounds.mine):
+                async with take_turn(shared):
+                    if mine := await asyncio.to_thread(rounds.is_busiest_hub):
                         stop = threading.Event()
                         judgement = await in_thread(rounds.begin(done, note, stop).run, stop)
                         rounds.end(judgement)
-                        failed += not await _tell(judgement, writer, json)
+                        failed += not await _report_result(judgement, writer, json)
                         done += 1
-                await asyncio.sleep(rest if mine else LOOK)
+                await asyncio.sleep(rest if mine else IDLE_POLL_INTERVAL)
     return 1 if failed else 0

@@ -147,16 +147,18 @@ def probe(
 ) -> int:
     """Calls lab.echo, and says as JSON what it sees of its way to the hub."""
     from broker import Spoke, SpokeOptions
-    from broker.lab.probe import Probe
+    from broker.lab.probe import PathProbe
 
     start_logging(log_level or "info", log_format or "text")
     spoke = Spoke("probe", options=replace(SpokeOptions(), relay_ca=relay_ca))
     return run(
-        _probe(Probe(spoke, _say), spoke, read_ticket(ticket), (watch, seconds, inflight, rate), connect_timeout)
+        _run_probe(
+            PathProbe(spoke, _write_row), spoke, read_ticket(ticket), (watch, seconds, inflight, rate), connect_timeout
+        )
     )
 
 
-async def _probe(
+async def _run_probe(
     probe: Any, spoke: Any, ticket: str, load: tuple[float, float, int, float], connect_timeout: float
 ) -> int:
     watch, seconds, inflight, rate = load
@@ -165,10 +167,10 @@ async def _probe(
             async with probe.at(ticket, connect_timeout):
                 await probe.wait_direct(watch)
                 if not rate:
-                    await probe.flat_out(seconds, inflight)
+                    await probe.call_at_full_speed(seconds, inflight)
                     return 0
                 stopping = asyncio.Event()
-                calling = asyncio.create_task(probe.steadily(rate, stopping))
+                calling = asyncio.create_task(probe.call_at_rate(rate, stopping))
                 await wait_for_either(calling, stop)
                 stopping.set()
                 await calling
@@ -177,7 +179,7 @@ async def _probe(
     return INTERRUPTED if stop.done() and stop.result() is signal.SIGINT else 0
 
 
-def _say(row: dict[str, Any]) -> None:
+def _write_row(row: dict[str, Any]) -> None:
     sys.stdout.buffer.write(dumps(row))
     sys.stdout.buffer.flush()
 
@@ -188,13 +190,13 @@ def router(
 ) -> int:
     """Makes this container a router, until it is stopped."""
     from broker.lab.nat import parse_nat
-    from broker.lab.router import route
+    from broker.lab.router import configure_router
 
-    note(f"a router, {nat}: what goes out by {route(parse_nat(nat), outside)} has its address")
-    return run(_stopped())
+    note(f"a router, {nat}: what goes out by {configure_router(parse_nat(nat), outside)} has its address")
+    return run(_wait_for_stop())
 
 
-async def _stopped() -> int:
+async def _wait_for_stop() -> int:
     with stop_signal() as stop:
         return INTERRUPTED if await stop is signal.SIGINT else 0
 
@@ -205,7 +207,7 @@ def certificate(
     hosts: Annotated[list[str], typer.Argument(metavar="HOST...", help="Names or addresses.")],
 ) -> int:
     """Makes ca.pem, NAME.pem and NAME.key, unless they are there."""
-    from broker.lab.authority import issued_once
+    from broker.lab.authority import issue_or_reuse
 
-    note(f"{issued_once(directory, name, hosts).cert}")
+    note(f"{issue_or_reuse(directory, name, hosts).cert}")
     return 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from broker.cli.options import (
-    Common,
+    ClientOptions,
     TicketArgument,
     client_command,
 )
@@ -65,7 +65,7 @@ COLUMNS: dict[Kind, Columns] = {
 }
 
 
-WHOLE: Columns = {"NodeId": lambda row: row["node_id"]}
+FULL_NODE_ID: Columns = {"NodeId": lambda row: row["node_id"]}
 """For who is no terminal."""
 
 
@@ -79,15 +79,15 @@ def ls(
         ),
     ] = None,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Lists the spokes, operations, topics or names of a hub as they are now."""
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 
 
-async def _list(common: Common, ticket: str, kinds: tuple[Kind, ...]) -> int:
+async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> int:
     writer = LineWriter()
-    columns = COLUMNS if writer.terminal else {**COLUMNS, "spokes": COLUMNS["spokes"] | WHOLE}
+    columns = COLUMNS if writer.terminal else {**COLUMNS, "spokes": COLUMNS["spokes"] | FULL_NODE_ID}
     async with common.connect(ticket, "broker ls") as spoke:
         for kind in kinds:
             listed: list[Any] = []

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from broker import Event
     from broker.spoke.groups.subscription import NamedSubscription
 
-__all__ = ["work"]
+__all__ = ["run_member"]
 
 log = logging.getLogger("broker.cli")
 
-DRAIN = 30.0
+DRAIN_TIMEOUT = 30.0
 """Seconds for commands that run at the end; a second signal does not wait."""
 
 
-async def work(
+async def run_member(
     events: NamedSubscription,
     show: Callable[[Event], Awaitable[None]],
     command: Command | None,
@@ -65,7 +65,7 @@ async def work(
     try:
         with stop_signal() as stop:
             await wait_for_either(working, stop, seconds)
-            await events.drain(DRAIN)
+            await events.drain(DRAIN_TIMEOUT)
     finally:
         if not working.cancelling():
             working.cancel()

@@ -22,29 +22,29 @@ from broker.errors import EventTooLarge, UsageError
 from broker.protocol.values import loads
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["BEFORE_IT", "Lines", "Progress", "is_fed", "json_lines"]
+__all__ = ["EARLIER_LINES_PUBLISHED", "Lines", "ProgressBar", "json_lines", "stdin_is_redirected"]
 
-MAX_LINE: Final = MAX_HUB_FRAME_BYTES
+MAX_LINE_CHARACTERS: Final = MAX_HUB_FRAME_BYTES
 """Characters of a line. Whether its event fits the hub's frame limit is checked when it is published."""
-BEFORE_IT: Final = "the lines before it are published"
+EARLIER_LINES_PUBLISHED: Final = "the lines before it are published"
 FILE_ADVICE: Final = "--file takes a file of one JSON a line, or - for stdin"
 
 
-class Progress:
+class ProgressBar:
     """A bar on stderr for a file of known size, where somebody can see it."""
 
     def __init__(self, bar: RichProgress | None) -> None:
         self._bar = bar
 
     @staticmethod
-    def on_terminal(file: str, *, quiet: bool) -> Progress:
+    def on_terminal(file: str, *, quiet: bool) -> ProgressBar:
         if quiet or not sys.stderr.isatty():
-            return Progress(None)
+            return ProgressBar(None)
         columns = (BarColumn(), TaskProgressColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
         bar = RichProgress(*columns, console=Console(stderr=True), transient=True)
         size = os.path.getsize(file) if file != "-" and os.path.isfile(file) else None
         bar.add_task(file, total=size)
-        return Progress(bar)
+        return ProgressBar(bar)
 
     @contextmanager
     def shown(self) -> Iterator[None]:
@@ -63,7 +63,7 @@ Lines = AsyncIterator[list[tuple[str, Any]]]
 """Batches of what lines hold, each with its place as an error names it: ``file:number``."""
 
 
-def json_lines(file: str, progress: Progress) -> Lines:
+def json_lines(file: str, progress: ProgressBar) -> Lines:
     """The lines of a file, or of stdin for ``-``. Opens it at once; raises :class:`UsageError`."""
     if file == "-":
         return _values(0, "<stdin>", progress, close=False)
@@ -77,12 +77,12 @@ def json_lines(file: str, progress: Progress) -> Lines:
     return _values(fd, file, progress, close=True)
 
 
-def is_fed() -> bool:
+def stdin_is_redirected() -> bool:
     """Whether somebody has given this command something to read. A terminal and /dev/null are there by themselves."""
     return sys.stdin is not None and not stat.S_ISCHR(os.fstat(0).st_mode)
 
 
-async def _values(fd: int, name: str, progress: Progress, *, close: bool) -> Lines:
+async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> Lines:
     number, parts, size = 0, list[str](), 0  # lines so far, and what there is of the next one
     try:
         with progress.shown():
@@ -96,9 +96,11 @@ async def _values(fd: int, name: str, progress: Progress, *, close: bool) -> Lin
                     async for batch in _parsed(lines, name, number):
                         yield batch
                     number += len(lines)
-                if size > MAX_LINE:
-                    message = f"{name}:{number + 1}: this line has no end after {size} characters\n{BEFORE_IT}"
-                    raise EventTooLarge(message, size=size, limit=MAX_LINE)
+                if size > MAX_LINE_CHARACTERS:
+                    message = (
+                        f"{name}:{number + 1}: this line has no end after {size} characters\n{EARLIER_LINES_PUBLISHED}"
+                    )
+                    raise EventTooLarge(message, size=size, limit=MAX_LINE_CHARACTERS)
             async for batch in _parsed(["".join(parts)], name, number):
                 yield batch
     finally:
@@ -106,7 +108,7 @@ async def _values(fd: int, name: str, progress: Progress, *, close: bool) -> Lin
             os.close(fd)
 
 
-async def _text(fd: int, name: str, progress: Progress) -> AsyncIterator[str]:
+async def _text(fd: int, name: str, progress: ProgressBar) -> AsyncIterator[str]:
     """Lines end as Unix has it."""
     decoder: io.IncrementalNewlineDecoder | None = None
     held = b""
@@ -145,12 +147,12 @@ async def _parsed(lines: list[str], name: str, before: int) -> Lines:
         except (ValueError, RecursionError) as error:
             if values:
                 yield values
-            raise UsageError(f"{name}:{number}: not JSON: {_why(line, error)}\n{BEFORE_IT}") from None
+            raise UsageError(f"{name}:{number}: not JSON: {_explain(line, error)}\n{EARLIER_LINES_PUBLISHED}") from None
     if values:
         yield values
 
 
-def _why(line: str, error: Exception) -> str:
+def _explain(line: str, error: Exception) -> str:
     if not isinstance(error, orjson.JSONDecodeError):
         return str(error)
     rest = line[error.pos :].lstrip("-")

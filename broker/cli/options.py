@@ -16,11 +16,11 @@ import typer
 
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
+from broker.discovery.ticket_file import is_awaited, read_ticket
 from broker.errors import UsageError
-from broker.runtime.files import read_whole
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
-from broker.discovery.ticket_file import is_awaited, read_ticket
+from broker.runtime.files import read_whole
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Carrier",
     "CarrierOption",
-    "Common",
+    "ClientOptions",
     "ConnectTimeout",
     "DrainTimeout",
     "Json",
@@ -40,8 +40,8 @@ __all__ = [
     "RelaysOption",
     "SpokeName",
     "TicketArgument",
+    "check_invite_has_key",
     "client_command",
-    "kept",
     "read_json",
     "relay_urls",
 ]
@@ -119,7 +119,7 @@ log = logging.getLogger("broker.cli")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Common:
+class ClientOptions:
     """How a client command talks to its user and to the hub."""
 
     json: bool
@@ -140,10 +140,10 @@ class Common:
         no_gossip: NoGossip = False,
         log_level: LogLevelOption = None,
         log_format: LogFormatOption = None,
-    ) -> Common:
+    ) -> ClientOptions:
         """Start logging and collect the options. These parameters are the flags of every `client_command`."""
         start_logging(log_level or "warning", log_format or "text")
-        return Common(
+        return ClientOptions(
             json=json,
             key=key,
             connect_timeout=connect_timeout,
@@ -163,7 +163,7 @@ class Common:
 
         log.info("connecting")
         return connect(
-            kept(ticket, self.key),
+            check_invite_has_key(ticket, self.key),
             name=name,
             secret=self.secret,
             timeout=self.connect_timeout,
@@ -182,12 +182,12 @@ class Common:
 
 def client_command(command: Callable[..., int]) -> Callable[..., int]:
     """Give a command the flags of `Common.start`, which it receives together as its argument ``common``."""
-    shared = inspect.signature(Common.start, eval_str=True).parameters
+    shared = inspect.signature(ClientOptions.start, eval_str=True).parameters
     own = [one for one in inspect.signature(command, eval_str=True).parameters.values() if one.name != "common"]
 
     @functools.wraps(command)
     def with_flags(**arguments: Any) -> int:
-        common = Common.start(**{name: arguments.pop(name) for name in shared})
+        common = ClientOptions.start(**{name: arguments.pop(name) for name in shared})
         return command(common=common, **arguments)
 
     # Typer reads a command's flags from these two.
@@ -207,7 +207,7 @@ def relay_urls(options: list[str] | None) -> tuple[str, ...]:
         raise UsageError(f"--relay: {error}") from None
 
 
-def kept(ticket: str, key: Path | None) -> str:
+def check_invite_has_key(ticket: str, key: Path | None) -> str:
     """The argument again. When it is an invite and nobody would keep the identity that it admits, who sits there is
     asked for one (UsageError), and who left it to a program is told."""
     # An invite is there before anybody can be told to use it.

@@ -22,41 +22,41 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from broker.protocol.text import shown
+from broker.protocol.text import escape_unprintable
 
 __all__ = [
-    "ERROR_LINES",
+    "MAX_ERROR_LINES",
     "LineWriter",
     "LogFormat",
     "LogLevel",
     "dumps",
     "error_lines",
+    "join_lines",
     "labelled",
     "note",
-    "prose",
+    "print_stderr",
     "read_chunks",
     "table",
-    "tell",
 ]
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
-ERROR_LINES: Final = 3
-ERROR_LINE_CHARACTERS: Final = 500
+MAX_ERROR_LINES: Final = 3
+MAX_ERROR_LINE_CHARACTERS: Final = 500
 """Of a message that may come from far away; the rest is in the remote's log."""
 PIPE_SAFE_BYTES: Final = select.PIPE_BUF
 """A pipe that poll calls writable takes this much without blocking."""
-WIDE: Final = 10_000
+UNWRAPPED_WIDTH: Final = 10_000
 """Columns for who is no terminal: rich would fold and cut at 80."""
 FILE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 1 << 18
-DUMP: Final = orjson.OPT_NON_STR_KEYS
+JSON_OPTIONS: Final = orjson.OPT_NON_STR_KEYS
 
 
 def dumps(value: Any) -> bytes:
     """One line of JSON."""
-    return orjson.dumps(value, option=DUMP) + b"\n"
+    return orjson.dumps(value, option=JSON_OPTIONS) + b"\n"
 
 
 class LineWriter:
@@ -83,15 +83,15 @@ class LineWriter:
     async def text(self, value: Any, *, wrap: bool = True) -> None:
         """A text, or something of rich's, with colours on a terminal. ``wrap=False`` leaves whole what is there to be
         copied, as all is for a program that reads."""
-        console = Console(highlight=False, markup=False, emoji=False, width=None if self.terminal else WIDE)
+        console = Console(highlight=False, markup=False, emoji=False, width=None if self.terminal else UNWRAPPED_WIDTH)
         with console.capture() as capture:
-            console.print(value if isinstance(value, str) else Plain(value), soft_wrap=not wrap)
+            console.print(value if isinstance(value, str) else Sanitized(value), soft_wrap=not wrap)
         await self._write(capture.get().encode())
 
     async def write(self, content: bytes) -> None:
         """All of it, in order. Raises BrokenPipeError when nobody will read it."""
         if self.terminal:
-            content = shown(content.decode(errors="replace"), "\n", json=True).encode()
+            content = escape_unprintable(content.decode(errors="replace"), "\n", json=True).encode()
         await self._write(content)
 
     async def _write(self, content: bytes) -> None:
@@ -103,16 +103,16 @@ class LineWriter:
             rest = rest[os.write(self._fd, rest[:step]) :]
 
     @contextlib.asynccontextmanager
-    async def read(self) -> AsyncIterator[None]:
+    async def watch_reader(self) -> AsyncIterator[None]:
         """Inside, BrokenPipeError comes as soon as nobody will read any more, and not only with the next write."""
         async with asyncio.TaskGroup() as group:
-            watching = group.create_task(self._left())
+            watching = group.create_task(self._raise_when_reader_closes())
             try:
                 yield
             finally:
                 watching.cancel()
 
-    async def _left(self) -> None:
+    async def _raise_when_reader_closes(self) -> None:
         if self._poll is None:
             return
         with select.epoll() as epoll:
@@ -147,7 +147,7 @@ async def _ready(fd: int, *, write: bool) -> None:
         remove(fd)
 
 
-class Plain:
+class Sanitized:
     """Something of rich's without what others may have put into its texts."""
 
     def __init__(self, value: Any) -> None:
@@ -155,15 +155,17 @@ class Plain:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Segment]:
         for segment in console.render(self._value, options):
-            yield segment if segment.control else segment._replace(text=shown(segment.text, "\n", json=True))
+            yield (
+                segment if segment.control else segment._replace(text=escape_unprintable(segment.text, "\n", json=True))
+            )
 
 
 def note(message: str) -> None:
     """A word to whoever is watching, on stderr."""
-    tell(logging.INFO, message.splitlines())
+    print_stderr(logging.INFO, message.splitlines())
 
 
-def tell(level: int, lines: list[str]) -> None:
+def print_stderr(level: int, lines: list[str]) -> None:
     """Lines on stderr, red where there is an error; among JSON logs they are one of them, whatever their level."""
     if any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers):
         logger = logging.getLogger("broker.cli")
@@ -171,7 +173,7 @@ def tell(level: int, lines: list[str]) -> None:
         return
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     for line in lines:
-        console.print(Text(shown(line), style="red" if line.startswith("error: ") else ""))
+        console.print(Text(escape_unprintable(line), style="red" if line.startswith("error: ") else ""))
 
 
 def table(title: str, columns: dict[str, Callable[[dict[str, Any]], Any]], rows: Iterable[dict[str, Any]]) -> Table:
@@ -182,7 +184,7 @@ def table(title: str, columns: dict[str, Callable[[dict[str, Any]], Any]], rows:
         numeric = bool(filled) and all(isinstance(cells[place], int | float) for cells in filled)
         result.add_column(header, justify="right" if numeric else "left", overflow="fold")
     for cells in filled:
-        result.add_row(*(Text("" if cell is None else shown(str(cell))) for cell in cells))
+        result.add_row(*(Text("" if cell is None else escape_unprintable(str(cell))) for cell in cells))
     return result
 
 
@@ -191,7 +193,7 @@ def labelled(label: str, text: str) -> Text:
     return Text.assemble((f"{label:<9}", "bold"), text)
 
 
-def prose(lines: Iterable[str | Text]) -> Text:
+def join_lines(lines: Iterable[str | Text]) -> Text:
     """Lines as one text. A plain one stands as it is: whatever is in it is no markup."""
     return Text("\n").join(Text(line) if isinstance(line, str) else line for line in lines)
 
@@ -199,14 +201,14 @@ def prose(lines: Iterable[str | Text]) -> Text:
 def error_lines(message: str, code: str | None = None) -> list[str]:
     """An error as it is shown: what, whose fault, what next; never more than three lines."""
     text = f"error: {code}: {message}" if code else f"error: {message}"
-    lines = [_cut(shown(line)) for line in text.splitlines() if line.strip()]
-    if len(lines) > ERROR_LINES:
-        lines = [*lines[: ERROR_LINES - 1], f"{lines[ERROR_LINES - 1]} …"]
+    lines = [_truncate(escape_unprintable(line)) for line in text.splitlines() if line.strip()]
+    if len(lines) > MAX_ERROR_LINES:
+        lines = [*lines[: MAX_ERROR_LINES - 1], f"{lines[MAX_ERROR_LINES - 1]} …"]
     return lines
 
 
-def _cut(line: str) -> str:
-    return line if len(line) <= ERROR_LINE_CHARACTERS else line[:ERROR_LINE_CHARACTERS] + "…"
+def _truncate(line: str) -> str:
+    return line if len(line) <= MAX_ERROR_LINE_CHARACTERS else line[:MAX_ERROR_LINE_CHARACTERS] + "…"
 
 
 class TextFormatter(logging.Formatter):
@@ -216,10 +218,10 @@ class TextFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return shown(super().formatMessage(record))
+        return escape_unprintable(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
-        return "\n    ".join(shown(line, "\t") for line in super().format(record).split("\n"))
+        return "\n    ".join(escape_unprintable(line, "\t") for line in super().format(record).split("\n"))
 
 
 class JsonFormatter(logging.Formatter):
@@ -234,7 +236,7 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             entry["traceback"] = self.formatException(record.exc_info)
-        texts = {key: _unicode(value) if isinstance(value, str) else value for key, value in entry.items()}
+        texts = {key: _escape_surrogates(value) if isinstance(value, str) else value for key, value in entry.items()}
         return orjson.dumps(texts).decode()
 
 
@@ -246,7 +248,7 @@ def _message(record: logging.LogRecord) -> str:
         return f"{record.msg} {record.args!r}"
 
 
-def _unicode(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """The name of a file need not be."""
     return text.encode(errors="backslashreplace").decode()
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from broker.cli.ndjson import BEFORE_IT, Lines, Progress, is_fed, json_lines
+from broker.cli.ndjson import EARLIER_LINES_PUBLISHED, Lines, ProgressBar, json_lines, stdin_is_redirected
 from broker.cli.options import (
     Carrier,
     CarrierOption,
-    Common,
+    ClientOptions,
     DrainTimeout,
     TicketArgument,
     client_command,
@@ -23,14 +23,14 @@ from broker.cli.output import LineWriter
 from broker.cli.pub_receipts import ReceiptWait, print_receipts
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
-from broker.protocol.topics.keeping import event_options
+from broker.protocol.topics.retention import event_options
 
 if TYPE_CHECKING:
     from broker import Spoke
 
 __all__ = ["pub"]
 
-DATAGRAMS_A_TURN = 64
+DATAGRAMS_PER_YIELD = 64
 """Sent before the network has its turn: far below what QUIC holds of them."""
 
 
@@ -76,7 +76,7 @@ def pub(
     ] = None,
     drain_timeout: DrainTimeout = 10.0,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Publishes one event, or one for each line of a file, and ends when the hub has acknowledged all of them. With
     --carrier datagram each is sent once, and nobody acknowledges it."""
@@ -91,10 +91,10 @@ def pub(
         options = event_options(event_key, ttl, carrier)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    if data is None and file is None and is_fed():
+    if data is None and file is None and stdin_is_redirected():
         file = "-"
     if file is not None:
-        events = json_lines(file, Progress.on_terminal(file, quiet=common.json))
+        events = json_lines(file, ProgressBar.on_terminal(file, quiet=common.json))
     else:
         events = _one(read_json(data, "DATA"))
     publishing = _Publishing(topic, carrier, rate, timeout, options)
@@ -121,32 +121,34 @@ class _Publishing:
     epoch: str = ""
     dropped: int = 0
 
-    async def all(self, spoke: Spoke, batches: Lines) -> None:
+    async def publish_all(self, spoke: Spoke, batches: Lines) -> None:
         started = time.monotonic()
         async for batch in batches:
             for place, detail in batch:
                 try:
-                    await self._one(spoke, detail)
+                    await self._publish_one(spoke, detail)
                 except EventTooLarge as error:
-                    message = f"{place}: {error}\n{BEFORE_IT}" if place else str(error)
+                    message = f"{place}: {error}\n{EARLIER_LINES_PUBLISHED}" if place else str(error)
                     raise EventTooLarge(message, size=error.size, limit=error.limit) from None
                 except ValueError as error:  # nested too deeply
-                    raise UsageError(f"{place}: {error}\n{BEFORE_IT}" if place else f"DATA: {error}") from None
+                    raise UsageError(
+                        f"{place}: {error}\n{EARLIER_LINES_PUBLISHED}" if place else f"DATA: {error}"
+                    ) from None
                 if self.rate is not None:
                     await asyncio.sleep(max(0.0, started + self.count / self.rate - time.monotonic()))
             await asyncio.sleep(0)  # publishing alone does not let the network have its turn
         self.dropped = spoke.counts()["datagrams_unsent"]
 
-    async def _one(self, spoke: Spoke, detail: Any) -> None:
+    async def _publish_one(self, spoke: Spoke, detail: Any) -> None:
         self.epoch, seq = await spoke.publish(
             self.topic, detail, carrier=self.carrier, timeout=self.timeout, **self.options
         )
         self.count += 1
         self.first, self.last = self.first or seq, seq
-        if self.carrier == "datagram" and self.count % DATAGRAMS_A_TURN == 0:
+        if self.carrier == "datagram" and self.count % DATAGRAMS_PER_YIELD == 0:
             await asyncio.sleep(0)
 
-    def unfinished(self, error: CallTimeout, trouble: str | None) -> CallTimeout | ConnectionLost:
+    def unacknowledged_error(self, error: CallTimeout, trouble: str | None) -> CallTimeout | ConnectionLost:
         """What the hub may not have, which ends with this command. ``trouble``: why there is no hub, if so."""
         left = error.details["unacknowledged"]
         message = (
@@ -168,7 +170,12 @@ class _Publishing:
 
 
 async def _pub(
-    common: Common, ticket: str, events: Lines, publishing: _Publishing, drain_timeout: float, wait: ReceiptWait | None
+    common: ClientOptions,
+    ticket: str,
+    events: Lines,
+    publishing: _Publishing,
+    drain_timeout: float,
+    wait: ReceiptWait | None,
 ) -> int:
     async with common.connect(ticket, "broker pub") as spoke:
         if wait is not None:
@@ -179,12 +186,12 @@ async def _pub(
             trouble = spoke.trouble()
             await spoke.close(0)  # the hub has had its time, or nobody wants to wait for it
             if isinstance(error, CallTimeout):
-                raise publishing.unfinished(error, trouble) from None
+                raise publishing.unacknowledged_error(error, trouble) from None
             raise
         return status if status or wait is None else await _confirm(common, spoke, publishing, wait)
 
 
-async def _confirm(common: Common, spoke: Spoke, publishing: _Publishing, wait: ReceiptWait) -> int:
+async def _confirm(common: ClientOptions, spoke: Spoke, publishing: _Publishing, wait: ReceiptWait) -> int:
     """Wait for the receipts of all published events, print them, and return the exit status."""
     from broker import Published
 
@@ -196,10 +203,12 @@ async def _confirm(common: Common, spoke: Spoke, publishing: _Publishing, wait: 
     return 0 if receipts.complete else 1
 
 
-async def _publish(common: Common, spoke: Spoke, events: Lines, publishing: _Publishing, drain_timeout: float) -> int:
+async def _publish(
+    common: ClientOptions, spoke: Spoke, events: Lines, publishing: _Publishing, drain_timeout: float
+) -> int:
     writer, started = LineWriter(), time.monotonic()
     with stop_signal() as stop:
-        work = asyncio.create_task(publishing.all(spoke, events))
+        work = asyncio.create_task(publishing.publish_all(spoke, events))
         try:
             interrupted = await wait_for_either(work, stop)
         except (UsageError, EventTooLarge):
@@ -215,7 +224,7 @@ async def _publish(common: Common, spoke: Spoke, events: Lines, publishing: _Pub
 
 
 async def _finish(
-    common: Common, writer: LineWriter, spoke: Spoke, publishing: _Publishing, timeout: float, started: float
+    common: ClientOptions, writer: LineWriter, spoke: Spoke, publishing: _Publishing, timeout: float, started: float
 ) -> None:
     await spoke.flush(timeout)  # of datagrams there is nothing to wait for
     if common.plain(writer):

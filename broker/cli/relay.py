@@ -10,7 +10,7 @@ import typer
 from rich.text import Text
 
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, labelled, note, prose, start_logging
+from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal
 from broker.config import load
 
@@ -88,7 +88,7 @@ async def _serve(config: RelayConfig, json: bool) -> int:
         async with RelayServer(config) as server:
             await _announce(server, writer, json)
             stopped = await stop
-            _tell(server)
+            _announce_stop(server)
     return INTERRUPTED if stopped is signal.SIGINT else 0
 
 
@@ -117,10 +117,10 @@ async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None
             "Next, where the hub is:",
             f"  broker hub --relay {server.url} --bind 0.0.0.0:0",
         ]
-        await writer.text(prose(lines), wrap=False)
+        await writer.text(join_lines(lines), wrap=False)
 
 
-def _tell(server: RelayServer) -> None:
+def _announce_stop(server: RelayServer) -> None:
     """A relay has nothing in flight that would wait for it: packets are passed on as they come, and its clients stay
     for as long as it lets them. So it says whom it leaves, and goes."""
     server.draining = True

@@ -35,13 +35,13 @@ def run(main: Coroutine[Any, Any, int]) -> int:
         status = await main
 
     hear(anyway=True)  # scripts start what they put in the background with SIGINT ignored
-    atexit.register(_ignore)
+    atexit.register(_ignore_signals)
     with suppress(Stopped, asyncio.CancelledError):
         run_loop(command())
     return status
 
 
-def _ignore() -> None:
+def _ignore_signals() -> None:
     """Python's own last handlers would end the process with another status."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)

@@ -27,7 +27,7 @@ from broker.cli.options import (
     RelayCaOption,
     RelaysOption,
     SpokeName,
-    kept,
+    check_invite_has_key,
     relay_urls,
 )
 from broker.cli.output import LineWriter, note, start_logging
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 
 __all__ = ["serve"]
 
-LOOK_INTERVAL: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between looks whether a hub that refused this spoke has it now."""
 
 
-def _commands(flag: str, text: str) -> Any:
+def _commands_option(flag: str, text: str) -> Any:
     """An option of commands. Its variable has one a line; typer itself would split it at each blank."""
     variable = "BROKER_SERVE_" + flag.removeprefix("--").replace("-", "_").upper()
 
@@ -65,11 +65,11 @@ def serve(
     ] = None,
     execs: Annotated[
         list[str] | None,
-        _commands("--exec", "Offers a command: JSON on its stdin and stdout. Repeatable."),
+        _commands_option("--exec", "Offers a command: JSON on its stdin and stdout. Repeatable."),
     ] = None,
     exec_streams: Annotated[
         list[str] | None,
-        _commands("--exec-stream", "The same, each line of its stdout an item."),
+        _commands_option("--exec-stream", "The same, each line of its stdout an item."),
     ] = None,
     name: SpokeName = None,
     http: Annotated[
@@ -140,7 +140,9 @@ def serve(
     server = _Server(spoke, LineWriter(), json, drain_timeout)
     if ticket is None:
         return run(server.listen(ticket_file, http))
-    return run(server.serve(ticket if module else kept(ticket, key), http))  # an app may have a secret of its own
+    return run(
+        server.serve(ticket if module else check_invite_has_key(ticket, key), http)
+    )  # an app may have a secret of its own
 
 
 def _spoke(module: str | None) -> Spoke:
@@ -198,7 +200,7 @@ class _Server:
         return await self._until_stopped(lambda: self._spoke.run(ticket, insist=True), http)
 
     async def listen(self, ticket_file: Path | None, http: str | None) -> int:
-        return await self._until_stopped(lambda: self._be_dialled(ticket_file), http)
+        return await self._until_stopped(lambda: self._wait_for_hub(ticket_file), http)
 
     async def _until_stopped(self, work: Any, http: str | None) -> int:
         async with AsyncExitStack() as stack:
@@ -206,13 +208,13 @@ class _Server:
             address = await stack.enter_async_context(self._http(http)) if http else None
             running = asyncio.create_task(work())
             announcing = asyncio.create_task(self._announce(address))
-            stack.push_async_callback(_ended, running, announcing)
+            stack.push_async_callback(_cancel_and_wait, running, announcing)
             stopped = await wait_for_either(running, stop)
             if stopped is not None:
                 await self._drain()
         return INTERRUPTED if stopped is signal.SIGINT else 0
 
-    async def _be_dialled(self, ticket_file: Path | None) -> None:
+    async def _wait_for_hub(self, ticket_file: Path | None) -> None:
         ticket = self._spoke.listen().encode()
         if ticket_file is not None:
             try:
@@ -231,7 +233,7 @@ class _Server:
         while not self._spoke.connected:
             with suppress(ConnectError):  # a hub that refused this spoke may have it later
                 await self._spoke.wait_connected()
-            await asyncio.sleep(LOOK_INTERVAL)
+            await asyncio.sleep(POLL_INTERVAL)
         offered = [one for one in self._spoke.operations if one not in self._spoke.denied]
         row = {
             "event": "ready",
@@ -253,10 +255,10 @@ class _Server:
     def _http(self, address: str) -> Any:
         from broker.cli.spoke_http import spoke_http
 
-        return spoke_http(address, self._spoke, not_yet=lambda: "draining" if self._draining else None)
+        return spoke_http(address, self._spoke, not_ready_reason=lambda: "draining" if self._draining else None)
 
 
-async def _ended(*tasks: asyncio.Task[Any]) -> None:
+async def _cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

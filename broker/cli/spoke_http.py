@@ -22,17 +22,17 @@ def spoke_http(
     address: str,
     spoke: Spoke,
     *,
-    not_yet: Callable[[], str | None] = lambda: None,
+    not_ready_reason: Callable[[], str | None] = lambda: None,
     collectors: Sequence[Collector] = (),
 ) -> AbstractAsyncContextManager[str]:
     """Serves while the block runs; gives the address that was bound. ``not_yet``: why this spoke takes no work, beside
     having no hub. ``collectors``: what there is to tell beside a spoke's own numbers."""
-    from broker.cli.spoke_direct import DirectCollector
-    from broker.cli.spoke_swarms import SwarmCollector
     from broker.config import split_address
-    from broker.monitoring.http import serve_http
-    from broker.monitoring.extension import ExtensionCollector
     from broker.hub.metrics.metrics import SpokeGauges, SpokeMetrics, watch_loop_lag
+    from broker.monitoring.direct import DirectCollector
+    from broker.monitoring.extension import ExtensionCollector
+    from broker.monitoring.http import serve_http
+    from broker.monitoring.swarms import SwarmCollector
     from broker.version import VERSION
 
     try:
@@ -46,7 +46,7 @@ def spoke_http(
         metrics.registry.register(collector)
 
     def not_ready() -> str | None:
-        if reason := not_yet():
+        if reason := not_ready_reason():
             return reason
         return None if spoke.connected else f"no connection to the hub: {spoke.trouble() or 'it is being dialled'}"
 
@@ -58,7 +58,7 @@ def spoke_http(
 
     @asynccontextmanager
     async def serve() -> AsyncIterator[str]:
-        lag = asyncio.create_task(watch_loop_lag(metrics.loop_lagged), name="broker-loop-lag")
+        lag = asyncio.create_task(watch_loop_lag(metrics.record_loop_lag), name="broker-loop-lag")
         try:
             async with serve_http(address, registry=metrics.registry, not_ready=not_ready, status=status) as bound:
                 yield bound

@@ -16,12 +16,12 @@ import typer
 from rich.console import Console
 
 from broker.cli.options import Json
-from broker.cli.output import dumps, table, tell
+from broker.cli.output import dumps, print_stderr, table
 from broker.errors import ConfigError, StoreError, UsageError
 from broker.keys import claim_data_dir, read_state, sync_directory
 
 if TYPE_CHECKING:
-    from broker.hub.store import State, Topic
+    from broker.hub.store import StoreState, TopicRow
     from broker.hub.store.sqlite import SqliteStore
 
 __all__ = ["store"]
@@ -41,7 +41,7 @@ def store(
     json: Json = False,
 ) -> None:
     """Lists, checks or copies the topics that a data directory keeps."""
-    from broker.hub.store import witness
+    from broker.hub.store import confirmed_commit as witness
     from broker.hub.store.sqlite import FILE, SqliteStore
 
     def say(text: str, **facts: object) -> None:
@@ -61,10 +61,10 @@ def store(
         if not restored and _is_stale(directory, state):
             advice = ON_REDIS if has_used_redis else "it was restored since, or the hub ran with another store.engine"
             warning = f"{path} is not the store that the hub last ran with, and may lack newer events; {advice}"
-            tell(logging.WARNING, [warning])
+            print_stderr(logging.WARNING, [warning])
         if check:
             fault = None
-            for fault in _faults(opened, state):
+            for fault in _find_damage(opened, state):
                 say(fault, event="fault", what=fault)
             if fault is not None:
                 raise typer.Exit(1)
@@ -77,19 +77,19 @@ def store(
         _list(state, json)
 
 
-def _is_stale(directory: Path, state: State) -> bool:
+def _is_stale(directory: Path, state: StoreState) -> bool:
     """Return whether the directory's last hub recorded another incarnation id than this store has."""
-    from broker.hub.topics.marks import LIFE
+    from broker.hub.topics.watermarks import INCARNATION_RECORD
 
     try:
         last = read_state(directory)
-        incarnation = orjson.loads(state.records.get(LIFE, b"{}")).get("life", "")
+        incarnation = orjson.loads(state.records.get(INCARNATION_RECORD, b"{}")).get("life", "")
     except (ConfigError, orjson.JSONDecodeError):  # such damage must not prevent a check or a backup
         return False
     return last.port is not None and last.life != incarnation
 
 
-def _list(state: State, json: bool) -> None:
+def _list(state: StoreState, json: bool) -> None:
     rows = [
         {"topic": name, "events": one.next - one.first, "bytes": one.size, "removed": one.first}
         for name, one in sorted(state.topics.items())
@@ -101,36 +101,36 @@ def _list(state: State, json: bool) -> None:
         Console().print(table("Kept topics", {name: itemgetter(name) for name in columns}, rows))
 
 
-def _faults(opened: SqliteStore, state: State) -> Iterator[str]:
-    yield from opened.faults()
+def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:
+    yield from opened.check_integrity()
     for name, topic in state.topics.items():
         try:
-            yield from _topic_faults(opened, name, topic)
+            yield from _find_topic_damage(opened, name, topic)
         except StoreError as error:
             yield f"{name}: its events cannot be read ({error})"
 
 
-def _topic_faults(opened: SqliteStore, name: str, topic: Topic) -> Iterator[str]:
+def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Iterator[str]:
     place, missing = topic.first, topic.next - topic.first
     while (runs := opened.read(name, place, READ_BYTES)) and runs[-1].end > place:
         for run in runs:
-            missing -= run.since(topic.first).events
+            missing -= run.from_index(topic.first).events
             if not run.frames:
-                yield f"{name}: events {run.first} to {run.last} of {run.author[:10]} are damaged"
+                yield f"{name}: events {run.first} to {run.last} of {run.publisher[:10]} are damaged"
         place = runs[-1].end
     if missing > 0:
         yield f"{name}: {missing} events are missing"
 
 
-def _check_space(source: Path, state: State, target: Path) -> None:
+def _check_space(source: Path, state: StoreState, target: Path) -> None:
     """Warn if a copy on the hub's own disk would make the hub delete events."""
     from broker.config import StoreConfig
-    from broker.hub.store.policies import SETTINGS
-    from broker.hub.store.retention import LEAST_BYTES
+    from broker.hub.store.policies import SETTINGS_RECORD
+    from broker.hub.store.retention import MIN_RETAINED_BYTES
 
-    reserve = orjson.loads(state.records.get(SETTINGS, b"{}")).get("free_bytes", StoreConfig().free_bytes)
+    reserve = orjson.loads(state.records.get(SETTINGS_RECORD, b"{}")).get("free_bytes", StoreConfig().free_bytes)
     if (
-        sum(topic.size for topic in state.topics.values()) > LEAST_BYTES
+        sum(topic.size for topic in state.topics.values()) > MIN_RETAINED_BYTES
         and source.stat().st_dev == target.parent.stat().st_dev
         and shutil.disk_usage(target.parent).free - source.stat().st_size < reserve
     ):
@@ -138,21 +138,21 @@ def _check_space(source: Path, state: State, target: Path) -> None:
             f"a copy at {target} leaves the hub's disk less than store.free_bytes ({reserve}), so the hub will delete "
             "events to make room; copy to another disk instead"
         )
-        tell(logging.WARNING, [warning])
+        print_stderr(logging.WARNING, [warning])
 
 
 def _mark_restored(path: Path) -> None:
     """Remove the store's incarnation ids, so that a hub that starts from it knows that newer events may be missing."""
-    from broker.hub.groups.names import STORE
-    from broker.hub.store import Batch
+    from broker.hub.groups.manager import STORE_RECORD
+    from broker.hub.store import WriteBatch
     from broker.hub.store.sqlite import SqliteStore
-    from broker.hub.topics.marks import LIFE
+    from broker.hub.topics.watermarks import INCARNATION_RECORD
 
     with contextlib.closing(SqliteStore(path)) as opened:
-        opened.write(Batch(records={LIFE: None, STORE: None}))
+        opened.write(WriteBatch(records={INCARNATION_RECORD: None, STORE_RECORD: None}))
 
 
-def _copy(opened: SqliteStore, state: State, target: Path) -> None:
+def _copy(opened: SqliteStore, state: StoreState, target: Path) -> None:
     if target.exists():
         raise UsageError(f"{target} exists and is kept\ngive a new file")
     try:

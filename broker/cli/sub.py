@@ -14,10 +14,10 @@ import typer
 from rich.text import Text
 
 from broker.cli.execute import Command
-from broker.cli.member import work
+from broker.cli.member import run_member
 from broker.cli.options import (
     CarrierOption,
-    Common,
+    ClientOptions,
     TicketArgument,
     client_command,
 )
@@ -36,10 +36,10 @@ log = logging.getLogger("broker.cli")
 LOST = 1
 """Exit status when not everything came, or nobody knows: of --check, and of a --count that what is lost kept from being
 reached."""
-SETTLE = 5.0
+SETTLE_TIMEOUT = 5.0
 """Seconds at the end of --check in which the hub says what there was, and the rest of it comes."""
-WHY_LOST = "the hub no longer had them, or this reader was too slow for its policy"
-LOOK_INTERVAL = 0.25
+LOSS_CAUSES = "the hub no longer had them, or this reader was too slow for its policy"
+LOSS_CHECK_INTERVAL = 0.25
 """Seconds between looks at what is lost while nothing comes: that an event is lost is no event."""
 
 
@@ -107,7 +107,7 @@ def sub(
     ] = None,
     at_once: Annotated[int, typer.Option("--at-once", metavar="N", min=1, max=1_000, help="Commands at a time.")] = 1,
     *,
-    common: Common,
+    common: ClientOptions,
 ) -> int:
     """Prints events, one a line, until the count or the time is reached. With --check, status 1 if any were lost.
     Datagrams come too, without a number; --carrier datagram prints them alone."""
@@ -116,14 +116,14 @@ def sub(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
     common.check_carrier(carrier)
-    start = _since(since)
+    start = _parse_since(since)
     if name is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec are for a subscription with a --name")
     if at_once > 1 and (in_order or exec is None):
         raise UsageError("--at-once goes with --exec, and not with --in-order")
     if name is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
         raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
-    command = None if exec is None else Command.of(str(name), exec, "--exec")
+    command = None if exec is None else Command.from_command_line(str(name), exec, "--exec")
 
     async def main() -> int:
         async with (
@@ -131,7 +131,7 @@ def sub(
             spoke.subscribe(*topics, since=start, policy=policy, patience=patience, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
-            return await _Reader(common, events, count, seconds).run(check)
+            return await _EventPrinter(common, events, count, seconds).run(check)
 
     async def member(name: str, since: Any) -> int:
         writer = LineWriter()
@@ -142,15 +142,15 @@ def sub(
         async with (
             common.connect(ticket, "broker sub") as spoke,
             spoke.subscribe(*topics, name=name, since=since, at_once=at_once, in_order=in_order) as events,
-            writer.read(),
+            writer.watch_reader(),
         ):
             log.info("subscribed to %s as %s", ", ".join(topics), name)
-            return await work(events, show, command, count=count, seconds=seconds, check=check)
+            return await run_member(events, show, command, count=count, seconds=seconds, check=check)
 
     return run(main() if name is None else member(name, start))
 
 
-def _since(text: str | None) -> Literal["start", "last"] | int | None:
+def _parse_since(text: str | None) -> Literal["start", "last"] | int | None:
     if text is None:
         return None
     if text == "start":
@@ -162,14 +162,14 @@ def _since(text: str | None) -> Literal["start", "last"] | int | None:
     return int(text)
 
 
-class _Reader:
+class _EventPrinter:
     """Reads one subscription until the count, the time, or a signal."""
 
-    def __init__(self, common: Common, events: Subscription, count: int | None, seconds: float | None) -> None:
+    def __init__(self, common: ClientOptions, events: Subscription, count: int | None, seconds: float | None) -> None:
         self._events, self._count, self._printed = events, count, 0
-        self._printed_of: Counter[tuple[str, str, str]] = Counter()
+        self._printed_by_sequence: Counter[tuple[str, str, str]] = Counter()
         """By topic, author and epoch."""
-        self._ends = None if seconds is None else time.monotonic() + seconds
+        self._deadline = None if seconds is None else time.monotonic() + seconds
         self._writer = LineWriter()
         self._plain = common.plain(self._writer)
 
@@ -178,29 +178,31 @@ class _Reader:
         whole = True
         with stop_signal() as stop:
             try:
-                async with self._writer.read():
+                async with self._writer.watch_reader():
                     await self._read(stop)
-                    if check and not self._reached():
+                    if check and not self._count_reached():
                         await self._settle()
             finally:
                 whole = not check or await self._show_verdicts()
         if stop.done():
             return INTERRUPTED
-        if self._count is not None and self._printed < self._count and self._reached():
-            note(f"{self._printed} of {self._count} events came, the others are lost: {WHY_LOST}")
+        if self._count is not None and self._printed < self._count and self._count_reached():
+            note(f"{self._printed} of {self._count} events came, the others are lost: {LOSS_CAUSES}")
             return LOST
         return 0 if whole else LOST
 
     async def _read(self, stop: asyncio.Future[Any]) -> None:
         batches = aiter(self._events.batches())
-        while not self._reached() and (batch := await self._next(batches, stop)) is not None:
+        while not self._count_reached() and (batch := await self._next(batches, stop)) is not None:
             await self._print(batch)
 
     async def _print(self, batch: list[Event]) -> None:
         if self._count is not None:
             batch = batch[: self._count - self._printed]
         self._printed += len(batch)
-        self._printed_of.update((event.type, event.author, event.meta["epoch"]) for event in batch if event.reliable)
+        self._printed_by_sequence.update(
+            (event.type, event.author, event.meta["epoch"]) for event in batch if event.reliable
+        )
         if self._plain:
             await self._writer.write(b"".join(map(_line, batch)))
         else:
@@ -208,8 +210,8 @@ class _Reader:
 
     async def _settle(self) -> None:
         """What was sent up to now is still read, and the hub asked for it: this process may have slept over its end."""
-        self._ends = None
-        await self._read(asyncio.create_task(self._events.settle(SETTLE)))
+        self._deadline = None
+        await self._read(asyncio.create_task(self._events.settle(SETTLE_TIMEOUT)))
         if self._events.queued:
             await self._print(await anext(self._events.batches()))
 
@@ -218,27 +220,27 @@ class _Reader:
         arrival = asyncio.ensure_future(anext(batches, None))
         try:
             while True:
-                rest = math.inf if self._ends is None else max(0.0, self._ends - time.monotonic())
-                look = rest if self._count is None else min(rest, LOOK_INTERVAL)
+                rest = math.inf if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+                look = rest if self._count is None else min(rest, LOSS_CHECK_INTERVAL)
                 timeout = None if look == math.inf else look
                 await asyncio.wait((arrival, stop), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if arrival.done():
                     return arrival.result()
-                if stop.done() or rest <= look or self._reached():
+                if stop.done() or rest <= look or self._count_reached():
                     return None
         finally:
             arrival.cancel()
 
-    def _reached(self) -> bool:
+    def _count_reached(self) -> bool:
         """As many as were asked for have come, or those that have not are known to be lost."""
         if self._count is None or self._printed >= self._count:
             return self._count is not None
-        return not self._events.queued and self._printed + _lost(self._events.verdicts) >= self._count
+        return not self._events.queued and self._printed + _count_lost(self._events.verdicts) >= self._count
 
     async def _show_verdicts(self) -> bool:
         """Whether everything came. The last word is that of `Subscription.verdict`."""
         events, verdicts = self._events, self._events.verdicts
-        rows, word = [_verdict_row(one, self._printed_of) for one in verdicts], events.verdict
+        rows, word = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
         if self._plain:
             whole = {"subscription": word, "why": events.why}
             await self._writer.lines([*(row | whole for row in rows), *_datagram_rows(events)])
@@ -246,18 +248,18 @@ class _Reader:
             await self._writer.text(_verdict_table(rows))
             for row in _datagram_rows(events):
                 note(f"{row['datagrams']} datagrams came, {row['dropped']} of them too fast for this reader")
-        if lost := _lost(verdicts):
-            note(f"{lost} events are lost: {WHY_LOST}")
-        elif word == "pending" and not self._reached():
+        if lost := _count_lost(verdicts):
+            note(f"{lost} events are lost: {LOSS_CAUSES}")
+        elif word == "pending" and not self._count_reached():
             note("pending: the hub is away, or has not said yet what there is; more may have been sent")
         elif events.why:
             note(f"unknown: {events.why}")
-        if word == "pending" and self._reached():
+        if word == "pending" and self._count_reached():
             return True  # as many as were asked for came; that there are more is no fault
         return events.only_datagrams or word.startswith(("complete", "repaired"))
 
 
-def _lost(verdicts: list[Verdict]) -> int:
+def _count_lost(verdicts: list[Verdict]) -> int:
     return sum(sum(last - first + 1 for first, last in one.lost) - one.merged for one in verdicts)
 
 

@@ -19,13 +19,14 @@ import orjson
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
 
+from broker.config.toml_lines import key_lines
 from broker.config.values import (
     KIB,
     MIB,
+    AdvertisedAddress,
     Amount,
     CarrierChoice,
     Count,
-    DialledAddress,
     HttpAddress,
     Network,
     NodeId,
@@ -37,7 +38,7 @@ from broker.config.values import (
     ScopeName,
     Seconds,
     StoreEngine,
-    Switch,
+    TableOrBoolean,
     TopicPattern,
     TopicPatterns,
     UdpAddress,
@@ -46,14 +47,13 @@ from broker.config.values import (
     split_address,
 )
 from broker.errors import ConfigError
-from broker.runtime.files import read_whole
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
-from broker.protocol.topics.keeping import Keep
+from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.values import as_utf8
 from broker.redis import SCHEMES
-from broker.config.toml_lines import key_lines
+from broker.runtime.files import read_whole
 
 __all__ = [
     "ENVIRONMENT_PREFIX",
@@ -102,7 +102,7 @@ class AdmissionConfig(Table):
 
     @field_validator("allow", "deny", "admins")
     @classmethod
-    def _can_be(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _check_lists(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if len(value) > MAX_ENTRIES:
             raise ValueError(f"{len(value)} NodeIds, at most {MAX_ENTRIES} go")
         if info.field_name == "admins" and (both := set(value).intersection(info.data.get("deny", ()))):
@@ -130,7 +130,7 @@ class AccessConfig(Table):
 
     @field_validator("nodes", "default")
     @classmethod
-    def _are_defined(cls, value: Any, info: ValidationInfo) -> Any:
+    def _check_scopes_are_defined(cls, value: Any, info: ValidationInfo) -> Any:
         named = {name for names in value.values() for name in names} if isinstance(value, dict) else set(value)
         # Without scopes in ``data`` they are wrong themselves, and that is said already.
         if unknown := sorted(named.difference(info.data.get("scopes", named))):
@@ -141,9 +141,9 @@ class AccessConfig(Table):
 class KeepConfig(Table):
     """Beyond what a kept topic's oldest events go; 0 is no bound."""
 
-    age: Annotated[float, Field(ge=0, le=1e10, allow_inf_nan=False)] = Keep().age
-    bytes: Amount = Keep().bytes
-    events: Amount = Keep().events
+    age: Annotated[float, Field(ge=0, le=1e10, allow_inf_nan=False)] = RetentionPolicy().age
+    bytes: Amount = RetentionPolicy().bytes
+    events: Amount = RetentionPolicy().events
 
 
 class StoreConfig(Table):
@@ -169,7 +169,7 @@ class TopicsConfig(Table):
     log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
     """All topics' rings together; the quietest give up their oldest events first."""
     most_topics: Count = 100_000
-    keep: dict[TopicPattern, Annotated[KeepConfig | None, Switch]] = {}
+    keep: dict[TopicPattern, Annotated[KeepConfig | None, TableOrBoolean]] = {}
     """By pattern ``{age = 604800, bytes = 1073741824, events = 0}``, or ``false`` for the ring alone; of several that
     match the longest counts."""
     patience: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 2.0
@@ -235,7 +235,7 @@ class CallsConfig(Table):
     max_timeout: Seconds = 3_600.0
 
     @model_validator(mode="after")
-    def _agree(self) -> Self:
+    def _check_timeouts(self) -> Self:
         # Who gives one alone does not contradict the other's default.
         if self.default_timeout > self.max_timeout and {"default_timeout", "max_timeout"} <= self.model_fields_set:
             raise ValueError(f"default_timeout is {self.default_timeout:g} s, and max_timeout {self.max_timeout:g} s")
@@ -276,7 +276,7 @@ class WebConfig(Table):
     """Of IPv6, a /64 is one address."""
 
     @model_validator(mode="after")
-    def _both(self) -> Self:
+    def _check_cert_and_key(self) -> Self:
         if (self.cert is None) != (self.key is None):
             raise ValueError("cert and key go together")
         return self
@@ -290,7 +290,7 @@ class HubConfig(Table):
     data: Path | None = None
     """Directory for what lasts: the identity, the port, admissions, kept topics and names."""
     bind: UdpAddress = "127.0.0.1:0"
-    advertise: Annotated[tuple[DialledAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
+    advertise: Annotated[tuple[AdvertisedAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
     """Where others dial this hub, if not at an address of its machine: behind a port mapping of Docker's, a router's or
     a cloud's. ``HOST:PORT``; a name is looked up when the hub starts. It comes first in the ticket."""
     http: HttpAddress = "127.0.0.1:9464"
@@ -332,14 +332,14 @@ class HubConfig(Table):
 
     @field_validator("store")
     @classmethod
-    def _has_a_place(cls, value: StoreConfig, info: ValidationInfo) -> StoreConfig:
+    def _check_store_has_directory(cls, value: StoreConfig, info: ValidationInfo) -> StoreConfig:
         if value.engine == "sqlite" and info.data.get("data", "") is None:
             raise ValueError("the engine sqlite needs a data directory: set data, or leave the engine out")
         return value
 
     @field_validator("gossip")
     @classmethod
-    def _agrees(cls, value: GossipConfig, info: ValidationInfo) -> GossipConfig:
+    def _check_gossip_is_enabled(cls, value: GossipConfig, info: ValidationInfo) -> GossipConfig:
         topics = info.data.get("topics")
         if topics is not None and not value.enabled and "gossip" in (topics.carrier, *topics.carriers.values()):
             raise ValueError("enabled is false, and [topics] wants gossip as the carrier; one of the two has to go")
@@ -367,14 +367,14 @@ def load(
 ) -> T:
     """The config of a file, the environment (``os.environ`` unless given; variables begin with ``prefix``) and flags.
     Keys of ``overrides`` are dotted; those that are None are left out. Raises :class:`ConfigError`."""
-    text, merged = _read(path)
+    text, merged = _read_file(path)
     source: dict[str, str] = {}
     for key, variable, value in _from_environment(model, prefix, os.environ if env is None else env):
-        _put(merged, key, value)
+        _set_key(merged, key, value)
         source[key] = variable
     for key, value in (overrides or {}).items():
         if value is not None:
-            _put(merged, key, _plain(value))
+            _set_key(merged, key, _to_json_value(value))
             flag = key.removesuffix("s") if isinstance(value, list | tuple) else key  # it is given for each one
             source[key] = "--" + flag.replace("_", "-")
     try:
@@ -384,7 +384,7 @@ def load(
         raise _config_error(model, error, text, path, source) from None
 
 
-def _read(path: Path | None) -> tuple[str, dict[str, Any]]:
+def _read_file(path: Path | None) -> tuple[str, dict[str, Any]]:
     if path is None:
         return "", {}
     try:
@@ -410,13 +410,13 @@ def _syntax_error(message: str, text: str) -> tuple[str, int]:
     return message[: place.start()], int(place[1] or len(text.splitlines()) or 1)
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, Path):
         return str(value)
-    return [_plain(item) for item in value] if isinstance(value, list | tuple) else value
+    return [_to_json_value(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def _put(table: dict[str, Any], key: str, value: Any) -> None:
+def _set_key(table: dict[str, Any], key: str, value: Any) -> None:
     *parents, last = key.split(".")
     for parent in parents:
         inner = table.setdefault(parent, {})
@@ -426,10 +426,10 @@ def _put(table: dict[str, Any], key: str, value: Any) -> None:
     table[last] = value
 
 
-def _leaves(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+def _leaf_fields(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     for name, field in model.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
-            yield from _leaves(field.annotation, f"{prefix}{name}.")
+            yield from _leaf_fields(field.annotation, f"{prefix}{name}.")
         else:
             yield prefix + name, field
 
@@ -447,53 +447,58 @@ def describe_keys(model: type[Table] = HubConfig, prefix: str = ENVIRONMENT_PREF
     """Every key there is."""
     return [
         KeyDescription(
-            key, _variable(prefix, key), orjson.loads(orjson.dumps(field.default, default=str)), field.description or ""
+            key,
+            _variable_name(prefix, key),
+            orjson.loads(orjson.dumps(field.default, default=str)),
+            field.description or "",
         )
-        for key, field in _leaves(model)
+        for key, field in _leaf_fields(model)
     ]
 
 
-def _variable(prefix: str, key: str) -> str:
+def _variable_name(prefix: str, key: str) -> str:
     return prefix + key.upper().replace(".", "_")
 
 
 def _from_environment(model: type[Table], prefix: str, env: Mapping[str, str]) -> Iterator[tuple[str, str, Any]]:
     """(key, variable, value) of the keys that have a variable. Other ``BROKER_`` names are not ours to judge:
     Kubernetes makes some for a service called broker."""
-    for key, field in _leaves(model):
-        variable = _variable(prefix, key)
+    for key, field in _leaf_fields(model):
+        variable = _variable_name(prefix, key)
         if (text := env.get(variable)) is not None:
             try:
-                yield key, variable, _from_text(text, field.annotation)
+                yield key, variable, _parse_variable(text, field.annotation)
             except ValueError as error:
                 raise ConfigError(f"{error} (from {variable})", key=key) from None
 
 
-def _from_text(text: str, annotation: Any) -> Any:
-    kinds = _kinds(annotation)
+def _parse_variable(text: str, annotation: Any) -> Any:
+    kinds = _plain_types(annotation)
     if tuple in kinds:
         return [part.strip() for part in text.split(",") if part.strip()]
     if dict in kinds:
         return orjson.loads(text)  # its errors are ValueErrors
     if bool in kinds:
-        return _boolean(text)
+        return _parse_boolean(text)
     for kind, noun in ((int, "a whole number"), (float, "a number")):
         if kind in kinds:
-            return _number(kind, text, noun)
+            return _parse_number(kind, text, noun)
     return text
 
 
-def _kinds(annotation: Any) -> set[Any]:
+def _plain_types(annotation: Any) -> set[Any]:
     """The plain types in an annotation such as ``Annotated[int, ...] | None``."""
     origin = get_origin(annotation)
     if origin in (tuple, dict):
         return {origin}
     if origin is None:
         return {annotation}
-    return set().union(*(_kinds(part) for part in get_args(annotation) if isinstance(part, type) or get_origin(part)))
+    return set().union(
+        *(_plain_types(part) for part in get_args(annotation) if isinstance(part, type) or get_origin(part))
+    )
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     word = text.strip().lower()
     if word in ("1", "true", "yes", "on"):
         return True
@@ -502,7 +507,7 @@ def _boolean(text: str) -> bool:
     raise ValueError(f"{text!r} is neither true nor false")
 
 
-def _number(kind: Callable[[str], Any], text: str, noun: str) -> Any:
+def _parse_number(kind: Callable[[str], Any], text: str, noun: str) -> Any:
     try:
         return kind(text)
     except ValueError:
@@ -537,7 +542,7 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
 
 
 def _suggestion(names: list[str], model: type[Table]) -> str:
-    known = [key for key, _ in _leaves(model)]
+    known = [key for key, _ in _leaf_fields(model)]
     if names[:2] == ["access", "scopes"]:
         known = [".".join([*names[:3], key]) for key in ScopeConfig.model_fields]
     if names[:2] == ["topics", "keep"]:

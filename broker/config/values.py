@@ -14,15 +14,15 @@ from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.url import HubUrl
-from broker.protocol.wire import REALM_SCOPE
+from broker.protocol.wire import CLUSTER_SCOPE
 
 __all__ = [
     "KIB",
     "MIB",
+    "AdvertisedAddress",
     "Amount",
     "CarrierChoice",
     "Count",
-    "DialledAddress",
     "HttpAddress",
     "Network",
     "NodeId",
@@ -34,7 +34,7 @@ __all__ = [
     "ScopeName",
     "Seconds",
     "StoreEngine",
-    "Switch",
+    "TableOrBoolean",
     "TopicPattern",
     "TopicPatterns",
     "UdpAddress",
@@ -76,7 +76,7 @@ def _udp_address(text: str) -> str:
     return join_address(str(address), port)
 
 
-def _dialled_address(text: str) -> str:
+def _advertised_address(text: str) -> str:
     """Where others dial. A name is looked up when the hub starts."""
     host, port = split_address(text)
     if port == 0:
@@ -148,10 +148,12 @@ def scope_name(text: str) -> str:
     return text
 
 
-def _own_scope(text: str) -> str:
+def _definable_scope(text: str) -> str:
     """A scope that a config may say the meaning of."""
-    if scope_name(text) == REALM_SCOPE:
-        raise ValueError(f"{REALM_SCOPE!r} is the scope of the realm's hubs, who may do everything; take another name")
+    if scope_name(text) == CLUSTER_SCOPE:
+        raise ValueError(
+            f"{CLUSTER_SCOPE!r} is the scope of the realm's hubs, who may do everything; take another name"
+        )
     return text
 
 
@@ -177,22 +179,22 @@ Network = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_network(te
 
 def _store_engine(text: str) -> str:
     if text not in ("sqlite", "memory"):
-        from broker.redis.server import shown
+        from broker.redis.server import redact_url
 
         try:
-            shown(text)
+            redact_url(text)
         except UsageError as error:
             raise ValueError(f"neither sqlite nor memory, and {error}") from None
     return text
 
 
-Switch = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
+TableOrBoolean = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
 """Of a table: ``true`` is its defaults, ``false`` none."""
 StoreEngine = Annotated[str, AfterValidator(_store_engine)]
 Amount = Annotated[int, Field(ge=0, le=2**53)]
 NodeId = Annotated[str, AfterValidator(_node_id)]
 NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]
-ScopeName = Annotated[str, AfterValidator(_own_scope)]
+ScopeName = Annotated[str, AfterValidator(_definable_scope)]
 TopicPattern = Annotated[str, AfterValidator(_topic_pattern)]
 TopicPatterns = tuple[TopicPattern, ...]
 CarrierChoice = Literal["auto", "stream", "gossip"]
@@ -202,5 +204,5 @@ RelayUrl = Annotated[str, AfterValidator(relay_url)]
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Count = Annotated[int, Field(ge=1, le=100_000_000)]
 UdpAddress = Annotated[str, AfterValidator(_udp_address)]
-DialledAddress = Annotated[str, AfterValidator(_dialled_address)]
+AdvertisedAddress = Annotated[str, AfterValidator(_advertised_address)]
 HttpAddress = Annotated[str, AfterValidator(_http_address)]

@@ -11,8 +11,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from broker.errors import ConfigError
-from broker.runtime.files import read_whole
 from broker.protocol.ticket import Ticket
+from broker.runtime.files import read_whole
 
 __all__ = ["on_this_machine", "read_authorities", "way"]
 

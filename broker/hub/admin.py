@@ -16,19 +16,19 @@ import orjson
 
 from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFailed
 from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
-from broker.hub.calls.listings import Listings, in_turn, keyed
+from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
-from broker.hub.cluster.realm import Realm
+from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
-from broker.hub.spokes.dialling import Dialling
+from broker.hub.spokes.dialling import Dialler
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
 
-__all__ = ["administer"]
+__all__ = ["add_admin_operations"]
 
 log = logging.getLogger("broker.hub")
 
-WHO_MAY: Final = (
+ADMINS_ONLY: Final = (
     "{} is for administrators: the NodeIds in the hub's config (admission.admins) and the identity in admin.key of its "
     "data directory (--key DATA/admin.key), and those whom they invite with --scopes admin"
 )
@@ -55,21 +55,21 @@ _INVITE_INPUT: Final = {
 }
 
 
-def administer(
+def add_admin_operations(
     operations: HubOperations,
     listings: Listings,
     sessions: Sessions,
     admission: Admission,
-    dialling: Dialling,
-    realm: Realm,
+    dialling: Dialler,
+    cluster: Cluster,
     *,
-    end: Callable[[str, str], int],
+    disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
 ) -> None:
     """Adds the operations. ``end`` kicks a NodeId; ``ticket`` makes the hub's ticket with an invite's secret."""
 
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
-        secret, expires = admission.invite(**wanted)
+        secret, expires = admission.create_invite(**wanted)
         answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(wanted["scopes"])}
         if warning := admission.scope_warning(wanted["scopes"]):
             log.warning("%s", warning)
@@ -77,9 +77,9 @@ def administer(
         return {**answer, "secret": secret, "durable": admission.durable}
 
     def ban(node_id: str, caller: str) -> dict[str, Any]:
-        if node_id in (caller, realm.hub):
+        if node_id in (caller, cluster.hub):
             raise ValidationFailed("neither yourself nor the hub: nobody could take that back")
-        if node_id in realm.others:
+        if node_id in cluster.others:
             raise ValidationFailed(
                 "this is a hub of the realm, and knows its secret: a ban would keep nothing from it. Stop it, and give "
                 "the others a new realm (docs/hub.md)"
@@ -94,34 +94,34 @@ def administer(
         return {"node_id": node_id, "changed": changed, "admitted": admitted, "durable": admission.durable}
 
     def kick(node_id: str, _: str) -> dict[str, Any]:
-        return {"node_id": node_id, "connections": end(node_id, "kicked by an administrator")}
+        return {"node_id": node_id, "connections": disconnect(node_id, "kicked by an administrator")}
 
     def place_of(input: Any) -> Ticket:
         try:
-            return dialling.place_of(_whom(input))
+            return dialling.resolve(_parse_dial_target(input))
         except (TicketError, Unreachable) as error:
             raise ValidationFailed(str(error)) from None
 
     def dial(place: Ticket, _: str) -> dict[str, Any]:
         try:
-            dialling.keep(place)
+            dialling.add_target(place)
         except TicketError as error:
             raise ValidationFailed(str(error)) from None
         dialling.book.keep(place.node_id, True)
         return {"node_id": place.node_id, "durable": dialling.book.durable}
 
     def undial(node_id: str, _: str) -> dict[str, Any]:
-        return {"node_id": node_id, "changed": dialling.end(node_id), "durable": dialling.book.durable}
+        return {"node_id": node_id, "changed": dialling.remove_target(node_id), "durable": dialling.book.durable}
 
     def dials(input: Any, _: str) -> Any:
-        return listings.answer(keyed({row["node_id"]: row for row in dialling.rows()}), input)
+        return listings.answer(rows_from_dict({row["node_id"]: row for row in dialling.rows()}), input)
 
     def admissions(input: Any, _: str) -> dict[str, Any]:
-        listing, lists = admission.listing(), admission.lists()
+        listing, lists = admission.summary(), admission.lists()
         if input is not None:
-            return {**listing, **listings.answer(in_turn(lists), input)}
+            return {**listing, **listings.answer(concatenate_rows(lists), input)}
         listing |= {name: [row(key) for key in keys] for name, (keys, row) in lists.items()}
-        listings.check(len(orjson.dumps(listing)))
+        listings.check_size(len(orjson.dumps(listing)))
         return listing
 
     def add(
@@ -134,8 +134,8 @@ def administer(
         """``read`` makes of the input what the handler of a change gets."""
 
         def checked(input: Any, caller: str) -> Any:
-            if not admission.policy.administers(caller):
-                raise AccessDenied(WHO_MAY.format(id))
+            if not admission.policy.is_admin(caller):
+                raise AccessDenied(ADMINS_ONLY.format(id))
             if read is not None:
                 input = read(input)
                 # Only what was understood: a secret may stand anywhere in an input. A ticket does not show its own.
@@ -145,24 +145,24 @@ def administer(
         kind: Kind = "query" if read is None else "mutation"
         operations.add(id, f"{description} (administrators)", checked, kind=kind, input_schema=schema)
 
-    add("hub.invite", "a ticket that admits one NodeId", invite, _INVITE_INPUT, _invite_of)
-    add("hub.ban", "ends a NodeId's connections and refuses it from now on", ban, _NODE_INPUT, _node_of)
-    add("hub.unban", "takes a ban back", unban, _NODE_INPUT, _node_of)
-    add("hub.kick", "ends a NodeId's connections; it may come back", kick, _NODE_INPUT, _node_of)
+    add("hub.invite", "a ticket that admits one NodeId", invite, _INVITE_INPUT, _parse_invite)
+    add("hub.ban", "ends a NodeId's connections and refuses it from now on", ban, _NODE_INPUT, _parse_node_id)
+    add("hub.unban", "takes a ban back", unban, _NODE_INPUT, _parse_node_id)
+    add("hub.kick", "ends a NodeId's connections; it may come back", kick, _NODE_INPUT, _parse_node_id)
     add("hub.dial", "keeps a connection to a spoke that listens", dial, _DIAL_INPUT, place_of)
-    add("hub.undial", "ends that, and the connection", undial, _NODE_INPUT, _node_of)
+    add("hub.undial", "ends that, and the connection", undial, _NODE_INPUT, _parse_node_id)
     add("hub.dials", "whom this hub dials", dials)
     add("hub.admissions", "who is admitted, banned and invited", admissions)
 
 
-def _node_of(input: Any) -> str:
+def _parse_node_id(input: Any) -> str:
     node_id = input.get("node_id") if isinstance(input, dict) else None
     if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id.lower()):
         raise ValidationFailed("node_id is needed: 64 hex digits, as `broker ls TICKET spokes --json` shows them")
     return node_id.lower()
 
 
-def _whom(input: Any) -> str:
+def _parse_dial_target(input: Any) -> str:
     """A ticket or a NodeId."""
     given = input if isinstance(input, dict) else {}
     whom = given.get("ticket") or given.get("node_id")
@@ -171,7 +171,7 @@ def _whom(input: Any) -> str:
     return whom
 
 
-def _invite_of(input: Any) -> dict[str, Any]:
+def _parse_invite(input: Any) -> dict[str, Any]:
     """What `Admission.invite` takes."""
     given = {} if input is None else input
     if not isinstance(given, dict):

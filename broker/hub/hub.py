@@ -22,28 +22,25 @@ from types import TracebackType
 from typing import Any, Self
 
 from broker import _gossip_ext as ext
-from broker.discovery.address_book import AddressBook
-from broker.runtime.ffi import attach
-from broker.runtime.clock import SystemClock
 from broker.config import HubConfig, split_address
 from broker.config.values import join_address
+from broker.discovery.address_book import AddressBook
+from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError, TicketError, Unreachable
-from broker.monitoring.http import serve_http
-from broker.monitoring.extension import RTT_BUCKETS
+from broker.hub.addresses import resolve_addresses, watch_addresses
+from broker.hub.cluster.joining import join_cluster
+from broker.hub.cluster_state import Cluster
+from broker.hub.groups.handler import NEEDS_SHARED_STORE
+from broker.hub.groups.manager import KIND as NAME
 from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
-from broker.hub.groups.names import KIND as NAME
-from broker.hub.groups.part import ONE_HUB
-from broker.hub.cluster.joining import join_realm
-from broker.hub.cluster.realm import Realm
 from broker.hub.relay_watch import RelayWatch
+from broker.hub.replication.coordination import replicating
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
-from broker.hub.replication.terms import sharing
-from broker.hub.spokes.dialling import Dialling
-from broker.hub.store.opening import all_stored, open_store
+from broker.hub.spokes.dialling import Dialler
+from broker.hub.store.confirmed_commit import FILE as WITNESS_FILE
+from broker.hub.store.opening import open_store, wait_until_stored
 from broker.hub.store.redis import RedisStore
-from broker.hub.store.witness import FILE as WITNESS_FILE
 from broker.hub.web import Web
-from broker.hub.whereabouts import looked_up, watch_places
 from broker.hub.wiring import HubRouter
 from broker.keys import (
     HubState,
@@ -57,10 +54,13 @@ from broker.keys import (
     write_atomically,
     write_state,
 )
+from broker.monitoring.extension import RTT_BUCKETS
+from broker.monitoring.http import serve_http
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
-from broker.discovery.relays import read_authorities
+from broker.runtime.clock import SystemClock
+from broker.runtime.ffi import attach
 from broker.transport.both import Both
 from broker.version import VERSION
 
@@ -68,23 +68,23 @@ __all__ = ["Hub"]
 
 log = logging.getLogger("broker.hub")
 
-RETURN_TIME = 10.0
+RECONNECT_WINDOW = 10.0
 """Seconds in which the spokes of a killed hub notice (limits.idle_timeout) and come back to the restarted one."""
-LINK_TIME = 3_600.0
+CONSOLE_INVITE_TTL = 3_600.0
 ADDRESS_FILE = "peers.json"
 """In the data directory: where those are that the hub dials."""
 CLOSE_TIMEOUT = 6.0
 """For peers to hear that the hub goes, and the port to be free: QUIC drains 3 s where a peer died in a handshake."""
-LAST_WORD = 0.5
+FINAL_SEND_TIMEOUT = 0.5
 """Seconds for what is still queued when the hub stops."""
-DRAIN_POLL = 0.02
+DRAIN_POLL_INTERVAL = 0.02
 """Seconds between looks at what is still in flight while draining: queues belong to the extension, which has no event
 for it."""
 HISTORY_TIMEOUT = 10.0
 """Seconds for which a hub that has just joined a cluster waits to learn its history, before it reports its start."""
 STORE_FILES = ("topics.db", WITNESS_FILE)
 """In the data directory, the signs of a persistent store."""
-REFUSAL_POLL = 1.0
+REFUSAL_POLL_INTERVAL = 1.0
 """Seconds between requests for the peers that the transports refused: a refused handshake does not wake Python."""
 
 
@@ -102,7 +102,7 @@ class Hub:
         self._stack = AsyncExitStack()
         self._router: HubRouter | None = None
         self._draining = False
-        self._last = HubState()
+        self._saved_state = HubState()
         """What the hub before this one left."""
         self._bypassed: tuple[HubState, int] | None = None
         """While a persistent store is not in use: the state that the last run left, and this run's first watermark."""
@@ -150,24 +150,24 @@ class Hub:
             return None
         web = self.config.web
         where = web.origins[0] if web.origins and (web.cert or web.proxies) else self.url
-        return HubUrl.read(where).link(self.router.admission.invite((ADMIN,), LINK_TIME)[0])
+        return HubUrl.read(where).link(self.router.admission.create_invite((ADMIN,), CONSOLE_INVITE_TTL)[0])
 
     def dial(self, whom: str | Ticket) -> str:
         """Keeps a connection to a spoke that listens: the ticket that it printed, or the NodeId of one that the address
         book knows. Returns its NodeId. It is dialled again whenever it goes away, and with a data directory after a
         restart too, until :meth:`undial`. TicketError, and Unreachable for a NodeId of which nothing is known."""
         dialling = self._dials
-        place = dialling.place_of(whom)
-        dialling.keep(place)
+        place = dialling.resolve(whom)
+        dialling.add_target(place)
         dialling.book.keep(place.node_id, True)
         return place.node_id
 
     def undial(self, node_id: str) -> bool:
         """It is dialled no more, and its connection ends. False: it was not dialled."""
-        return self._dials.end(node_id.strip().lower())
+        return self._dials.remove_target(node_id.strip().lower())
 
     @property
-    def _dials(self) -> Dialling:
+    def _dials(self) -> Dialler:
         if not self.ready:
             raise RuntimeError("the hub is not running; use it as `async with Hub(config) as hub:`")
         return self.router.dialling
@@ -180,14 +180,16 @@ class Hub:
         router.admission.drain([session.node_id for session in router.sessions.values()])
         try:
             async with asyncio.timeout(self.config.drain_timeout if timeout is None else timeout):
-                while any(self._left().values()):  # noqa: ASYNC110 - the queues' owner has no event for it
-                    await asyncio.sleep(DRAIN_POLL)
+                while any(self._outstanding_work().values()):  # noqa: ASYNC110 - the queues' owner has no event for it
+                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
         except TimeoutError:
-            log.warning("not all was done in time: %s", self._left())
-        kept = router.topics.kept
-        return self._left() | ({"unstored_bytes": kept.waiting} if kept.failure and kept.waiting else {})
+            log.warning("not all was done in time: %s", self._outstanding_work())
+        kept = router.topics.store
+        return self._outstanding_work() | (
+            {"unstored_bytes": kept.waiting_bytes} if kept.failure and kept.waiting_bytes else {}
+        )
 
-    def _left(self) -> dict[str, int]:
+    def _outstanding_work(self) -> dict[str, int]:
         router = self.router
         calls = len(router.calls) - len(router.operations.streams)  # a console watches for ever
         queued = sum(size for _, size in router.transport.queued())
@@ -198,8 +200,8 @@ class Hub:
 
     async def _start(self) -> None:
         config = self.config
-        secret, bind = self._identity()
-        endpoint = self._bind(secret, bind, await looked_up(config.advertise))
+        secret, bind = self._load_identity()
+        endpoint = self._bind(secret, bind, await resolve_addresses(config.advertise))
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
         endpoint.admit(open=False, allow=[], deny=[], draining=True)  # until there is a router: come back in a moment
         self.node_id = endpoint.node_id
@@ -213,7 +215,7 @@ class Hub:
             VERSION,
             topic_labels=config.metrics.topic_labels,
             operation_labels=config.metrics.operation_labels,
-            gauges=self._gauges,
+            gauges=self._read_gauges,
         )
         web = self.web = Web(config, self.node_id, metrics, SystemClock())
         self._stack.push_async_callback(web.transport.aclose)
@@ -223,10 +225,10 @@ class Hub:
         if config.data is not None:
             roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
-        one_store = isinstance(store.store, RedisStore)
+        one_store = isinstance(store.engine, RedisStore)
         named = any(kind == NAME and key for kind, key in store.state.records)
-        realm = await self._realm(endpoint, alone=named and not one_store)
-        realm.one_store = one_store
+        realm = await self._load_or_join_cluster(endpoint, has_local_groups=named and not one_store)
+        realm.shares_store = one_store
         router = self._router = HubRouter(
             config,
             Both(endpoint, web.transport) if config.http else endpoint,
@@ -234,67 +236,69 @@ class Hub:
             metrics,
             realm,
             clock=SystemClock(),
-            chance=SystemRandom(),
+            rng=SystemRandom(),
             sign=lambda message: ext.sign(secret, message),
-            ticket=self._ticket,
+            ticket=self._make_ticket,
             store=store,
-            last=self._last,
+            saved_state=self._saved_state,
             book=book,
             roster=roster,
-            admins=self._admins(),
-            on_realm_changed=self._update_ticket,
-            not_ready=self._not_ready,
+            admins=self._load_admins(),
+            on_cluster_changed=self._update_ticket,
+            not_ready=self._not_ready_reason,
         )
-        if self._last.port is not None:
-            router.topics.reservations.expect(RETURN_TIME)
+        if self._saved_state.port is not None:
+            router.topics.reservations.expect_reconnects(RECONNECT_WINDOW)
         self._report_unused_store()
         self._stack.callback(router.stop)
-        self._stack.callback(self._keep_mark)
-        if isinstance(store.store, RedisStore):
+        self._stack.callback(self._save_watermark)
+        if isinstance(store.engine, RedisStore):
             await self._stack.enter_async_context(
-                sharing(store.store, router.topics, router.swarms, router.dealers, config.topics.most_topics)
+                replicating(store.engine, router.topics, router.swarms, router.coordinator, config.topics.most_topics)
             )
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
-        self._stack.push_async_callback(self._say_mark)
-        lag = asyncio.create_task(watch_loop_lag(metrics.loop_lagged), name="broker-loop-lag")
-        self._stack.push_async_callback(_cancelled, lag)
+        self._stack.push_async_callback(self._send_final_watermark)
+        lag = asyncio.create_task(watch_loop_lag(metrics.record_loop_lag), name="broker-loop-lag")
+        self._stack.push_async_callback(_cancel_and_wait, lag)
         refusals = asyncio.create_task(self._log_refusals(), name="broker-refusals")
-        self._stack.push_async_callback(_cancelled, refusals)
+        self._stack.push_async_callback(_cancel_and_wait, refusals)
         if config.relays:
-            watch = self._relay_watch = RelayWatch(endpoint, config.relays, self._addresses_changed)
+            watch = self._relay_watch = RelayWatch(endpoint, config.relays, self._on_addresses_changed)
             metrics.registry.register(watch)
             watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
-            self._stack.push_async_callback(_cancelled, watching)
-        moving = asyncio.create_task(watch_places(lambda: (endpoint.addrs(), endpoint.relay_urls()), self._moved))
-        self._stack.push_async_callback(_cancelled, moving)
+            self._stack.push_async_callback(_cancel_and_wait, watching)
+        moving = asyncio.create_task(
+            watch_addresses(lambda: (endpoint.addrs(), endpoint.relay_urls()), self._publish_addresses)
+        )
+        self._stack.push_async_callback(_cancel_and_wait, moving)
         if config.http:
-            told = self._relay_watch.told if self._relay_watch is not None else dict
+            told = self._relay_watch.readiness_details if self._relay_watch is not None else dict
             self.http_address = await self._stack.enter_async_context(
                 serve_http(
                     config.http,
                     registry=metrics.registry,
-                    not_ready=self._not_ready,
-                    status=self._status,
-                    told=told,
-                    routes=web.routes(self._status),
+                    not_ready=self._not_ready_reason,
+                    status=self._status_text,
+                    ready_details=told,
+                    routes=web.routes(self._status_text),
                     tls=web.tls,
                 )
             )
             self.url = web.url(self.http_address)
-        self._dial_listed()  # what is wrong there shows before anybody is told of this hub
+        self._dial_configured_spokes()  # what is wrong there shows before anybody is told of this hub
         self._write_state(endpoint)
         router.links.start()
         if not realm.restored:
-            await self._learn_history()
-        self._announce()
+            await self._wait_for_cluster_history()
+        self._write_first_ticket()
         router.watch.start()
         router.admission.log_warnings()
 
     def _report_unused_store(self) -> None:
         """Make consumer groups report `unknown` if the memory engine runs in place of a persistent store."""
         topics, data = self.router.topics, self.config.data
-        if topics.kept.lasting or data is None:
+        if topics.store.persistent or data is None:
             return
         if found := next((data / name for name in STORE_FILES if (data / name).exists()), None):
             log.error(
@@ -302,37 +306,39 @@ class Hub:
                 "Set store.engine as before to use them, or remove %s to give them up",
                 found,
             )
-            topics.kept.doubt(topics.kept.now())
-            self._bypassed = self._last, topics.marks.now()
+            topics.store.record_loss(topics.store.now())
+            self._bypassed = self._saved_state, topics.watermarks.advance()
 
-    async def _learn_history(self) -> None:
+    async def _wait_for_cluster_history(self) -> None:
         """Wait until a hub that has joined knows which events the others have, or that they do not reach it."""
         topics = self.router.topics
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
-                while topics.marks.inherited.gap([">"]) == "joining" and not topics.missing.has_hub("no_gossip"):  # noqa: ASYNC110
-                    await asyncio.sleep(DRAIN_POLL)
+                while topics.watermarks.inherited.unknown_history_reason(
+                    [">"]
+                ) == "joining" and not topics.missing.has_hub("no_gossip"):  # noqa: ASYNC110
+                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _log_refusals(self) -> None:
         while True:
-            await asyncio.sleep(REFUSAL_POLL)
+            await asyncio.sleep(REFUSAL_POLL_INTERVAL)
             for node_id, code in (*self.router.endpoint.take_refused(), *self.web.transport.take_refused()):
                 self.router.gate.refusals.add(node_id, code)
 
-    def _dial_listed(self) -> None:
+    def _dial_configured_spokes(self) -> None:
         """The spokes of the config, and those that were told to :meth:`dial`."""
         dialling = self.router.dialling
         try:
-            for place in (*map(dialling.place_of, self.config.dial), *dialling.book.kept()):
-                dialling.keep(place)
+            for place in (*map(dialling.resolve, self.config.dial), *dialling.book.kept()):
+                dialling.add_target(place)
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
-    async def _realm(self, endpoint: ext.Endpoint, *, alone: bool) -> Realm:
+    async def _load_or_join_cluster(self, endpoint: ext.Endpoint, *, has_local_groups: bool) -> Cluster:
         """This hub's own, or the one that it joins: then it waits for a hub of that realm, the first time. Only other
         hubs show that it has joined: it may have been killed on the way, or have run alone before."""
         config = self.config
-        realm = Realm.of(config.data, self.node_id, SystemRandom())
+        realm = Cluster.load(config.data, self.node_id, SystemRandom())
         if config.join is None:
             return realm
         try:
@@ -341,20 +347,20 @@ class Hub:
             raise ConfigError(str(error), key="join") from None
         if ticket.node_id in realm.hubs:
             return realm
-        if realm.shared:
+        if realm.has_other_hubs:
             raise ConfigError(
                 f"{config.data} belongs to another realm than the hub {ticket.node_id[:10]} of the ticket: its "
                 f"hubs are {', '.join(one[:10] for one in realm.others)}\n"
                 "give this hub an empty directory to join, or that hub its former one, or leave --join out",
                 key="join",
             )
-        if alone:
-            raise ConfigError(f"this hub has names, and {ONE_HUB}", key="join")
+        if has_local_groups:
+            raise ConfigError(f"this hub has names, and {NEEDS_SHARED_STORE}", key="join")
         own = Ticket(node_id=self.node_id, addrs=tuple(endpoint.addrs()), relays=tuple(config.relays))
-        detail = await join_realm(endpoint, ticket, own)
-        return Realm.given(config.data, self.node_id, detail)
+        detail = await join_cluster(endpoint, ticket, own)
+        return Cluster.from_message(config.data, self.node_id, detail)
 
-    def _identity(self) -> tuple[bytes, str]:
+    def _load_identity(self) -> tuple[bytes, str]:
         """The secret key, and the address to bind: with a data directory both outlast the process."""
         config = self.config
         if config.data is None:
@@ -371,20 +377,20 @@ class Hub:
                 "give this hub a directory of its own, or it that one's identity with --key",
                 key="data",
             )
-        self._last = last
+        self._saved_state = last
         return secret, join_address(host, port or last.port or 0)
 
-    def _admins(self) -> list[str]:
+    def _load_admins(self) -> list[str]:
         """With a data directory, whoever can read it administers the hub: the identity is made on the first start."""
         data = self.config.data
         return [] if data is None else [ext.node_id(load_or_create(admin_key_path(data)))]
 
     def _bind(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
         try:
-            return self._endpoint(secret, bind, advertise)
+            return self._create_endpoint(secret, bind, advertise)
         except BindError as error:
             what, taken = str(error).partition("\n")[0], os.strerror(errno.EADDRINUSE) in str(error)
-            if not taken or split_address(self.config.bind)[1] or self._last.port is None:
+            if not taken or split_address(self.config.bind)[1] or self._saved_state.port is None:
                 raise
             raise BindError(
                 f"{what}\nit is the port in the tickets of the hub that {self.config.data} belongs to. If that hub "
@@ -392,7 +398,7 @@ class Hub:
                 "for another port, and new tickets, give --bind HOST:PORT"
             ) from None
 
-    def _endpoint(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
+    def _create_endpoint(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
         limits = self.config.limits
         return ext.Endpoint.bind(
             secret,
@@ -413,23 +419,23 @@ class Hub:
             gossip_message_bytes=self.config.gossip.message_bytes if self.config.gossip.enabled else 0,
         )
 
-    async def _say_mark(self) -> None:
+    async def _send_final_watermark(self) -> None:
         """Authors get the last acknowledgements, and subscribers the last mark: the next hub knows what they knew."""
-        await all_stored(self.router.topics.kept)
+        await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return
-        self.router.settle()
-        self.router.topics.marks.tell(swarms=True)
+        self.router.flush_all()
+        self.router.topics.watermarks.broadcast(swarms=True)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LAST_WORD):
-                while self._left()["queued_bytes"]:  # noqa: ASYNC110 - as in drain
-                    await asyncio.sleep(DRAIN_POLL)
+            async with asyncio.timeout(FINAL_SEND_TIMEOUT):
+                while self._outstanding_work()["queued_bytes"]:  # noqa: ASYNC110 - as in drain
+                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
-    def _keep_mark(self) -> None:
+    def _save_watermark(self) -> None:
         """Nothing comes in any more."""
         if self.config.data is not None:
-            mark = self.router.topics.marks.last()
-            state = replace(self._last, mark=mark)
+            mark = self.router.topics.watermarks.checkpoint()
+            state = replace(self._saved_state, mark=mark)
             if self._bypassed is not None and self._bypassed[1] == mark[1]:  # no event came, so the store lacks none
                 state = replace(state, mark=self._bypassed[0].mark, life=self._bypassed[0].life)
             write_state(self.config.data, state)
@@ -439,12 +445,12 @@ class Hub:
         if config.data is not None:
             port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a router's
             topics = self.router.topics
-            self._last = HubState(
-                port=port, node_id=self.node_id, life=topics.marks.life if topics.kept.lasting else None
+            self._saved_state = HubState(
+                port=port, node_id=self.node_id, life=topics.watermarks.incarnation if topics.store.persistent else None
             )
-            write_state(config.data, self._last)
+            write_state(config.data, self._saved_state)
 
-    def _announce(self) -> None:
+    def _write_first_ticket(self) -> None:
         config = self.config
         try:
             self._write_ticket()
@@ -455,11 +461,11 @@ class Hub:
                 key="ticket_file",
             ) from None
 
-    def _moved(self) -> None:
+    def _publish_addresses(self) -> None:
         """At other addresses than before: spokes are told, and so is whoever reads the ticket."""
-        self.router.registrations.moved()
-        self.router.links.changed()
-        self.router.settle()
+        self.router.registrations.on_addresses_changed()
+        self.router.links.broadcast_state()
+        self.router.flush_all()
         self._update_ticket()
 
     def _update_ticket(self) -> None:
@@ -468,17 +474,17 @@ class Hub:
             self._write_ticket()
 
     def _write_ticket(self) -> None:
-        self.ticket = self._ticket(None).encode()
+        self.ticket = self._make_ticket(None).encode()
         if self.config.ticket_file is not None:
             write_atomically(self.config.ticket_file, self.ticket.encode() + b"\n")
 
-    def _addresses_changed(self) -> None:
+    def _on_addresses_changed(self) -> None:
         try:
-            self._moved()
+            self._publish_addresses()
         except OSError as error:
             log.error("the ticket with the new addresses cannot be written: %s", error)
 
-    def _ticket(self, secret: str | None) -> Ticket:
+    def _make_ticket(self, secret: str | None) -> Ticket:
         """Where this hub is and where the realm's others are, with the secret of an invite."""
         endpoint = self.router.endpoint
         return Ticket(
@@ -486,28 +492,28 @@ class Hub:
             addrs=tuple(endpoint.addrs()),
             relays=tuple(self.config.relays),
             secret=secret,
-            others=tuple(self.router.realm.others.values()),
+            others=tuple(self.router.cluster.others.values()),
             message_bytes=None if (size := self.config.gossip.message_bytes) == MESSAGE_BYTES else size,
         )
 
     # What is shown.
 
-    def _not_ready(self) -> str | None:
+    def _not_ready_reason(self) -> str | None:
         if self._draining:
             return "draining"
         if not self.ready or not self.ticket:
             return "starting or stopping"
-        return self._relay_watch.not_ready() if self._relay_watch is not None else None
+        return self._relay_watch.not_ready_reason() if self._relay_watch is not None else None
 
-    def _status(self) -> str:
+    def _status_text(self) -> str:
         name = f"name {self.config.name}\n" if self.config.name is not None else ""
         return f"broker {VERSION}\n{name}hub {self.node_id}\nspokes {len(self.router.sessions)}\n"
 
-    def _gauges(self) -> HubGauges:
+    def _read_gauges(self) -> HubGauges:
         router = self.router
         topics = router.topics
         overview = router.endpoint.overview(RTT_BUCKETS)
-        spokes = {conn for conn, session in router.sessions.items() if not session.hub}
+        spokes = {conn for conn, session in router.sessions.items() if not session.is_hub}
         sockets = self.web.transport.connections
         paths = Counter(("iroh", path) for conn, path in overview.paths if conn in spokes)
         paths.update(("websocket", "websocket") for conn in sockets if conn in spokes)
@@ -518,10 +524,10 @@ class Hub:
             calls_in_flight=router.shortcuts.in_flight + len(router.calls),
             queue_depth=overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
             queue_bytes=overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
-            slow_consumers=topics.readers.lagging,
-            topics=len(topics.channels),
+            slow_consumers=topics.lagging.count,
+            topics=len(topics.by_name),
             patterns=len(topics.subscriptions),
-            ring_events=sum(len(channel.ring) for channel in topics.channels.values()),
+            ring_events=sum(len(channel.ring) for channel in topics.by_name.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
             endpoint=counters,
@@ -531,6 +537,6 @@ class Hub:
         )
 
 
-async def _cancelled(task: asyncio.Task[Any]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

@@ -17,15 +17,24 @@ from prometheus_client.registry import Collector
 
 from broker import _gossip_ext as ext
 from broker.config.values import relay_url
-from broker.errors import Closed
-from broker.protocol.reachability import Effect, Insert, Outcome, Probe, Rebuild, Remove, Renew, Watch
 from broker.discovery.relays import on_this_machine
+from broker.errors import Closed
+from broker.protocol.reachability import (
+    Effect,
+    Outcome,
+    ProbeRelay,
+    RebuildEndpoint,
+    ReconnectRelay,
+    RelayMonitor,
+    RemoveRelay,
+    RestoreRelay,
+)
 
 __all__ = ["RelayWatch"]
 
 log = logging.getLogger("broker.hub")
 
-TURN: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between looks at what the extension knows; most cost a lock and a comparison."""
 
 
@@ -34,34 +43,34 @@ class RelayWatch(Collector):
 
     def __init__(self, endpoint: ext.Endpoint, urls: Sequence[str], on_addresses: Callable[[], None]) -> None:
         self._endpoint, self._on_addresses = endpoint, on_addresses
-        self._watch = Watch([relay_url(url) for url in urls], time.monotonic())
+        self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic())
         self._addrs = endpoint.addrs()
-        self._said: dict[str, bool | None] = {}
-        self._outcomes: dict[Outcome, int] = {}
-        self._seconds = 0.0
+        self._logged_reachability: dict[str, bool | None] = {}
+        self._probe_outcomes: dict[Outcome, int] = {}
+        self._last_probe_seconds = 0.0
 
     async def run(self) -> None:
         """For as long as the hub lives."""
         while True:
-            await asyncio.sleep(TURN)
+            await asyncio.sleep(POLL_INTERVAL)
             try:
-                self._turn()
+                self._poll()
             except Closed:
                 return
 
-    def not_ready(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         """Why spokes do not reach this hub, if it has no other way for them than relays."""
         if not on_this_machine(self._endpoint.addrs(), ()):
             return None
-        if self._watch.reachable is False:
-            return f"not reachable through its relays: {self._wrong()}"
-        return None if self._outcomes else "its relays have not been reached yet"
+        if self._machine.reachable is False:
+            return f"not reachable through its relays: {self._describe_failures()}"
+        return None if self._probe_outcomes else "its relays have not been reached yet"
 
-    def told(self) -> dict[str, Any]:
+    def readiness_details(self) -> dict[str, Any]:
         """What /readyz says besides."""
         rows = [
-            {"url": url, "home": url == self._watch.home, "reachable": reachable, "message": message}
-            for url, (reachable, message) in self._watch.relays().items()
+            {"url": url, "home": url == self._machine.home, "reachable": reachable, "message": message}
+            for url, (reachable, message) in self._machine.relays().items()
         ]
         return {"relays": rows}
 
@@ -71,77 +80,79 @@ class RelayWatch(Collector):
         home = GaugeMetricFamily(
             "broker_relay_home", "1: the relay that the hub is reachable through.", labels=("relay",)
         )
-        for url, (known, _) in self._watch.relays().items():
+        for url, (known, _) in self._machine.relays().items():
             if known is not None:
                 reachable.add_metric((url,), int(known))
-            home.add_metric((url,), int(url == self._watch.home))
-        yield from (reachable, home, *self._counts())
+            home.add_metric((url,), int(url == self._machine.home))
+        yield from (reachable, home, *self._collect_counters())
 
     # Inside.
 
-    def _counts(self) -> Iterator[Metric]:
+    def _collect_counters(self) -> Iterator[Metric]:
         text = "Probes of the hub through its relays, by how they ended."
         probes = CounterMetricFamily("broker_relay_probes", text, labels=("outcome",))
-        for outcome, count in self._outcomes.items():
+        for outcome, count in self._probe_outcomes.items():
             probes.add_metric((outcome,), count)
         yield probes
-        yield GaugeMetricFamily("broker_relay_probe_seconds", "What the last probe took.", value=self._seconds)
+        yield GaugeMetricFamily(
+            "broker_relay_probe_seconds", "What the last probe took.", value=self._last_probe_seconds
+        )
         done = {
-            "moves": ("Times that the hub left a relay for another.", self._watch.moves),
-            "renewals": ("Times that the hub made its connection to a relay anew.", self._watch.renewals),
-            "rebuilds": ("Times that the hub made its endpoint for relays anew.", self._watch.rebuilds),
+            "moves": ("Times that the hub left a relay for another.", self._machine.moves),
+            "renewals": ("Times that the hub made its connection to a relay anew.", self._machine.renewals),
+            "rebuilds": ("Times that the hub made its endpoint for relays anew.", self._machine.rebuilds),
         }
         for name, (text, count) in done.items():
             yield CounterMetricFamily(f"broker_relay_{name}", text, value=count)
 
-    def _turn(self) -> None:
+    def _poll(self) -> None:
         now, home = time.monotonic(), self._endpoint.home_relay()
         effects: list[Effect] = []
-        self._watch.lost(now, map(relay_url, self._endpoint.lost_relays()))
+        self._machine.on_relays_lost(now, map(relay_url, self._endpoint.lost_relays()))
         if error := self._endpoint.rebuilt():
             log.warning("the endpoint for relays could not be made anew, the old one stays: %s", error)
         if (probed := self._endpoint.probed()) is not None:
-            outcome, self._seconds, message = probed
-            self._outcomes[outcome] = self._outcomes.get(outcome, 0) + 1
-            log.debug("probe by relay: %s after %.3f s: %s", outcome, self._seconds, message)
-            effects += self._watch.probed(now, outcome, message)
+            outcome, self._last_probe_seconds, message = probed
+            self._probe_outcomes[outcome] = self._probe_outcomes.get(outcome, 0) + 1
+            log.debug("probe by relay: %s after %.3f s: %s", outcome, self._last_probe_seconds, message)
+            effects += self._machine.on_probe_result(now, outcome, message)
         url, _, trouble, denied = home or ("", False, None, False)
-        effects += self._watch.look(now, relay_url(url) if url else None, trouble if denied else None)
+        effects += self._machine.poll(now, relay_url(url) if url else None, trouble if denied else None)
         for effect in effects:
-            self._carry_out(effect)
-        self._say()
+            self._apply_effect(effect)
+        self._log_changes()
         if (addrs := self._endpoint.addrs()) != self._addrs:
             log.info("the hub's addresses are %s now, no longer %s", ", ".join(addrs), ", ".join(self._addrs))
             self._addrs = addrs
             self._on_addresses()
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
-            case Probe(url, limit):
+            case ProbeRelay(url, limit):
                 self._endpoint.probe(url, limit)
-            case Remove(url):
+            case RemoveRelay(url):
                 log.warning("leaving the relay %s for another one", url)
                 self._endpoint.remove_relay(url)
-            case Insert(url):
+            case RestoreRelay(url):
                 self._endpoint.insert_relay(url)
-            case Renew(url):
+            case ReconnectRelay(url):
                 log.warning("making the connection to the relay %s anew", url)
                 self._endpoint.renew_relay(url)
-            case Rebuild():
-                log.warning("making the endpoint for relays anew: %s", self._wrong())
+            case RebuildEndpoint():
+                log.warning("making the endpoint for relays anew: %s", self._describe_failures())
                 self._endpoint.rebuild()
 
-    def _say(self) -> None:
+    def _log_changes(self) -> None:
         """What has changed since it was last said."""
-        for url, (reachable, message) in self._watch.relays().items():
-            if self._said.get(url) == reachable:
+        for url, (reachable, message) in self._machine.relays().items():
+            if self._logged_reachability.get(url) == reachable:
                 continue
-            self._said[url] = reachable
+            self._logged_reachability[url] = reachable
             if reachable is False:
                 log.warning("this hub is not reachable through the relay %s: %s", url, message)
             elif reachable:
                 log.info("this hub is reachable through the relay %s", url)
 
-    def _wrong(self) -> str:
-        relays = self._watch.relays().items()
+    def _describe_failures(self) -> str:
+        relays = self._machine.relays().items()
         return "; ".join(f"{url}: {message}" for url, (reachable, message) in relays if reachable is False)

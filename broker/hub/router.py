@@ -12,8 +12,8 @@ from typing import Any
 
 from broker.errors import FrameError
 from broker.hub.access.gate import Gate
+from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Agenda, Part
 from broker.hub.sessions import Sessions
 from broker.hub.topics.messages import TopicMessages
 from broker.protocol.codec import decode
@@ -27,31 +27,37 @@ class Router:
 
     def __init__(
         self,
-        parts: Sequence[Part],
+        components: Sequence[Component],
         events: TopicMessages,
         gate: Gate,
         sessions: Sessions,
-        agenda: Agenda,
+        scheduler: Scheduler,
         metrics: HubMetrics,
     ) -> None:
-        self.parts, self._events, self.gate = parts, events, gate
-        self.sessions, self.agenda, self.metrics = sessions, agenda, metrics
-        self._routes = {type: (part, control) for part in parts for type, control in part.controls.items()}
-        self._hearers = {
-            hook: [part for part in parts if getattr(type(part), hook.__name__) is not hook]
-            for hook in (Part.opened, Part.registered, Part.drained, Part.gone, Part.access_changed)
+        self.components, self._events, self.gate = components, events, gate
+        self.sessions, self.scheduler, self.metrics = sessions, scheduler, metrics
+        self._routes = {type: (part, control) for part in components for type, control in part.controls.items()}
+        self._listeners = {
+            hook: [part for part in components if getattr(type(part), hook.__name__) is not hook]
+            for hook in (
+                Component.on_connected,
+                Component.on_registered,
+                Component.on_drained,
+                Component.on_disconnected,
+                Component.on_access_changed,
+            )
         }
-        for part in parts:
-            agenda.touch(part)
+        for part in components:
+            scheduler.schedule_flush(part)
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
-        self.gate.arrived(conn, node_id, incoming, token)
+        self.gate.on_opened(conn, node_id, incoming, token)
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
-        session = self.sessions.get(conn) or self.gate.redeemed(conn, frames[0])
+        session = self.sessions.get(conn) or self.gate.redeem(conn, frames[0])
         if session is None or session.closing:
             return
-        routes, touched, events = self._routes, self.agenda.touched, self._events
+        routes, touched, events = self._routes, self.scheduler.dirty, self._events
         try:
             for frame in frames:
                 message = decode(frame)
@@ -60,38 +66,38 @@ class Router:
                     route[1](session, message.detail)
                 else:
                     touched[events.topics] = None
-                    events.event(session, message, frame)
+                    events.on_event(session, message, frame)
                 if session.closing:
                     return
-            if session.events:
-                events.count(session)
+            if session.batch_events:
+                events.charge_rate_limit(session)
         except FrameError as error:
             self.sessions.close(conn, error.close_code, str(error))
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        if (session := self.gate.left(conn, code, reason)) is not None:
-            self.tell(Part.gone, session, code, reason)
+        if (session := self.gate.on_closed(conn, code, reason)) is not None:
+            self.notify(Component.on_disconnected, session, code, reason)
 
     def drained(self, conn: int) -> None:
-        self.sessions.drained(conn)
-        self.tell(Part.drained, conn)
+        self.sessions.on_drained(conn)
+        self.notify(Component.on_drained, conn)
 
     def batch_done(self, size: int) -> None:
-        self.metrics.batch(size)
-        self.agenda.settle()
+        self.metrics.record_batch(size)
+        self.scheduler.flush()
 
-    def tell(self, hook: Callable[..., None], *args: Any) -> None:
+    def notify(self, hook: Callable[..., None], *args: Any) -> None:
         """Calls a method of `Part` on the parts that have their own."""
-        for part in self._hearers[hook]:
-            self.agenda.touch(part)
+        for part in self._listeners[hook]:
+            self.scheduler.schedule_flush(part)
             getattr(part, hook.__name__)(*args)
 
-    def settle(self) -> None:
+    def flush_all(self) -> None:
         """Every part settles now, touched or not."""
-        self.agenda.touched.update(dict.fromkeys(self.parts))
-        self.agenda.settle()
+        self.scheduler.dirty.update(dict.fromkeys(self.components))
+        self.scheduler.flush()
 
     def stop(self) -> None:
-        self.agenda.stop()
-        for part in self.parts:
+        self.scheduler.stop()
+        for part in self.components:
             part.stop()

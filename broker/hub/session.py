@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker.protocol.access.policy import Grant
-from broker.protocol.chunks import Gathered
+from broker.protocol.access.policy import Permissions
+from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.registration import Registration
 
 __all__ = ["Session"]
@@ -19,24 +19,24 @@ class Session:
     peer: int
     node_id: str
     incoming: bool
-    grant: Grant
+    grant: Permissions
     """What it may do."""
-    dialled: int = 0
+    dial_token: int = 0
     """The token of the hub's own attempt; 0 if it came by itself."""
     registration: Registration = field(default_factory=Registration)
     registered: bool = False
-    said_hello: bool = False
+    hello_received: bool = False
     identity: dict[str, Any] = field(default_factory=dict)
     """What handlers see of this caller; stamped on each of its calls."""
-    epochs: dict[str, tuple[str, int]] = field(default_factory=dict)
+    assigned_sequences: dict[str, tuple[str, int]] = field(default_factory=dict)
     """(epoch, last seq) per topic that the hub gives to an author that sends no meta: the last MAX_NUMBERED topics."""
-    events: int = 0
+    batch_events: int = 0
     """Events of the batch that is being read."""
-    hub: bool = False
+    is_hub: bool = False
     """It is another hub of this realm, and believed what it says of others' events."""
-    told: Gathered | None = None
+    cluster_chunks: ChunkAssembler | None = None
     """Parts of the other hub's ``hub.realm``, until the last is there."""
-    batch: str = ""
+    batch_chunks: str = ""
     """Parts of its ``topic.batch``, until the last is there."""
     introduced: frozenset[str] = frozenset()
     """NodeIds that it said it has connections with: they were introduced by another hub, or by an earlier one."""
@@ -44,7 +44,7 @@ class Session:
     """The hub has ended it; what still comes from it is not read."""
     shares_key: bool = False
     """The log has been told that another program has its NodeId."""
-    slow: int = 0
+    times_queue_full: int = 0
     """Times the fan-out found its queue full."""
     dropped: int = 0
     """Events it was to get and that are named lost."""
@@ -53,7 +53,7 @@ class Session:
     reported_dropped: int = 0
     """Events that it reports as discarded from its own queue."""
 
-    def stamp(self) -> None:
+    def update_identity(self) -> None:
         """Its calls carry its scopes from now on. A new value: calls that are under way keep theirs."""
         self.identity = {"id": self.node_id, "scopes": list(self.grant.scopes), "resources": {}}
 

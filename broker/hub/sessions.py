@@ -18,17 +18,17 @@ from broker.protocol.codec import decode, encode
 from broker.protocol.wire import CloseCode
 from broker.transport import CALLS, Transport
 
-__all__ = ["MAX_ABOUT", "MAX_SHOWN", "Sessions"]
+__all__ = ["MAX_ABOUT_CHARS", "MAX_ERROR_CHARS", "Sessions"]
 
 log = logging.getLogger("broker.hub")
 
-MAX_ABOUT = 255
+MAX_ABOUT_CHARS = 255
 """A whole topic or pattern."""
-MAX_SHOWN = 300
+MAX_ERROR_CHARS = 300
 """Characters of a complaint: it quotes what may be as long as a frame."""
 FLUSH_BYTES = 262_144
 """Messages to one peer that are sent before the batch is over, so that what a batch can ask for is not held at once."""
-MAX_HELD = 2 * 1024 * 1024
+MAX_BACKLOG_BYTES = 2 * 1024 * 1024
 """Bytes that wait for a peer whose CALLS lane is full; beyond it, it is disconnected."""
 
 
@@ -41,17 +41,17 @@ class Sessions(dict[int, Session]):
         limits: LimitsConfig,
         metrics: HubMetrics,
         *,
-        spare: Callable[[int, list[bytes]], list[bytes]],
+        shed: Callable[[int, list[bytes]], list[bytes]],
     ) -> None:
         super().__init__()
-        self._transport, self._metrics, self._spare = transport, metrics, spare
+        self._transport, self._metrics, self._shed = transport, metrics, shed
         self.max_frame_bytes = limits.max_frame_bytes
         self.by_node: dict[str, dict[int, Session]] = {}
         """Connections by NodeId."""
         self._out: dict[int, list[bytes]] = {}
         """What the batch has brought for each peer's CALLS lane."""
         self._out_bytes: dict[int, int] = {}
-        self.held: dict[int, list[bytes]] = {}
+        self.backlog: dict[int, list[bytes]] = {}
         """What a lane did not take."""
 
     # Who is there.
@@ -60,11 +60,11 @@ class Sessions(dict[int, Session]):
         self[session.peer] = session
         self.by_node.setdefault(session.node_id, {})[session.peer] = session
 
-    def forget(self, conn: int) -> Session | None:
+    def remove(self, conn: int) -> Session | None:
         """A connection has ended. None: it was no session."""
         if (session := self.pop(conn, None)) is None:
             return None
-        for waiting in (self._out, self._out_bytes, self.held):
+        for waiting in (self._out, self._out_bytes, self.backlog):
             waiting.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
@@ -74,7 +74,7 @@ class Sessions(dict[int, Session]):
 
     def hubs(self) -> list[Session]:
         """The realm's other hubs that are here now."""
-        return [session for session in self.values() if session.hub and session.registered]
+        return [session for session in self.values() if session.is_hub and session.registered]
 
     def close(self, peer: int, code: int, reason: str) -> None:
         """Ends one connection. Its ``closed`` follows."""
@@ -85,23 +85,23 @@ class Sessions(dict[int, Session]):
             session.closing = True
         if code >= CloseCode.EMPTY_FRAME and code != CloseCode.KICKED:
             log.warning("closing %s: %s (code %d)", session.name if session else peer, reason, code)
-            self._metrics.protocol_error(code)
+            self._metrics.record_protocol_error(code)
         self._transport.close_connection(peer, code, reason)
 
     # What became of the events that they were to get.
 
-    def fell_behind(self, peer: int) -> None:
+    def count_queue_full(self, peer: int) -> None:
         """Its queue was full."""
         if (session := self.get(peer)) is not None:
-            session.slow += 1
+            session.times_queue_full += 1
 
-    def overtaken(self, peer: int, topic: str, behind: int) -> None:
+    def log_demoted(self, peer: int, topic: str, behind: int) -> None:
         """Nobody waits for it any more."""
         if (session := self.get(peer)) is not None:
             who = f"{session.name} ({session.node_id[:10]})"
             log.warning("%s is %d events behind on %s: nobody waits for it any more", who, behind, topic)
 
-    def lost(self, peer: int, count: int) -> None:
+    def count_lost(self, peer: int, count: int) -> None:
         """So many were named lost to it."""
         if (session := self.get(peer)) is not None:
             session.dropped += count
@@ -120,56 +120,56 @@ class Sessions(dict[int, Session]):
             frames = self._out[peer] = []
             self._out_bytes[peer] = 0
         if len(frame) > self.max_frame_bytes:
-            frame = self._too_large(self[peer], frame)
+            frame = self._replace_oversized(self[peer], frame)
         frames.append(frame)
         self._out_bytes[peer] += len(frame)
         if self._out_bytes[peer] > FLUSH_BYTES:
-            self._flush(peer)
+            self._flush_peer(peer)
 
-    def complain(self, peer: int, code: str, message: str, about: str | None, action: Action | None = None) -> None:
+    def send_error(self, peer: int, code: str, message: str, about: str | None, action: Action | None = None) -> None:
         """A hub.error: something is wrong, and the connection goes on. ``action``: what the peer wanted to do with what
         it is about, which may be the name of a topic and of an operation."""
-        self._metrics.protocol_error(code.lower())
-        about = None if about is None else about[:MAX_ABOUT]
-        detail = {"code": code, "message": message[:MAX_SHOWN], "about": about}
+        self._metrics.record_protocol_error(code.lower())
+        about = None if about is None else about[:MAX_ABOUT_CHARS]
+        detail = {"code": code, "message": message[:MAX_ERROR_CHARS], "about": about}
         self.send(peer, "hub.error", detail if action is None else {**detail, "action": action})
 
     def deny(self, session: Session, action: Action, name: str) -> None:
-        self.complain(session.peer, "ACCESS_DENIED", session.grant.denial(action, name), name, action)
+        self.send_error(session.peer, "ACCESS_DENIED", session.grant.denial(action, name), name, action)
 
-    def crowded(self, peer: int, more: int) -> bool:
+    def is_congested(self, peer: int, extra_bytes: int) -> bool:
         """Who answers many, or asks for much, is not to be disconnected for what others send it at once."""
-        held = self.held.get(peer)
-        return held is not None and sum(map(len, held)) + more > MAX_HELD // 2
+        held = self.backlog.get(peer)
+        return held is not None and sum(map(len, held)) + extra_bytes > MAX_BACKLOG_BYTES // 2
 
     def flush(self) -> None:
         """The batch is over."""
         while self._out:
-            self._flush(next(iter(self._out)))
+            self._flush_peer(next(iter(self._out)))
 
-    def drained(self, conn: int) -> None:
+    def on_drained(self, conn: int) -> None:
         """Its lane has room again."""
-        if (held := self.held.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
-            self.held[conn] = held
+        if (held := self.backlog.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
+            self.backlog[conn] = held
 
-    def _flush(self, peer: int) -> None:
+    def _flush_peer(self, peer: int) -> None:
         frames = self._out.pop(peer)
         del self._out_bytes[peer]
         session = self.get(peer)
         if session is None or session.closing:
             return
-        if (held := self.held.get(peer)) is not None:
+        if (held := self.backlog.get(peer)) is not None:
             held += frames
-            if sum(map(len, held)) > MAX_HELD:
+            if sum(map(len, held)) > MAX_BACKLOG_BYTES:
                 # Calls are never dropped: those of who does not read them end with an error at their callers.
                 why = "slow consumer: the queue of calls and control messages is full"
                 self.close(peer, CloseCode.SLOW_CONSUMER, why)
         elif not self._transport.send(peer, frames, CALLS) and self._transport.stats(peer) is not None:
-            self.held[peer] = self._spare(peer, frames)
+            self.backlog[peer] = self._shed(peer, frames)
 
-    def _too_large(self, session: Session, frame: bytes) -> bytes:
+    def _replace_oversized(self, session: Session, frame: bytes) -> bytes:
         """What is sent instead of a frame that is above the limit: that there was one."""
-        self._metrics.limited("frame_bytes")
+        self._metrics.record_limit("frame_bytes")
         most = self.max_frame_bytes
         what = f"{decode(frame).type} has {len(frame)} bytes, a frame at most {most} (limits.max_frame_bytes)"
         log.error("not sent to %s: %s", session.name, what)

@@ -14,21 +14,21 @@ from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.runtime.clock import Clock
 from broker.config import HubConfig
 from broker.config.values import join_address, split_address
 from broker.hub.console import files
-from broker.monitoring.http import Certificate
 from broker.hub.metrics.metrics import HubMetrics
+from broker.monitoring.http import Certificate
 from broker.protocol.url import HubUrl
+from broker.runtime.clock import Clock
 from broker.transport.base import Bounds
 from broker.transport.websocket.server import Address, WebSocketServer
 
 __all__ = ["Web"]
 
-EVENTS_AHEAD: Final = 262_144
+MAX_QUEUED_EVENT_BYTES: Final = 262_144
 """Bytes of events that wait for one WebSocket. Once written they are ahead of every answer."""
-OF_PROXIES: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
+PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
 
 
 class Web(Collector):
@@ -36,23 +36,29 @@ class Web(Collector):
 
     def __init__(self, config: HubConfig, node_id: str, metrics: HubMetrics, clock: Clock) -> None:
         limits, self._config, self._metrics = config.limits, config.web, metrics
-        bounds = Bounds(limits.max_frame_bytes, limits.calls_queue_bytes, min(limits.topics_queue_bytes, EVENTS_AHEAD))
+        bounds = Bounds(
+            limits.max_frame_bytes, limits.calls_queue_bytes, min(limits.topics_queue_bytes, MAX_QUEUED_EVENT_BYTES)
+        )
         self.transport = WebSocketServer(
-            node_id, clock, bounds, per_address=config.web.connections_per_address, on_refused=metrics.refused
+            node_id, clock, bounds, per_address=config.web.connections_per_address, on_refused=metrics.record_refusal
         )
         cert, key = config.web.cert, config.web.key
         self.tls = None if cert is None or key is None else Certificate(cert, key)
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
 
     def routes(self, status: Callable[[], str]) -> list[web.RouteDef]:
-        return [web.get("/ws", self._socket, allow_head=False), *files.routes(status)] if self._config.enabled else []
+        return (
+            [web.get("/ws", self._on_websocket_request, allow_head=False), *files.routes(status)]
+            if self._config.enabled
+            else []
+        )
 
     def origins(self, bound: str) -> list[str]:
         """Those of the config, then those of the port at ``bound``."""
         host, port = split_address(bound)
-        address = _address(host)
+        address = _parse_address(host)
         if address.is_unspecified:
-            address = _address("127.0.0.1" if address.version == 4 else "::1")
+            address = _parse_address("127.0.0.1" if address.version == 4 else "::1")
         names = [str(address), "localhost"] if address.is_loopback else [str(address)]
         scheme = "http" if self.tls is None else "https"
         return [*self._config.origins, *(HubUrl.read(f"{scheme}://{join_address(one, port)}").origin for one in names)]
@@ -65,11 +71,11 @@ class Web(Collector):
         text = "WebSockets that have not logged in yet."
         yield GaugeMetricFamily("broker_websocket_logins_pending", text, value=len(self.transport.strangers))
 
-    async def _socket(self, request: web.Request) -> web.Response:
+    async def _on_websocket_request(self, request: web.Request) -> web.Response:
         if request.remote is None or (here := request.get_extra_info("sockname")) is None:
             raise web.HTTPBadRequest  # it is gone
-        peer = _address(request.remote)
-        forwarded = any(name in request.headers for name in OF_PROXIES)
+        peer = _parse_address(request.remote)
+        forwarded = any(name in request.headers for name in PROXY_HEADERS)
         if self.tls is None and not self._is_proxy(peer) and (forwarded or not peer.is_loopback):
             raise self._forbidden("no_tls", f"/ws needs TLS (web.cert), or {peer} among the hub's web.proxies")
         # Behind a proxy the socket's address is not what was dialled: 127.0.0.1 is another hub to that client.
@@ -77,14 +83,14 @@ class Web(Collector):
         if any(origin not in origins for origin in request.headers.getall("Origin", ())):
             raise self._forbidden("origin", "the origin of this page is not among the hub's web.origins")
         hosts = [origin.partition("://")[2] for origin in origins]
-        return self.transport.accept(request, self._client(request, peer), hosts)
+        return self.transport.accept(request, self._client_address(request, peer), hosts)
 
-    def _client(self, request: web.Request, address: Address) -> Address:
+    def _client_address(self, request: web.Request, address: Address) -> Address:
         """Each proxy of ours has added whom it saw. What stands left of that is anybody's word."""
         hops = [hop for line in request.headers.getall("X-Forwarded-For", ()) for hop in line.split(",")]
         while hops and self._is_proxy(address):
             try:
-                address = _address(hops.pop().strip())
+                address = _parse_address(hops.pop().strip())
             except ValueError:
                 break
         return address
@@ -93,10 +99,10 @@ class Web(Collector):
         return any(address in network for network in self._proxies)
 
     def _forbidden(self, reason: str, text: str) -> web.HTTPForbidden:
-        self._metrics.refused(reason)
+        self._metrics.record_refusal(reason)
         return web.HTTPForbidden(text=f"{text}\n")
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     address = ipaddress.ip_address(text.partition("%")[0])
     return getattr(address, "ipv4_mapped", None) or address

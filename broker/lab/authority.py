@@ -18,10 +18,10 @@ from typing import Final
 
 from broker import _gossip_ext as ext
 
-__all__ = ["Authority", "Issued", "issued_once"]
+__all__ = ["Authority", "Issued", "issue_or_reuse"]
 
-LIFE: Final = timedelta(days=30)
-SLACK: Final = timedelta(days=1)
+VALIDITY: Final = timedelta(days=30)
+CLOCK_SKEW_MARGIN: Final = timedelta(days=1)
 """For clocks that differ."""
 
 ED25519: Final = bytes.fromhex("06032b6570")
@@ -30,8 +30,8 @@ BASIC_CONSTRAINTS: Final = bytes.fromhex("0603551d13")
 KEY_USAGE: Final = bytes.fromhex("0603551d0f")
 ALTERNATIVE_NAMES: Final = bytes.fromhex("0603551d11")
 TRUE: Final = bytes.fromhex("0101ff")
-SIGNS_CERTIFICATES: Final = bytes.fromhex("03020204")
-SIGNS: Final = bytes.fromhex("03020780")
+KEY_CERT_SIGN: Final = bytes.fromhex("03020204")
+DIGITAL_SIGNATURE: Final = bytes.fromhex("03020780")
 SEQUENCE, SET, OCTETS, BITS, INTEGER, UTF8, TIME = 0x30, 0x31, 0x04, 0x03, 0x02, 0x0C, 0x18
 DNS_NAME, IP_ADDRESS = 0x82, 0x87
 
@@ -53,34 +53,34 @@ class Authority:
         directory.mkdir(parents=True, exist_ok=True)
         extensions = [
             _sequence(BASIC_CONSTRAINTS, TRUE, _tlv(OCTETS, _sequence(TRUE))),
-            _sequence(KEY_USAGE, TRUE, _tlv(OCTETS, SIGNS_CERTIFICATES)),
+            _sequence(KEY_USAGE, TRUE, _tlv(OCTETS, KEY_CERT_SIGN)),
         ]
         self.file = directory / "ca.pem"
-        self.file.write_bytes(_pem("CERTIFICATE", self._certificate(self._secret, self._name, extensions, LIFE)))
+        self.file.write_bytes(_pem("CERTIFICATE", self._certificate(self._secret, self._name, extensions, VALIDITY)))
 
-    def issue(self, name: str, hosts: Sequence[str], *, life: timedelta = LIFE) -> Issued:
+    def issue(self, name: str, hosts: Sequence[str], *, validity: timedelta = VALIDITY) -> Issued:
         """A certificate for these host names and addresses, in ``NAME.pem`` and ``NAME.key`` (mode 0600)."""
         secret = ext.generate_secret()
-        names = _sequence(*map(_alternative, hosts))
+        names = _sequence(*map(_alternative_name, hosts))
         extensions = [
-            _sequence(KEY_USAGE, TRUE, _tlv(OCTETS, SIGNS)),
+            _sequence(KEY_USAGE, TRUE, _tlv(OCTETS, DIGITAL_SIGNATURE)),
             _sequence(ALTERNATIVE_NAMES, _tlv(OCTETS, names)),
         ]
         issued = Issued(self._directory / f"{name}.pem", self._directory / f"{name}.key")
-        issued.cert.write_bytes(_pem("CERTIFICATE", self._certificate(secret, name, extensions, life)))
+        issued.cert.write_bytes(_pem("CERTIFICATE", self._certificate(secret, name, extensions, validity)))
         key = _sequence(_integer(0), _sequence(ED25519), _tlv(OCTETS, _tlv(OCTETS, secret)))
         with open(os.open(issued.key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(_pem("PRIVATE KEY", key))
         return issued
 
-    def _certificate(self, secret: bytes, subject: str, extensions: list[bytes], life: timedelta) -> bytes:
+    def _certificate(self, secret: bytes, subject: str, extensions: list[bytes], validity: timedelta) -> bytes:
         now = datetime.now(UTC)
         content = _sequence(
             _tlv(0xA0, _integer(2)),  # version 3
             _integer(secrets.randbits(120) | 1),
             _sequence(ED25519),
             _name(self._name),
-            _sequence(_time(now - SLACK), _time(now + life)),
+            _sequence(_time(now - CLOCK_SKEW_MARGIN), _time(now + validity)),
             _name(subject),
             _sequence(_sequence(ED25519), _bits(bytes.fromhex(ext.node_id(secret)))),
             _tlv(0xA3, _sequence(*extensions)),
@@ -88,14 +88,14 @@ class Authority:
         return _sequence(content, _sequence(ED25519), _bits(ext.sign(self._secret, content)))
 
 
-def issued_once(directory: Path, name: str, hosts: Sequence[str]) -> Issued:
+def issue_or_reuse(directory: Path, name: str, hosts: Sequence[str]) -> Issued:
     """A certificate for these hosts, by an authority of its own (``ca.pem``): what is there already, unless it is for
     others or half its life is over, so that who trusts that authority does so after a restart too."""
     issued, said = Issued(directory / f"{name}.pem", directory / f"{name}.key"), directory / f"{name}.hosts"
     wanted = "".join(f"{host}\n" for host in hosts)
     try:
         age = datetime.now(UTC) - datetime.fromtimestamp(issued.cert.stat().st_mtime, UTC)
-        if said.read_text() == wanted and age < LIFE / 2:
+        if said.read_text() == wanted and age < VALIDITY / 2:
             return issued
     except FileNotFoundError:
         pass
@@ -104,7 +104,7 @@ def issued_once(directory: Path, name: str, hosts: Sequence[str]) -> Issued:
     return issued
 
 
-def _alternative(host: str) -> bytes:
+def _alternative_name(host: str) -> bytes:
     try:
         return _tlv(IP_ADDRESS, ipaddress.ip_address(host).packed)
     except ValueError:

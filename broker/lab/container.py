@@ -20,36 +20,36 @@ from pathlib import Path
 from typing import Final
 
 from broker.errors import UsageError
-from broker.lab.chaos import Watch, draw
+from broker.lab.chaos import StepContext, draw_spokes
 from broker.lab.scenario import Scenario, Step
 
-__all__ = ["ContainerFaults", "Process", "hub_process", "stopped"]
+__all__ = ["ContainerFaults", "HubProcess", "hub_process", "paused_pids"]
 
 SERVICES: Final = {"hubs": ("hub1", "hub2"), "spokes": ("spoke",), "observer": ("observer",)}
 """The names that the testbed's DNS knows, by what scenarios call them."""
-BACK_WITHIN: Final = 15.0
+RESTART_TIMEOUT: Final = 15.0
 """Seconds for a hub that was killed to be a process again."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet chaos"
 
 
 @dataclass(frozen=True, slots=True)
-class Process:
+class HubProcess:
     """The hub, and the process that begins it anew."""
 
     pid: int
-    keeper: int
+    supervisor: int
 
 
-def hub_process(proc: Path = Path("/proc")) -> Process | None:
+def hub_process(proc: Path = Path("/proc")) -> HubProcess | None:
     """The hub of this PID namespace; None while there is none."""
     for pid, parent, state, command in _processes(proc):
         if command[1:4] == [b"-m", b"broker", b"hub"] and state != b"Z":
-            return Process(pid, parent)
+            return HubProcess(pid, parent)
     return None
 
 
-def stopped(proc: Path = Path("/proc")) -> list[int]:
+def paused_pids(proc: Path = Path("/proc")) -> list[int]:
     """Whoever stands still of the hub and its keeper, which has the hub's arguments."""
     return [pid for pid, _, state, command in _processes(proc) if state == b"T" and b"hub" in command]
 
@@ -71,16 +71,16 @@ class ContainerFaults:
 
     def __init__(self, hub: str, seed: int, prometheus: str) -> None:
         self.hub, self.seed, self.prometheus = hub, seed, prometheus
-        self._keeper = 0
+        self._supervisor = 0
 
     def check(self, scenario: Scenario) -> None:
         if scenario.nat:
             raise UsageError(f"{scenario.name} cannot be done from the container of {self.hub}, which has no router")
         for step in scenario.steps:
-            if not self._can(step):
+            if not self._supports(step):
                 raise UsageError(f"{scenario.name} cannot be done from the container of {self.hub}: {step}")
 
-    def _can(self, step: Step) -> bool:
+    def _supports(self, step: Step) -> bool:
         match step.action:
             case "see" | "wait" | "mend":
                 return True
@@ -90,38 +90,38 @@ class ContainerFaults:
                 return (step.cut == self.hub) != (step.from_ == self.hub)
         return False
 
-    def there(self) -> tuple[int, int]:
-        hubs, others = (sum(len(_addresses(name)) for name in names) for names in (SERVICES["hubs"], _nodes()))
+    def expected_counts(self) -> tuple[int, int]:
+        hubs, others = (sum(len(_addresses(name)) for name in names) for names in (SERVICES["hubs"], _spoke_services()))
         return hubs + others, others
 
-    def do(self, step: Step, watch: Watch) -> None:
+    def apply(self, step: Step, watch: StepContext) -> None:
         match step.action:
             case "kill":
                 self._kill()
             case "start":
                 self._start()
             case "pause":
-                _signal(_the_hub().pid, signal.SIGSTOP)
+                _signal(_require_hub().pid, signal.SIGSTOP)
             case "resume":
-                _signal(_the_hub().pid, signal.SIGCONT)
+                _signal(_require_hub().pid, signal.SIGCONT)
             case "lose":
                 _nft(f'add rule {TABLE} arriving iifname != "lo" numgen random mod 100 < {step.percent} drop')
             case "cut":
                 self._cut(step)
             case _:
-                self._mend()
+                self._reset_firewall()
 
     def _kill(self) -> None:
         """Who would begin it anew stands still meanwhile: it stays away until `start`."""
-        hub = _the_hub()
-        self._keeper = hub.keeper
-        _signal(hub.keeper, signal.SIGSTOP)
+        hub = _require_hub()
+        self._supervisor = hub.supervisor
+        _signal(hub.supervisor, signal.SIGSTOP)
         _signal(hub.pid, signal.SIGKILL)
 
     def _start(self) -> None:
-        _signal(self._keeper, signal.SIGCONT)
-        self._keeper = 0
-        deadline = time.monotonic() + BACK_WITHIN
+        _signal(self._supervisor, signal.SIGCONT)
+        self._supervisor = 0
+        deadline = time.monotonic() + RESTART_TIMEOUT
         while hub_process() is None:
             if time.monotonic() > deadline:
                 raise UsageError(f"{self.hub} was killed and its container did not begin it anew; its log says why")
@@ -143,30 +143,30 @@ class ContainerFaults:
         spokes = sorted(_addresses("spoke"))
         own = _addresses(self.hub)
         hubs = [address for name in SERVICES["hubs"] for address in _addresses(name) if address not in own]
-        groups = {"hubs": hubs, "spokes": spokes, "observer": _addresses("observer"), **draw(spokes, self.seed)}
+        groups = {"hubs": hubs, "spokes": spokes, "observer": _addresses("observer"), **draw_spokes(spokes, self.seed)}
         groups["all"] = [*hubs, *spokes, *groups["observer"]]
         return groups[selector] if selector in groups else _addresses(selector)
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """Also what one before this has left broken."""
-        self._mend()
-        if self._keeper:
+        self._reset_firewall()
+        if self._supervisor:
             self._start()
-        for pid in stopped():
+        for pid in paused_pids():
             _signal(pid, signal.SIGCONT)
 
-    def _mend(self) -> None:
+    def _reset_firewall(self) -> None:
         """An empty table takes the place of the one that was there."""
         _nft(f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}")
         for chain, hook in (("arriving", "input"), ("leaving", "output")):
             _nft(f"add chain {TABLE} {chain} {{ type filter hook {hook} priority 0; }}")
 
 
-def _nodes() -> tuple[str, ...]:
+def _spoke_services() -> tuple[str, ...]:
     return (*SERVICES["spokes"], *SERVICES["observer"])
 
 
-def _the_hub() -> Process:
+def _require_hub() -> HubProcess:
     if (hub := hub_process()) is None:
         raise UsageError(
             "there is no hub among the processes here; this needs the hub's PID namespace (pid: service:hub1)"

@@ -20,7 +20,7 @@ from broker.errors import BrokerError
 from broker.lab.fleet_worker import MAX_MESSAGE_BYTES
 from broker.lab.wan import Wan, address
 
-__all__ = ["Burst", "Delivery", "Fleet", "FleetError", "Report"]
+__all__ = ["Burst", "Delivery", "Fleet", "FleetError", "SubscriberReport"]
 
 LOG: Final = "fleet"
 LOG_TAIL_CHARS: Final = 2_000
@@ -48,7 +48,7 @@ class Delivery(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SubscriberReport:
     """What one subscriber has received since the last reset, and its present state."""
 
     deliveries: list[Delivery]
@@ -186,10 +186,10 @@ class Fleet:
         reset. Returns False after ``timeout`` seconds."""
         return bool(await self._call("wait", count=count, timeout=timeout, hosts=hosts))
 
-    async def report(self, *, reset: bool = True) -> dict[int, Report]:
+    async def report(self, *, reset: bool = True) -> dict[int, SubscriberReport]:
         """Return each subscriber's report by host. With ``reset``, the next report and :meth:`wait` count from here."""
         return {
-            host: Report(**{**fields, "deliveries": [Delivery(*values) for values in fields["deliveries"]]})
+            host: SubscriberReport(**{**fields, "deliveries": [Delivery(*values) for values in fields["deliveries"]]})
             for host, fields in (await self._call_by_host("report", reset=reset)).items()
         }
 
@@ -215,7 +215,7 @@ class Fleet:
         await self._receiver
 
     async def _call_by_host(self, method: str, **args: Any) -> dict[int, Any]:
-        return {int(host): value for host, value in (await self._call(method, **args)).items()}
+        return {int(host): value for host, value in (await self._call(method, **args)).windowed()}
 
     async def _call(self, method: str, **args: Any) -> Any:
         if self._receiver.done():

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import broker
 
-__all__ = ["MAX_MESSAGE_BYTES", "Inbox", "Worker", "serve"]
+__all__ = ["MAX_MESSAGE_BYTES", "FleetWorker", "Inbox", "serve"]
 
 MAX_MESSAGE_BYTES: Final = 256 << 20
 POLL_SECONDS: Final = 0.02
@@ -53,7 +53,7 @@ class Inbox:
         self.deliveries, self.duplicates, self.out_of_order = [], 0, 0
 
 
-class Worker(ABC):
+class FleetWorker(ABC):
     """Publishing and recording, independent of the broker, so that benchmarks treat other brokers identically.
 
     The public methods are documented at their callers in ``Fleet``.
@@ -146,7 +146,7 @@ class Worker(ABC):
         return reports
 
 
-class SpokeWorker(Worker):
+class SpokeWorker(FleetWorker):
     """A worker whose clients are spokes."""
 
     def __init__(self) -> None:
@@ -217,7 +217,7 @@ class SpokeWorker(Worker):
         return broker.__file__
 
 
-async def serve(worker: Worker) -> None:
+async def serve(worker: FleetWorker) -> None:
     """Answer requests, concurrently, until the other end closes the socket."""
     reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=0), limit=MAX_MESSAGE_BYTES)
 

@@ -9,13 +9,13 @@ import contextlib
 import time
 from typing import Any
 
-__all__ = ["READINGS", "disks", "load", "memory", "processes", "processors"]
+__all__ = ["READINGS", "cpu_usage", "disks", "load", "memory", "processes"]
 
-FRESH = 0.5
+CPU_CACHE_SECONDS = 0.5
 """Seconds for which a reading of the processors is given again."""
 
 
-class Processors:
+class CpuUsage:
     """How busy they are, since the last look; of two looks at once the second would see nothing. The first tells how
     busy they were since the machine started: nothing waits here, least of all an event loop."""
 
@@ -26,7 +26,7 @@ class Processors:
         import psutil
 
         now = time.monotonic()
-        if now - self._at >= FRESH:
+        if now - self._at >= CPU_CACHE_SECONDS:
             since_last = psutil.cpu_percent(interval=None)
             if self._at:
                 self._percent = since_last
@@ -37,7 +37,7 @@ class Processors:
         return self._percent
 
 
-processors = Processors()
+cpu_usage = CpuUsage()
 
 
 def load() -> dict[str, Any]:
@@ -45,7 +45,7 @@ def load() -> dict[str, Any]:
     import psutil
 
     one, five, fifteen = psutil.getloadavg()
-    return {"load": [round(one, 2), round(five, 2), round(fifteen, 2)], "cpu_percent": processors.percent()}
+    return {"load": [round(one, 2), round(five, 2), round(fifteen, 2)], "cpu_percent": cpu_usage.percent()}
 
 
 def memory() -> dict[str, Any]:

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, get_args
 
 from broker.errors import UsageError
-from broker.lab.network import MACHINE, TABLE, Network, do
+from broker.lab.network import GATEWAY, TABLE, Network, run_command
 
-__all__ = ["CHAINS", "NATS", "Internet", "Lan", "Nat", "sweep", "translation"]
+__all__ = ["CHAINS", "NATS", "Internet", "Lan", "Nat", "nat_rules", "sweep"]
 
 Nat = Literal["port-keeping", "symmetric", "udp-blocked"]
 """How a router translates: a flow keeps its port where that is free; each flow to another address gets a port of its
@@ -32,7 +32,7 @@ NATS: Final[tuple[Nat, ...]] = get_args(Nat)
 
 PUBLIC: Final = "203.0.113"
 PRIVATE: Final = "192.168"
-NEW_PORTS: Final = "20000-29999"
+REBIND_PORTS: Final = "20000-29999"
 """From which a flow gets its port when its router has forgotten it. None that a host draws for itself (the kernel's
 begin at 32768): a router keeps a port that is among them, and then nothing has changed."""
 CHAINS: Final = {
@@ -42,14 +42,14 @@ CHAINS: Final = {
     "knocking": "filter hook input priority 1",
 }
 """Of a router, and where each is."""
-FLOWS: Final = "/proc/net/nf_conntrack"
-SPACES: Final = Path("/run/netns")
-NAME: Final = "bn"
-LONG_ENOUGH: Final = 5.0
+CONNTRACK_FILE: Final = "/proc/net/nf_conntrack"
+NAMESPACE_DIRECTORY: Final = Path("/run/netns")
+NAMESPACE_PREFIX: Final = "bn"
+CLEANUP_TIMEOUT: Final = 5.0
 """Seconds in which what is ended must be gone."""
 
 
-def translation(nat: Nat, outside: str = "eth0") -> dict[str, tuple[str, ...]]:
+def nat_rules(nat: Nat, outside: str = "eth0") -> dict[str, tuple[str, ...]]:
     """The rules of a router, by chain. ``outside``: its device on the public segment."""
     unasked = f"iifname {outside} ct state != {{ established, related }} drop"
     return {
@@ -66,10 +66,10 @@ class Internet(Network):
     outlasts the process, as a :class:`Network` does."""
 
     def __init__(self, prefix: str | None = None, subnet: str | None = None) -> None:
-        super().__init__(prefix or NAME + secrets.token_hex(3), subnet or PUBLIC)
+        super().__init__(prefix or NAMESPACE_PREFIX + secrets.token_hex(3), subnet or PUBLIC)
         self.lans: dict[str, Lan] = {}
-        self._alone = subnet is None
-        self._claim = _claim(self.prefix) if self._alone else None
+        self._isolated = subnet is None
+        self._claim = _claim(self.prefix) if self._isolated else None
 
     @classmethod
     def load(cls, state: Mapping[str, Any]) -> Self:
@@ -85,9 +85,9 @@ class Internet(Network):
         return {**super().state(), "lans": {router: lan.hosts for router, lan in self.lans.items()}}
 
     def up(self) -> None:
-        if not self._alone:
+        if not self._isolated:
             return super().up()
-        do("ip", "netns", "add", self._bridge_space)
+        run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
 
     def add_lan(self, router: str, nat: Nat, *hosts: str) -> Lan:
@@ -95,7 +95,7 @@ class Internet(Network):
         self.add(router)
         self.lans[router] = lan = Lan(self, router)
         lan.up()
-        lan.translate(nat)
+        lan.set_nat(nat)
         for host in hosts:
             lan.add(host)
         return lan
@@ -115,7 +115,7 @@ class Internet(Network):
         if (lan := self.lans.pop(host, None)) is not None:
             for one in list(lan.hosts):
                 lan.remove(one)
-        _end_all(self._space(host))
+        _kill_all(self._namespace(host))
         super().remove(host)
 
     def down(self) -> None:
@@ -126,10 +126,12 @@ class Internet(Network):
         if self._claim is not None:
             self._claim.close()
 
-    def let_in(self, host: str, port: int) -> None:
+    def allow_inbound(self, host: str, port: int) -> None:
         """The routers that are there let a host of the segment come to this port of whoever is behind them, by TCP."""
         for router, lan in self.lans.items():
-            do("ip", "-n", self._space(host), "route", "add", f"{lan.subnet}.0/24", "via", self.address(router))
+            run_command(
+                "ip", "-n", self._namespace(host), "route", "add", f"{lan.subnet}.0/24", "via", self.address(router)
+            )
             allowed = f"ip saddr {self.address(host)} tcp dport {port} accept"
             self._nft(router, f"insert rule {TABLE} strange {allowed}")
 
@@ -141,12 +143,12 @@ class Internet(Network):
             raise UsageError("between local networks both ways are cut, or none")
         for one, other in product(self.routers(some), self.routers(others)):
             if one != other:
-                self.lans[one].refuse(self.address(other))
+                self.lans[one].block_udp(self.address(other))
 
-    def mend(self) -> None:
-        super().mend()
+    def heal(self) -> None:
+        super().heal()
         for lan in self.lans.values():
-            lan.mend()
+            lan.heal()
 
     def routers(self, hosts: Iterable[str]) -> list[str]:
         """That they are behind, each once."""
@@ -163,50 +165,52 @@ class Lan(Network):
 
     def up(self) -> None:
         self._add_bridge()
-        do("ip", "-n", self._bridge_space, "address", "add", f"{self.subnet}.{MACHINE}/24", "dev", "bridge")
-        do(*self.command(self.router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"))
+        run_command(
+            "ip", "-n", self._bridge_namespace, "address", "add", f"{self.subnet}.{GATEWAY}/24", "dev", "bridge"
+        )
+        run_command(*self.command(self.router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"))
         for chain, hook in CHAINS.items():
             self._nft(self.router, f"add chain {TABLE} {chain} {{ type {hook}; }}")
 
     def add(self, host: str) -> str:
         address = super().add(host)
-        self._route(host)
+        self._add_default_route(host)
         return address
 
     def remove(self, host: str) -> None:
-        _end_all(self._space(host))
+        _kill_all(self._namespace(host))
         super().remove(host)
 
     def down(self) -> None:
         self.internet.remove(self.router)
 
-    def _route(self, host: str) -> None:
-        do("ip", "-n", self._space(host), "route", "add", "default", "via", f"{self.subnet}.{MACHINE}")
+    def _add_default_route(self, host: str) -> None:
+        run_command("ip", "-n", self._namespace(host), "route", "add", "default", "via", f"{self.subnet}.{GATEWAY}")
 
     # What routers do.
 
-    def translate(self, nat: Nat) -> None:
+    def set_nat(self, nat: Nat) -> None:
         """From now on. It knows none of its flows any more."""
-        for chain, rules in translation(nat).items():
-            self._rules(chain, *rules)
-        self._forget()
+        for chain, rules in nat_rules(nat).items():
+            self._replace_rules(chain, *rules)
+        self._flush_flows()
 
     def rebind(self) -> None:
         """It knows none of its flows any more: UDP goes on from other ports, TCP from the same."""
-        to = f"oifname eth0 meta l4proto udp masquerade to :{NEW_PORTS}"
-        self._rules("leaving", to, "oifname eth0 masquerade")
-        self._forget()
+        to = f"oifname eth0 meta l4proto udp masquerade to :{REBIND_PORTS}"
+        self._replace_rules("leaving", to, "oifname eth0 masquerade")
+        self._flush_flows()
 
-    def _rules(self, chain: str, *rules: str) -> None:
+    def _replace_rules(self, chain: str, *rules: str) -> None:
         self._nft(self.router, f"flush chain {TABLE} {chain}")
         for rule in rules:
             self._nft(self.router, f"add rule {TABLE} {chain} {rule}")
 
-    def _forget(self) -> None:
+    def _flush_flows(self) -> None:
         address = self.internet.address(self.router)
         self._readdress(self.router, address, address)
 
-    def redial(self) -> str:
+    def change_public_address(self) -> str:
         """The router gets another public address, as from a provider, and knows none of its flows. Returns it."""
         before = self.internet.address(self.router)
         number = 1 + max(self.internet.hosts.values())
@@ -214,38 +218,41 @@ class Lan(Network):
         self._readdress(self.router, before, self.internet.address(self.router))
         return self.internet.address(self.router)
 
-    def move(self, host: str) -> str:
+    def change_host_address(self, host: str) -> str:
         """A host gets another address. Returns it."""
         before = self.address(host)
         self.hosts[host] = 1 + max(self.hosts.values())
         self._readdress(host, before, self.address(host))
-        self._route(host)
+        self._add_default_route(host)
         return self.address(host)
 
     def _readdress(self, host: str, before: str, after: str) -> None:
-        do("ip", "-n", self._space(host), "address", "delete", f"{before}/24", "dev", "eth0")
+        run_command("ip", "-n", self._namespace(host), "address", "delete", f"{before}/24", "dev", "eth0")
         if host == self.router:
             self._wait_for_no_flows()
-        do("ip", "-n", self._space(host), "address", "add", f"{after}/24", "dev", "eth0")
+        run_command("ip", "-n", self._namespace(host), "address", "add", f"{after}/24", "dev", "eth0")
 
     def _wait_for_no_flows(self) -> None:
         """A router that loses an address forgets the flows that it has translated to it; the kernel does so soon."""
-        deadline = time.monotonic() + LONG_ENOUGH
-        while _translated(do(*self.command(self.router, "cat", FLOWS))) and time.monotonic() < deadline:
+        deadline = time.monotonic() + CLEANUP_TIMEOUT
+        while (
+            _has_translated_flow(run_command(*self.command(self.router, "cat", CONNTRACK_FILE)))
+            and time.monotonic() < deadline
+        ):
             time.sleep(0.01)
 
-    def refuse(self, *addresses: str) -> None:
+    def block_udp(self, *addresses: str) -> None:
         """No UDP passes to or from these addresses any more."""
         for side in ("saddr", "daddr"):
             rule = f"meta l4proto udp ip {side} {{ {', '.join(addresses)} }} drop"
             self._nft(self.router, f"add rule {TABLE} passing {rule}")
 
-    def mend(self) -> None:
-        super().mend()
+    def heal(self) -> None:
+        super().heal()
         self._nft(self.router, f"flush chain {TABLE} passing")
 
 
-def _translated(flows: str) -> bool:
+def _has_translated_flow(flows: str) -> bool:
     """Whether one in a router's books (the kernel's) has answers that come to another address than it began at."""
     ends = (re.findall(r"(?:src|dst)=(\S+)", line) for line in flows.splitlines())
     return any(len(one) == 4 and one[0] != one[3] for one in ends)
@@ -267,21 +274,21 @@ def sweep() -> list[str]:
     """Removes what labs have left that were killed: namespaces of :class:`Internet`, and what runs in them. Returns
     their names."""
     left = []
-    for prefix in {path.name.partition("-")[0] for path in SPACES.glob(f"{NAME}??????-*")}:
+    for prefix in {path.name.partition("-")[0] for path in NAMESPACE_DIRECTORY.glob(f"{NAMESPACE_PREFIX}??????-*")}:
         if (claim := _claim(prefix)) is None:
             continue
         with claim:
-            for path in SPACES.glob(f"{prefix}-*"):
-                _end_all(path.name)
-                do("ip", "netns", "delete", path.name, check=False)
+            for path in NAMESPACE_DIRECTORY.glob(f"{prefix}-*"):
+                _kill_all(path.name)
+                run_command("ip", "netns", "delete", path.name, check=False)
                 left.append(path.name)
     return left
 
 
-def _end_all(space: str) -> None:
+def _kill_all(space: str) -> None:
     """Kills whatever runs in a namespace, and waits until it is gone."""
-    deadline = time.monotonic() + LONG_ENOUGH
-    while pids := do("ip", "netns", "pids", space, check=False).split():
+    deadline = time.monotonic() + CLEANUP_TIMEOUT
+    while pids := run_command("ip", "netns", "pids", space, check=False).split():
         for pid in map(int, pids):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -9,9 +9,9 @@ import asyncio
 from typing import Final
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
+from broker.runtime.ffi import attach
 
 __all__ = ["KINDS", "misbehave"]
 
@@ -27,16 +27,16 @@ KINDS: Final = {
 class _Misfit:
     """Connects, registers, offends, and connects again when it is thrown out."""
 
-    def __init__(self, ticket: Ticket, offence: bytes) -> None:
-        self._ticket, self._offence = ticket, offence
+    def __init__(self, ticket: Ticket, violation: bytes) -> None:
+        self._ticket, self._violation = ticket, violation
         self._endpoint = ext.Endpoint.bind(ext.generate_secret(), bind="0.0.0.0:0")
         self._detach = attach(self._endpoint, self)
         self._conn: int | None = None
         self._dialling = False
 
-    def offend(self) -> None:
+    def send_violation(self) -> None:
         if self._conn is not None:
-            self._endpoint.send(self._conn, [self._offence])
+            self._endpoint.send(self._conn, [self._violation])
         elif not self._dialling:
             self._dialling = True
             self._endpoint.dial(0, self._ticket.node_id, list(self._ticket.addrs), list(self._ticket.relays))
@@ -71,7 +71,7 @@ async def misbehave(ticket: str, kind: str) -> None:
     misfit = _Misfit(Ticket.decode(ticket), KINDS[kind])
     try:
         while True:
-            misfit.offend()
+            misfit.send_violation()
             await asyncio.sleep(PAUSE)
     finally:
         misfit.close()

@@ -19,39 +19,39 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from broker.errors import BrokerError, UsageError
-from broker.lab.cluster import Cluster, Member
 from broker.lab.internet import NATS, Internet, Nat, sweep
-from broker.lab.network import check_rights
+from broker.lab.network import check_privileges
+from broker.lab.process_lab import LabProcess, ProcessLab
 
-__all__ = ["LabFault", "NatLab", "Pair", "Run", "Stopped", "expected", "parse_nat", "parse_pair"]
+__all__ = ["LabProcessError", "NatLab", "NatLabStopped", "NatRun", "Pair", "expected_path", "parse_nat", "parse_pair"]
 
-RELAY: Final = 443
-ROOT: Final = "there is no NAT lab without them"
-BEHIND: Final = ("hub", "server", "caller")
+RELAY_PORT: Final = 443
+NO_ROOT_ADVICE: Final = "there is no NAT lab without them"
+HOSTS_BEHIND_NAT: Final = ("hub", "server", "caller")
 """Each behind a router of its own."""
-START: Final = 30.0
+START_TIMEOUT: Final = 30.0
 """Seconds that a program may take until it is ready: the machine may be busy."""
-MORE: Final = 45.0
+CALLER_GRACE: Final = 45.0
 """What the caller gets beyond its own times, before it is given up."""
-POLL: Final = 0.01
-LAST_LINES: Final = 3
+POLL_INTERVAL: Final = 0.01
+LOG_TAIL_LINES: Final = 3
 
 
-class LabFault(BrokerError):
+class LabProcessError(BrokerError):
     """One of the lab's programs did not do what it should. Says which, and its last words."""
 
 
-class Stopped(Exception):
+class NatLabStopped(Exception):
     """Told to stop in the middle."""
 
 
-def expected(hub_nat: Nat, spoke_nat: Nat) -> str:
+def expected_path(hub_nat: Nat, spoke_nat: Nat) -> str:
     """The path that a connection must end on: holes are punched only where a port is the same for whoever asks."""
     return "direct" if hub_nat == spoke_nat == "port-keeping" else "relay"
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class NatRun:
     """One connection, from its beginning. Times are milliseconds; None: it never was."""
 
     path: str
@@ -63,11 +63,11 @@ class Run:
     p50_ms: float | None
 
     @staticmethod
-    def of(said: Iterable[dict[str, Any]]) -> Run:
+    def from_rows(said: Iterable[dict[str, Any]]) -> NatRun:
         """From what the caller said."""
         rows = {row["event"] + row.get("path", "") * (row["event"] == "path"): row for row in reversed(list(said))}
         end = rows["calls"]
-        return Run(
+        return NatRun(
             end["path"],
             rows["answer"]["ms"],
             rows.get("pathdirect", {}).get("ms"),
@@ -84,13 +84,13 @@ class Pair:
 
     hub_nat: Nat
     spoke_nat: Nat
-    runs: list[Run] = field(default_factory=list)
+    runs: list[NatRun] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
 
     @property
     def passed(self) -> bool:
         """Each run ended on the path that it should, and no call failed."""
-        wanted = expected(self.hub_nat, self.spoke_nat)
+        wanted = expected_path(self.hub_nat, self.spoke_nat)
         return (
             bool(self.runs)
             and not self.faults
@@ -140,23 +140,23 @@ class NatLab:
         self._watch, self._seconds, self._inflight = watch, seconds, inflight
         self._stop = stop or threading.Event()
         self._internet = Internet()
-        self._cluster = Cluster(directory, network=self._internet)
-        self._begun = False
+        self._lab = ProcessLab(directory, network=self._internet)
+        self._opened = False
 
     def open(self) -> None:
         """Builds it and starts the relay. What killed labs have left goes first. UsageError where it cannot be."""
-        check_rights(ROOT)
+        check_privileges(NO_ROOT_ADVICE)
         sweep()
-        self._begun = True
-        self._cluster.begin()
+        self._opened = True
+        self._lab.create()
         self._build()
         self._start("relay")
 
     def close(self) -> None:
         """However far it came."""
-        if self._begun:
-            self._end(*BEHIND)  # nothing of theirs is worth draining
-            self._cluster.down()
+        if self._opened:
+            self._kill(*HOSTS_BEHIND_NAT)  # nothing of theirs is worth draining
+            self._lab.down()
 
     def __enter__(self) -> Self:
         try:
@@ -172,9 +172,9 @@ class NatLab:
         self.close()
 
     def _build(self) -> None:
-        cluster, net = self._cluster, self._internet
-        relay = cluster.add_relay("relay", RELAY)
-        for name in BEHIND:
+        cluster, net = self._lab, self._internet
+        relay = cluster.add_relay("relay", RELAY_PORT)
+        for name in HOSTS_BEHIND_NAT:
             net.add_lan(f"nat-{name}", "port-keeping", name)
         ticket = cluster.ticket("hub")
         caller = ["--watch", str(self._watch), "--seconds", str(self._seconds), "--inflight", str(self._inflight)]
@@ -184,69 +184,69 @@ class NatLab:
             "server": ["serve", f"@{ticket}", "broker.lab.probe:app", "--json"],
             "caller": ["lab", "probe", f"@{ticket}", *caller],
         }.items():  # fmt: skip
-            cluster.add(Member(name, "hub" if name == "hub" else "spoke", "", [*command, *cluster.trusting]))
+            cluster.add(LabProcess(name, "hub" if name == "hub" else "spoke", "", [*command, *cluster.relay_ca_flags]))
 
     def run(self, pair: Pair) -> None:
         """Once more, all of it anew. Raises Stopped."""
         try:
             pair.runs.append(self._run(pair.hub_nat, pair.spoke_nat))
-        except LabFault as fault:
+        except LabProcessError as fault:
             pair.faults.append(str(fault))
         finally:
-            self._end(*BEHIND)
-            self._keep_logs(f"{pair.hub_nat}+{pair.spoke_nat}-{len(pair.runs) + len(pair.faults)}")
+            self._kill(*HOSTS_BEHIND_NAT)
+            self._archive_logs(f"{pair.hub_nat}+{pair.spoke_nat}-{len(pair.runs) + len(pair.faults)}")
 
-    def _run(self, hub_nat: Nat, spoke_nat: Nat) -> Run:
-        for name in BEHIND:
-            self._internet.lans[f"nat-{name}"].translate(hub_nat if name == "hub" else spoke_nat)
+    def _run(self, hub_nat: Nat, spoke_nat: Nat) -> NatRun:
+        for name in HOSTS_BEHIND_NAT:
+            self._internet.lans[f"nat-{name}"].set_nat(hub_nat if name == "hub" else spoke_nat)
         for name in ("hub", "server"):
             self._start(name)
-        self._cluster.start("caller")
-        within = self._watch + self._seconds + MORE
-        self._wait_for(lambda: any(row["event"] == "calls" for row in self._said("caller")), within, "caller")
-        return Run.of(self._said("caller"))
+        self._lab.start("caller")
+        within = self._watch + self._seconds + CALLER_GRACE
+        self._wait_for(lambda: any(row["event"] == "calls" for row in self._json_rows("caller")), within, "caller")
+        return NatRun.from_rows(self._json_rows("caller"))
 
     def _start(self, name: str) -> None:
         """Returns when it says that it is ready."""
-        self._cluster.start(name)
-        self._wait_for(lambda: any(row["event"] == "ready" for row in self._said(name)), START, name)
+        self._lab.start(name)
+        self._wait_for(lambda: any(row["event"] == "ready" for row in self._json_rows(name)), START_TIMEOUT, name)
 
     def _wait_for(self, true: Callable[[], bool], within: float, name: str) -> None:
         deadline = time.monotonic() + within
         while not true():
             if self._stop.is_set():
-                raise Stopped
-            if not self._cluster.running(name) and not true():
-                raise LabFault(f"{name} ended: {self._last_words(name)}")
+                raise NatLabStopped
+            if not self._lab.is_running(name) and not true():
+                raise LabProcessError(f"{name} ended: {self._log_tail(name)}")
             if time.monotonic() > deadline:
-                raise LabFault(f"{name} was not done after {within:g} s: {self._last_words(name)}")
-            time.sleep(POLL)
+                raise LabProcessError(f"{name} was not done after {within:g} s: {self._log_tail(name)}")
+            time.sleep(POLL_INTERVAL)
 
-    def _said(self, name: str) -> list[dict[str, Any]]:
+    def _json_rows(self, name: str) -> list[dict[str, Any]]:
         """Its lines of JSON so far."""
-        text = self._text(name)
+        text = self._read_log(name)
         return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines() if line.startswith('{"event"')]
 
-    def _last_words(self, name: str) -> str:
-        return " / ".join(self._text(name).splitlines()[-LAST_LINES:]) or "it said nothing"
+    def _log_tail(self, name: str) -> str:
+        return " / ".join(self._read_log(name).splitlines()[-LOG_TAIL_LINES:]) or "it said nothing"
 
-    def _text(self, name: str) -> str:
+    def _read_log(self, name: str) -> str:
         try:
-            return self._cluster.log(name).read_text()
+            return self._lab.log(name).read_text()
         except FileNotFoundError:
             return ""
 
-    def _end(self, *names: str) -> None:
+    def _kill(self, *names: str) -> None:
         for name in names:
-            if name in self._cluster.members:
-                self._cluster.end(name, signal.SIGKILL)
+            if name in self._lab.members:
+                self._lab.stop(name, signal.SIGKILL)
 
-    def _keep_logs(self, run: str) -> None:
-        for name in BEHIND:
-            log = self._cluster.log(name)
+    def _archive_logs(self, run: str) -> None:
+        for name in HOSTS_BEHIND_NAT:
+            log = self._lab.log(name)
             if log.exists():
                 log.replace(log.with_name(f"{run}-{name}.log"))
-        self._cluster.ticket("hub").unlink(missing_ok=True)
+        self._lab.ticket("hub").unlink(missing_ok=True)
 
 
 def parse_pair(text: str) -> tuple[Nat, Nat]:

@@ -15,24 +15,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from broker.discovery.ticket_file import read_ticket
 from broker.errors import CallError, ConnectionLost, TicketError
-from broker.lab.host import READINGS, load, processors
+from broker.lab.host import READINGS, cpu_usage, load
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
-from broker.discovery.ticket_file import read_ticket
 
-__all__ = ["Load", "make_node", "ticket_when_there", "topic_of", "work"]
+__all__ = ["Workload", "generate_load", "make_node", "topic_of", "wait_for_ticket"]
 
-LOOK_FOR_TICKET = 0.5
+TICKET_POLL_INTERVAL = 0.5
 """Seconds between looks at a ticket file that is not there yet."""
 CALL_TIMEOUT = 5.0
-LEAST_RATE = 0.001
+MIN_RATE = 0.001
 """Once in a quarter of an hour; anything less is meant as never."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Load:
+class Workload:
     """What a node does a second. ``bytes`` are added to each event, beside the host's readings (some 100 bytes)."""
 
     events: float = 1.0
@@ -49,11 +49,11 @@ def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None =
     """A spoke that offers READINGS; connected by whoever runs it."""
     spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca, direct=False))  # the hub is under test
     for operation, reading in READINGS.items():
-        spoke.offer(operation, _answer(reading), kind="query", description=reading.__doc__)
+        spoke.offer(operation, _make_handler(reading), kind="query", description=reading.__doc__)
     return spoke
 
 
-def _answer(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
+def _make_handler(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
     async def handler(_input: Any, _call: Any) -> Any:
         # Reading every process takes tens of milliseconds: not on the loop.
         return await asyncio.to_thread(reading)
@@ -61,7 +61,7 @@ def _answer(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
     return handler
 
 
-async def ticket_when_there(argument: str, waiting: Callable[[str], Awaitable[None]]) -> str:
+async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None]]) -> str:
     """The ticket of ``argument``. A ``@FILE`` that is not there yet, or not whole, is waited for, and ``waiting`` told
     why. TicketError for a text that is no ticket and will not become one."""
     while True:
@@ -72,24 +72,24 @@ async def ticket_when_there(argument: str, waiting: Callable[[str], Awaitable[No
             if not argument.startswith("@"):
                 raise
             await waiting(f"waiting for a ticket in {Path(argument[1:])}: {str(error).splitlines()[0]}")
-            await asyncio.sleep(LOOK_FOR_TICKET)
+            await asyncio.sleep(TICKET_POLL_INTERVAL)
         else:
             return text
 
 
-async def work(spoke: Spoke, load: Load) -> None:
+async def generate_load(spoke: Spoke, load: Workload) -> None:
     """Makes the load until it is cancelled. A hub that is away holds it up; nothing is given up for that."""
-    processors.percent()
+    cpu_usage.percent()
     async with asyncio.TaskGroup() as group:
-        if load.events >= LEAST_RATE:
-            group.create_task(_tell(spoke, load))
-        if load.calls >= LEAST_RATE:
-            group.create_task(_call(spoke, load))
+        if load.events >= MIN_RATE:
+            group.create_task(_publish_loop(spoke, load))
+        if load.calls >= MIN_RATE:
+            group.create_task(_call_loop(spoke, load))
 
 
-async def _tell(spoke: Spoke, wanted: Load) -> None:
+async def _publish_loop(spoke: Spoke, wanted: Workload) -> None:
     topic, padding, number = topic_of(spoke.name or spoke.node_id[:10]), "x" * wanted.bytes, 0
-    pace = _Pace(wanted.events)
+    pace = _Pacer(wanted.events)
     reading = load()
     while True:
         if pace.count % max(1, round(wanted.events)) == 0:
@@ -100,15 +100,15 @@ async def _tell(spoke: Spoke, wanted: Load) -> None:
         await pace.wait()
 
 
-async def _call(spoke: Spoke, wanted: Load) -> None:
-    pace = _Pace(wanted.calls)
+async def _call_loop(spoke: Spoke, wanted: Workload) -> None:
+    pace = _Pacer(wanted.calls)
     while True:
         with contextlib.suppress(CallError, ConnectionLost):  # counted by whoever answers: a load goes on
             await spoke.call("host.load", timeout=CALL_TIMEOUT)
         await pace.wait()
 
 
-class _Pace:
+class _Pacer:
     """So many turns a second, beginning somewhere in the first: nodes started together do not beat together."""
 
     def __init__(self, rate: float) -> None:

@@ -13,11 +13,11 @@ from prometheus_client.registry import Collector
 
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["WORDS", "VerdictCollector"]
+__all__ = ["VERDICT_STATUSES", "VerdictCollector"]
 
-WORDS = ("complete", "repaired", "lost", "pending", "unknown")
+VERDICT_STATUSES = ("complete", "repaired", "lost", "pending", "unknown")
 """The first word of a verdict."""
-COUNTS = {
+COUNTER_HELP = {
     "received": "Events received, each counted once.",
     "duplicates": "Events that came again, and were dropped.",
     "repaired": "Events that were missing first and came then.",
@@ -36,9 +36,9 @@ class VerdictCollector(Collector):
         gauge = GaugeMetricFamily(
             "broker_observer_sequences", "Sequences (author, epoch, topic) by their verdict.", labels=["verdict"]
         )
-        for word in WORDS:
+        for word in VERDICT_STATUSES:
             gauge.add_metric([word], words[word])
         yield gauge
         summary = self._events.summary
-        for name, text in COUNTS.items():
+        for name, text in COUNTER_HELP.items():
             yield CounterMetricFamily(f"broker_observer_events_{name}", text, value=getattr(summary, name))

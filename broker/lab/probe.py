@@ -17,12 +17,12 @@ from broker.errors import CallError, ConnectionLost
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
 
-__all__ = ["OPERATION", "Probe", "app"]
+__all__ = ["OPERATION", "PathProbe", "app"]
 
 OPERATION: Final = "lab.echo"
-LOOK: Final = 0.002
+PATH_POLL_INTERVAL: Final = 0.002
 """Seconds between looks at the path: direct ones are there after milliseconds."""
-MOST: Final = 4_096
+MAX_CALLS_IN_FLIGHT: Final = 4_096
 """Calls that may be under way. What a rate asks beyond it is left out, and counted."""
 CALL_TIMEOUT: Final = 30.0
 
@@ -35,28 +35,28 @@ async def _echo(n: int) -> int:
     return n
 
 
-class Probe:
+class PathProbe:
     """Measures over one spoke, from its start on. ``say`` gets a row for each thing that happens."""
 
-    def __init__(self, spoke: Spoke, say: Callable[[dict[str, Any]], None]) -> None:
-        self._spoke, self._say = spoke, say
+    def __init__(self, spoke: Spoke, emit: Callable[[dict[str, Any]], None]) -> None:
+        self._spoke, self._emit = spoke, emit
         self._began = time.monotonic()
         self._path = "none"
         self._direct = asyncio.Event()
-        self._seconds: list[float] = []
+        self._durations: list[float] = []
         self._failed: Counter[str] = Counter()
-        self._left_out = 0
+        self._skipped = 0
 
     @asynccontextmanager
-    async def at(self, ticket: str, timeout: float) -> AsyncIterator[None]:
+    async def connect(self, ticket: str, timeout: float) -> AsyncIterator[None]:
         """Connected, and answered once; the path is watched inside. Raises as `Spoke.wait_connected`."""
         self._began = time.monotonic()
         self._spoke.start(ticket)
-        watching = asyncio.create_task(self._watch())
+        watching = asyncio.create_task(self._watch_path())
         try:
             await self._spoke.wait_connected(timeout)
             await self._spoke.call("hub.topics", timeout=timeout)
-            self._say({"event": "answer", "ms": self._now_ms()})
+            self._emit({"event": "answer", "ms": self._elapsed_ms()})
             yield
         finally:
             watching.cancel()
@@ -69,7 +69,7 @@ class Probe:
         except TimeoutError:
             return
 
-    async def flat_out(self, seconds: float, inflight: int) -> None:
+    async def call_at_full_speed(self, seconds: float, inflight: int) -> None:
         """Calls, so many at a time."""
         began = time.monotonic()
 
@@ -82,17 +82,17 @@ class Probe:
                 group.create_task(caller())
         self._report(time.monotonic() - began)
 
-    async def steadily(self, rate: float, stop: asyncio.Event) -> None:
+    async def call_at_rate(self, rate: float, stop: asyncio.Event) -> None:
         """So many calls a second, whatever becomes of them, until ``stop``; then all of them end."""
         loop, calls = asyncio.get_running_loop(), set[asyncio.Task[None]]()
         began = turn = loop.time()
         while not stop.is_set():
-            if len(calls) < MOST:
+            if len(calls) < MAX_CALLS_IN_FLIGHT:
                 task = asyncio.create_task(self._call())
                 calls.add(task)
                 task.add_done_callback(calls.discard)
             else:
-                self._left_out += 1
+                self._skipped += 1
             turn += 1 / rate
             await asyncio.sleep(turn - loop.time())
         await asyncio.gather(*calls)
@@ -107,24 +107,24 @@ class Probe:
         except ConnectionLost as error:
             self._fail("ConnectionLost", str(error), began)
         else:
-            self._seconds.append(time.monotonic() - began)
+            self._durations.append(time.monotonic() - began)
 
     def _fail(self, code: str, message: str, began: float) -> None:
         self._failed[code] += 1
         if self._failed[code] == 1:
             lasted = round(1000 * (time.monotonic() - began), 1)
-            row = {"event": "failed", "code": code, "message": message, "ms": self._now_ms(), "lasted_ms": lasted}
-            self._say(row)
+            row = {"event": "failed", "code": code, "message": message, "ms": self._elapsed_ms(), "lasted_ms": lasted}
+            self._emit(row)
 
     def _report(self, seconds: float) -> None:
-        done = sorted(self._seconds)
-        self._say(
+        done = sorted(self._durations)
+        self._emit(
             {
                 "event": "calls",
                 "path": self._path,
                 "calls": len(done),
                 "failed": dict(self._failed),
-                "left_out": self._left_out,
+                "left_out": self._skipped,
                 "calls_per_s": round(len(done) / seconds, 1),
                 "p50_ms": round(1000 * done[len(done) // 2], 3) if done else None,
                 "max_ms": round(1000 * done[-1], 3) if done else None,
@@ -132,20 +132,20 @@ class Probe:
             }
         )
 
-    async def _watch(self) -> None:
+    async def _watch_path(self) -> None:
         while True:
-            path = self._look()
+            path = self._current_path()
             if path != self._path:
                 self._path = path
-                self._say({"event": "path", "path": path, "ms": self._now_ms()})
+                self._emit({"event": "path", "path": path, "ms": self._elapsed_ms()})
                 if path == "direct":
                     self._direct.set()
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(PATH_POLL_INTERVAL)
 
-    def _look(self) -> str:
+    def _current_path(self) -> str:
         endpoint = self._spoke.endpoint
         paths = endpoint.overview(()).paths if endpoint is not None else []
         return paths[0][1] if paths else "none"
 
-    def _now_ms(self) -> float:
+    def _elapsed_ms(self) -> float:
         return round(1000 * (time.monotonic() - self._began), 1)

@@ -19,13 +19,13 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from broker.errors import UsageError
-from broker.lab.chaos import Chaos, Judgement, busiest
+from broker.lab.chaos import Chaos, ScenarioResult, busiest_hub
 from broker.lab.container import ContainerFaults
 from broker.lab.scenario import Scenario
 
-__all__ = ["Rounds", "announced", "turn"]
+__all__ = ["Rounds", "register_scrape_target", "take_turn"]
 
-LOOK: Final = 0.5
+LOCK_POLL_INTERVAL: Final = 0.5
 """Seconds between looks whether it is one's turn."""
 TURN_FILE: Final = "turn"
 
@@ -44,41 +44,41 @@ class Rounds:
             registry=self.registry,
         )  # fmt: skip
         faults = ContainerFaults(hub, seed, prometheus)
-        self.put_back = faults.put_back
+        self.restore = faults.restore
         """Mends what one before this has left, which may have been killed in the middle."""
-        self._known = list(_possible(chosen, faults))
-        for one in self._known:
+        self._scenarios = list(_supported_scenarios(chosen, faults))
+        for one in self._scenarios:
             self._active.labels(one.name)
             for judgement in ("passed", "failed"):
                 self._ended.labels(one.name, judgement)
 
-    def mine(self) -> bool:
+    def is_busiest_hub(self) -> bool:
         """Whether most spokes are at this hub. To break the other is another's work."""
-        return busiest(self._prometheus) == self.hub
+        return busiest_hub(self._prometheus) == self.hub
 
     def draw(self, number: int) -> Scenario:
         """The scenario of round ``number``: each once, in an order drawn by the seed, before any comes again."""
-        turn, place = divmod(number, len(self._known))
-        return random.Random(f"{self._seed} {self.hub} {turn}").sample(self._known, len(self._known))[place]
+        turn, place = divmod(number, len(self._scenarios))
+        return random.Random(f"{self._seed} {self.hub} {turn}").sample(self._scenarios, len(self._scenarios))[place]
 
-    def begin(self, number: int, say: Callable[[str], None], stop: threading.Event) -> Chaos:
+    def begin(self, number: int, report: Callable[[str], None], stop: threading.Event) -> Chaos:
         """Round ``number``, about to be done."""
         one = self.draw(number)
-        say(f"{one.name}: {one.text}")
+        report(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
-        return Chaos(ContainerFaults(self.hub, self._seed + number, self._prometheus), one, say, stop=stop)
+        return Chaos(ContainerFaults(self.hub, self._seed + number, self._prometheus), one, report, stop=stop)
 
-    def end(self, judgement: Judgement) -> None:
+    def end(self, judgement: ScenarioResult) -> None:
         self._active.labels(judgement.scenario).set(0)
         self._ended.labels(judgement.scenario, "passed" if judgement.passed else "failed").inc()
 
 
-def _possible(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
+def _supported_scenarios(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
     """UsageError when there is none."""
     found, fault = False, UsageError("no scenario was given")
     for one in chosen:
         try:
-            faults.check(one.at(faults.hub))
+            faults.check(one.for_hub(faults.hub))
         except UsageError as error:
             fault = error
         else:
@@ -89,7 +89,7 @@ def _possible(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[S
 
 
 @contextmanager
-def announced(shared: Path | None, hub: str, port: str) -> Iterator[None]:
+def register_scrape_target(shared: Path | None, hub: str, port: str) -> Iterator[None]:
     """Prometheus reads this process while the block runs (file_sd in prometheus.yml)."""
     if shared is None:
         yield
@@ -105,7 +105,7 @@ def announced(shared: Path | None, hub: str, port: str) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def turn(shared: Path | None) -> AsyncIterator[None]:
+async def take_turn(shared: Path | None) -> AsyncIterator[None]:
     """One at a time of all who share a directory."""
     if shared is None:
         yield
@@ -115,5 +115,5 @@ async def turn(shared: Path | None) -> AsyncIterator[None]:
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(LOCK_POLL_INTERVAL)
         yield

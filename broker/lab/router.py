@@ -11,13 +11,13 @@ import os
 import socket
 
 from broker.errors import UsageError
-from broker.lab.internet import CHAINS, Nat, translation
-from broker.lab.network import TABLE, do
+from broker.lab.internet import CHAINS, Nat, nat_rules
+from broker.lab.network import TABLE, run_command
 
-__all__ = ["route"]
+__all__ = ["configure_router"]
 
 
-def route(nat: Nat, outside: str) -> str:
+def configure_router(nat: Nat, outside: str) -> str:
     """From now on, until the container ends. ``outside``: a host of the public segment, by its name. Returns the device
     that leads there."""
     if os.getppid() != 1:  # whoever's network this is would lose its way out
@@ -26,14 +26,14 @@ def route(nat: Nat, outside: str) -> str:
         address = socket.gethostbyname(outside)
     except OSError as error:
         raise UsageError(f"no host {outside} is known here: {error.strerror}; a router is on its network") from None
-    (way,) = json.loads(do("ip", "-json", "route", "get", address))
+    (way,) = json.loads(run_command("ip", "-json", "route", "get", address))
     if "gateway" in way:
         raise UsageError(f"{outside} ({address}) is not on a network of this router")
     device: str = way["dev"]
     # No way out but the segment: the engine would give one past it.
-    do("ip", "route", "flush", "default")
+    run_command("ip", "route", "flush", "default")
     rules = [f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}"]
     rules += [f"add chain {TABLE} {chain} {{ type {hook}; }}" for chain, hook in CHAINS.items()]
-    rules += [f"add rule {TABLE} {chain} {rule}" for chain, some in translation(nat, device).items() for rule in some]
-    do("nft", "; ".join(rules))
+    rules += [f"add rule {TABLE} {chain} {rule}" for chain, some in nat_rules(nat, device).items() for rule in some]
+    run_command("nft", "; ".join(rules))
     return device

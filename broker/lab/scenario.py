@@ -21,11 +21,11 @@ ACTIONS: Final = {
 """What a step does, and what else it says."""
 BEGAN: Final = "$began"
 """In a `see`: when the scenario began, in Unix seconds. `METRIC @ $began` is what it was then."""
-ENDING: Final = ("kill", "stop", "clock")
+RESTARTING_ACTIONS: Final = ("kill", "stop", "clock")
 """Actions after which a process is another one."""
-AUTHORLESS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus")
+NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus")
 """Members that publish nothing and check nothing."""
-LINKS: Final = ("cut", "lose", "slow", "mend", "rebind")
+LINK_ACTIONS: Final = ("cut", "lose", "slow", "mend", "rebind")
 """Actions that need namespaces."""
 
 Strict = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
@@ -66,7 +66,7 @@ class Step(BaseModel):
         return next(name for name in ACTIONS if getattr(self, name) is not None)
 
     @model_validator(mode="after")
-    def _one_action(self) -> Step:
+    def _check_one_action(self) -> Step:
         given = [name for name in ACTIONS if getattr(self, name) is not None]
         if len(given) != 1:
             raise ValueError(f"a step does one thing, this one does {', '.join(given) or 'nothing'}")
@@ -82,7 +82,7 @@ class Step(BaseModel):
         return " ".join([self.action, str(getattr(self, self.action)), *more])
 
 
-def _whole_steps(value: Any) -> Any:
+def _as_tuple(value: Any) -> Any:
     return tuple(value) if isinstance(value, list) else value
 
 
@@ -94,15 +94,15 @@ class Scenario(BaseModel):
 
     name: str
     text: str
-    steps: Annotated[tuple[Step, ...], BeforeValidator(_whole_steps)]
+    steps: Annotated[tuple[Step, ...], BeforeValidator(_as_tuple)]
     verdict: Literal["whole", "told"] = "whole"
     links: bool = False
     nat: bool = False
     needs: str | None = None
 
     @model_validator(mode="after")
-    def _says_what_it_needs(self) -> Scenario:
-        if self.links != any(step.action in LINKS for step in self.steps):
+    def _check_requirements(self) -> Scenario:
+        if self.links != any(step.action in LINK_ACTIONS for step in self.steps):
             raise ValueError("links = true is for scenarios that break links, and for no others")
         if not self.nat and any(step.action == "rebind" for step in self.steps):
             raise ValueError("only routers rebind: nat = true")
@@ -110,21 +110,22 @@ class Scenario(BaseModel):
             raise ValueError("nothing has to be seen: add a step with see")
         return self
 
-    def at(self, hub: str) -> Scenario:
+    def for_hub(self, hub: str) -> Scenario:
         """The same with ``hub`` in the place of hub1, and the other way round."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace("hub1", "\0").replace(hub, "hub1").replace("\0", hub))
 
-    def since(self, began: float) -> Scenario:
+    def with_start_time(self, began: float) -> Scenario:
         """The same with the time when it began in each `see`."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace(BEGAN, f"{began:.3f}"))
 
     @property
-    def same_authors(self) -> bool:
+    def keeps_publishers(self) -> bool:
         """Whether nodes and observer are the same processes all through, so that their counts can be compared."""
         return all(
-            step.action != "add" and (step.action not in ENDING or getattr(step, step.action) in AUTHORLESS)
+            step.action != "add"
+            and (step.action not in RESTARTING_ACTIONS or getattr(step, step.action) in NON_PUBLISHERS)
             for step in self.steps
         )
 

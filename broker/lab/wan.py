@@ -23,7 +23,7 @@ from typing import Final, Self
 
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
-from broker.lab.wan_router import DEVICE, TUN, State, start_router
+from broker.lab.wan_router import DEVICE, TUN, RouterState, start_router
 
 __all__ = [
     "HUB",
@@ -213,7 +213,7 @@ class Wan:
 
     def meter(self) -> Callable[[int], Traffic]:
         """Return a function that gives a host's traffic since this call."""
-        start = State.from_buffer_copy(self._state)
+        start = RouterState.from_buffer_copy(self._state)
 
         def traffic(host: int) -> Traffic:
             now, before = self._state.counters[_checked(host)], start.counters[host]

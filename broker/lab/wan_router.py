@@ -17,7 +17,7 @@ from typing import Final
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 
-__all__ = ["DEVICE", "TUN", "State", "start_router"]
+__all__ = ["DEVICE", "TUN", "RouterState", "start_router"]
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 TUN: Final = Path("/dev/net/tun")
@@ -29,7 +29,7 @@ IFF_TUN: Final = 0x0001
 IFF_NO_PI: Final = 0x1000
 
 
-class Link(ctypes.Structure):
+class HostLink(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_double) for name in ("delay", "jitter", "loss", "up_rate", "down_rate", "queue")),
         *((name, ctypes.c_int64) for name in ("partition", "firewall", "uplink", "server")),
@@ -44,18 +44,18 @@ class Counters(ctypes.Structure):
     )
 
 
-class State(ctypes.Structure):
+class RouterState(ctypes.Structure):
     """The shared memory. The layout must match ``State`` in wan_router.c."""
 
-    _fields_ = (("links", Link * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
+    _fields_ = (("links", HostLink * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
 
 
-def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], State]:
+def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
     """Compile the router, create its TUN device in ``namespace`` and start it there."""
     program = _compile(namespace.directory)
     with open(os.memfd_create("wan-state"), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
-        memory.truncate(ctypes.sizeof(State))
-        state = State.from_buffer(mmap.mmap(memory.fileno(), 0))
+        memory.truncate(ctypes.sizeof(RouterState))
+        state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
         descriptors = device.fileno(), memory.fileno()
         command = [str(program), *map(str, descriptors), str(seed)]
         return namespace.start(command, log="router", pass_fds=descriptors), state

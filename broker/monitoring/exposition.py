@@ -26,7 +26,7 @@ __all__ = ["CounterTable", "Histogram", "HistogramTable", "TracedHistogram", "co
 TRACE_LABEL: Final = "trace_id"
 MAX_TRACE_ID: Final = 120
 """Characters. OpenMetrics gives an exemplar's label 128, its name included; a longer id has no exemplar."""
-UNTOUCHED: Final = "allow-utf-8"
+NO_ESCAPING: Final = "allow-utf-8"
 """Lets the library take names as they are. Else it looks at each character of each name, which is most of its time."""
 
 
@@ -37,7 +37,7 @@ class Histogram:
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
         self.bounds, self.counts, self.total = bounds, [0] * (len(bounds) + 1), 0.0
-        self.edges = _edges(bounds)
+        self.edges = _bucket_labels(bounds)
 
     def add(self, value: float) -> None:
         self.counts[bisect_left(self.bounds, value)] += 1
@@ -78,21 +78,21 @@ class TracedHistogram(Histogram):
 
 
 @lru_cache
-def _edges(bounds: tuple[float, ...]) -> tuple[str, ...]:
+def _bucket_labels(bounds: tuple[float, ...]) -> tuple[str, ...]:
     return (*map(str, bounds), "+Inf")
 
 
 @lru_cache(maxsize=4_096)
-def _labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
+def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
     """In the library's order."""
-    return ",".join(f'{name}="{_escaped(value)}"' for name, value in sorted(zip(names, values, strict=True)))
+    return ",".join(f'{name}="{_escape(value)}"' for name, value in sorted(zip(names, values, strict=True)))
 
 
-def _escaped(value: str) -> str:
+def _escape(value: str) -> str:
     return value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
-class Table(Metric):
+class FastFamily(Metric):
     """A family that writes itself. Whoever asks for its samples gets the library's."""
 
     def lines(self, openmetrics: bool) -> Iterator[str]:
@@ -115,7 +115,7 @@ class Table(Metric):
         """The library begins with an empty list."""
 
 
-class CounterTable(Table):
+class CounterTable(FastFamily):
     """Counters: ``rows`` are label values and the count."""
 
     def __init__(
@@ -127,14 +127,14 @@ class CounterTable(Table):
     def _lines(self, openmetrics: bool) -> Iterator[str]:
         name, names = f"{self.name}_total", self._names
         for values, count in self._rows:
-            yield f"{name}{{{_labels(names, values)}}} {count}.0\n"
+            yield f"{name}{{{_format_labels(names, values)}}} {count}.0\n"
 
     def _samples(self) -> Iterator[Sample]:
         for values, count in self._rows:
             yield Sample(f"{self.name}_total", dict(zip(self._names, values, strict=True)), count)
 
 
-class HistogramTable(Table):
+class HistogramTable(FastFamily):
     """Histograms by one label, with exemplars in OpenMetrics."""
 
     def __init__(self, name: str, text: str, label: str, rows: Iterable[tuple[str, TracedHistogram]]) -> None:
@@ -144,8 +144,8 @@ class HistogramTable(Table):
     def _lines(self, openmetrics: bool) -> Iterator[str]:
         name = self.name
         for value, histogram in self._rows:
-            labels = _labels((self._label,), (value,))
-            told = map(_exemplar, histogram.exemplars()) if openmetrics else [""] * len(histogram.counts)
+            labels = _format_labels((self._label,), (value,))
+            told = map(_format_exemplar, histogram.exemplars()) if openmetrics else [""] * len(histogram.counts)
             count = 0
             for edge, more, exemplar in zip(histogram.edges, histogram.counts, told, strict=True):
                 count += more
@@ -161,10 +161,10 @@ class HistogramTable(Table):
             yield Sample(f"{self.name}_sum", labels, histogram.total)
 
 
-def _exemplar(exemplar: Exemplar | None) -> str:
+def _format_exemplar(exemplar: Exemplar | None) -> str:
     if exemplar is None:
         return ""
-    return f' # {{{TRACE_LABEL}="{_escaped(exemplar.labels[TRACE_LABEL])}"}} {exemplar.value!r}'
+    return f' # {{{TRACE_LABEL}="{_escape(exemplar.labels[TRACE_LABEL])}"}} {exemplar.value!r}'
 
 
 class _Collected(Collector):
@@ -184,11 +184,11 @@ def content_type(openmetrics: bool) -> str:
 def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
     """Everything in the registry as text, in one of the two formats."""
     families = list(registry.collect())
-    lines = [line for table in families if isinstance(table, Table) for line in table.lines(openmetrics)]
-    small = _Collected([family for family in families if not isinstance(family, Table)])
+    lines = [line for table in families if isinstance(table, FastFamily) for line in table.lines(openmetrics)]
+    small = _Collected([family for family in families if not isinstance(family, FastFamily)])
     rest: bytes
     if openmetrics:
-        rest = openmetrics_exposition.generate_latest(small, UNTOUCHED)  # type: ignore[no-untyped-call]
+        rest = openmetrics_exposition.generate_latest(small, NO_ESCAPING)  # type: ignore[no-untyped-call]
     else:
-        rest = generate_latest(small, UNTOUCHED)
+        rest = generate_latest(small, NO_ESCAPING)
     return "".join(lines).encode() + rest

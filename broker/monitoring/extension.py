@@ -97,27 +97,29 @@ def extension_families(
     for name, (counter, text) in COUNTERS.items():
         yield CounterMetricFamily(f"broker_{name}", text, value=counters.get(counter, 0))
     for name, (counter, text) in BY_DIRECTION.items():
-        yield _labelled(name, text, "direction", {way: counters.get(f"{counter}_{way}", 0) for way in DIRECTIONS})
+        yield labelled_counter(
+            name, text, "direction", {way: counters.get(f"{counter}_{way}", 0) for way in DIRECTIONS}
+        )
     changes = {to: counters.get(f"paths_to_{to}", 0) for to in ("direct", "relay")}
-    yield _labelled(
+    yield labelled_counter(
         "path_changes", "Connections that went over to another kind of path after their first message.", "to", changes
     )
-    yield _datagrams_dropped(counters, datagrams_refused or {})
-    yield from _gossip(counters)
+    yield _dropped_datagram_family(counters, datagrams_refused or {})
+    yield from _gossip_families(counters)
     if overview is not None:
-        yield from _quic(overview)
-        yield from _sockets(overview.sockets)
-        yield from _runtime()
+        yield from _quic_families(overview)
+        yield from _socket_families(overview.sockets)
+        yield from _runtime_families()
 
 
-def _labelled(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
+def labelled_counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
     family = CounterMetricFamily(f"broker_{name}", text, labels=(label,))
     for value, count in values.items():
         family.add_metric((value,), count)
     return family
 
 
-def _datagrams_dropped(counters: Mapping[str, int], refused: Mapping[str, int]) -> Metric:
+def _dropped_datagram_family(counters: Mapping[str, int], refused: Mapping[str, int]) -> Metric:
     text = "Datagrams that came and were not passed on, and receivers that did not get one."
     family = CounterMetricFamily("broker_datagrams_dropped", text, labels=("direction", "reason"))
     for (way, reason), counter in DATAGRAMS_DROPPED.items():
@@ -127,7 +129,7 @@ def _datagrams_dropped(counters: Mapping[str, int], refused: Mapping[str, int]) 
     return family
 
 
-def _gossip(counters: Mapping[str, int]) -> Iterator[Metric]:
+def _gossip_families(counters: Mapping[str, int]) -> Iterator[Metric]:
     labels = ("kind", "direction")
     messages = CounterMetricFamily("broker_gossip_messages", "Messages of iroh-gossip, over all swarms.", labels=labels)
     sizes = CounterMetricFamily("broker_gossip_message_bytes", "Their bytes.", labels=labels)
@@ -137,14 +139,18 @@ def _gossip(counters: Mapping[str, int]) -> Iterator[Metric]:
             sizes.add_metric((kind, way), counters.get(f"gossip_{kind}_bytes_{way}", 0))
     yield from (messages, sizes)
     changes = {way: counters.get(f"gossip_neighbours_{way}", 0) for way in ("up", "down")}
-    yield _labelled("gossip_neighbour_changes", "Neighbours that came and went, over all swarms.", "change", changes)
+    yield labelled_counter(
+        "gossip_neighbour_changes", "Neighbours that came and went, over all swarms.", "change", changes
+    )
     cut = {why: counters.get(f"gossip_{why}", 0) for why in ("cut", "stalled", "unused")}
-    yield _labelled("gossip_connections_ended", "Gossip connections that this side has ended.", "reason", cut)
+    yield labelled_counter("gossip_connections_ended", "Gossip connections that this side has ended.", "reason", cut)
 
 
-def _quic(overview: ext.Overview) -> Iterator[Metric]:
+def _quic_families(overview: ext.Overview) -> Iterator[Metric]:
     for name, (counter, text) in QUIC.items():
-        yield _labelled(name, text, "alpn", {alpn: totals[counter] for alpn, totals in sorted(overview.quic.items())})
+        yield labelled_counter(
+            name, text, "alpn", {alpn: totals[counter] for alpn, totals in sorted(overview.quic.items())}
+        )
     for name, (counter, text) in QUIC_BY_DIRECTION.items():
         family = CounterMetricFamily(f"broker_{name}", text, labels=("alpn", "direction"))
         for alpn, totals in sorted(overview.quic.items()):
@@ -162,7 +168,7 @@ def _quic(overview: ext.Overview) -> Iterator[Metric]:
     yield from (connections, trips)
 
 
-def _runtime() -> Iterator[Metric]:
+def _runtime_families() -> Iterator[Metric]:
     stats = ext.runtime_stats()
     for name, text in RUNTIME.items():
         yield GaugeMetricFamily(f"broker_tokio_{name}", text, value=stats[name])
@@ -170,7 +176,7 @@ def _runtime() -> Iterator[Metric]:
         yield CounterMetricFamily(f"broker_tokio_{name}", text, value=stats[name])
 
 
-def _sockets(addresses: Iterable[str]) -> Iterator[Metric]:
+def _socket_families(addresses: Iterable[str]) -> Iterator[Metric]:
     counts = socket_counts(addresses)
     if counts is not None:
         drops, waiting = counts

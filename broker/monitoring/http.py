@@ -21,8 +21,8 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError, ConfigError
-from broker.monitoring.exposition import content_type, encode
 from broker.keys import Watched
+from broker.monitoring.exposition import content_type, encode
 
 __all__ = ["Certificate", "serve_http"]
 
@@ -32,9 +32,9 @@ SHUTDOWN_SECONDS: Final = 1.0
 """A scrape in flight gets so long to finish when the server stops."""
 IDLE_SECONDS: Final = 30.0
 """A connection on which nothing is asked for so long ends. Scrapers that come every 15 s keep theirs."""
-MOST_CONNECTIONS: Final = 64
+MAX_CONNECTIONS: Final = 64
 """Beyond them the oldest ends: each is a file of the hub's, and its peers need those."""
-TLS: Final = {
+TLS_OPTIONS: Final = {
     "ssl_handshake_timeout": 5.0,
     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
     "ssl_incoming_bio_size": 33_000,
@@ -43,7 +43,7 @@ TLS: Final = {
 """Two records each way. asyncio's own TLS holds 256 KiB a connection, which is why aiofastnet has the port."""
 OPENMETRICS: Final = "application/openmetrics-text"
 GZIP_FROM_BYTES: Final = 4_096
-GZIP_ASIDE_FROM_BYTES: Final = 262_144
+GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
 """From here on compressing holds the loop up for longer than a thread costs. Some 30 KiB are usual."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 
@@ -54,17 +54,17 @@ class Certificate(Watched):
     def __init__(self, cert: Path, key: Path) -> None:
         super().__init__(cert, key)
         self._cert, self._key = cert, key
-        self.context = self._into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        self.context = self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
 
-    def renew(self) -> None:
+    def reload_if_changed(self) -> None:
         if self.changed():
             try:
-                self._into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))  # half a pair would spoil the one in use
-                self._into(self.context)
+                self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))  # half a pair would spoil the one in use
+                self._load_into(self.context)
             except ConfigError as error:
                 log.error("the certificate that was there before stays in force: %s", error)
 
-    def _into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+    def _load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
         try:
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError as error:
@@ -80,7 +80,7 @@ async def serve_http(
     registry: CollectorRegistry,
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
-    told: Callable[[], Mapping[str, Any]] = dict,
+    ready_details: Callable[[], Mapping[str, Any]] = dict,
     routes: Sequence[web.RouteDef] = (),
     tls: Certificate | None = None,
 ) -> AsyncIterator[str]:
@@ -88,7 +88,7 @@ async def serve_http(
     should go elsewhere (``draining``), or None; ``told`` is what ``/readyz`` says besides; ``status`` is the text of
     the page. ``routes`` go before the others. Raises :class:`BindError`."""
     runner = web.AppRunner(
-        _application(registry, not_ready, status, told, routes),
+        _application(registry, not_ready, status, ready_details, routes),
         access_log=None,
         shutdown_timeout=SHUTDOWN_SECONDS,
         keepalive_timeout=IDLE_SECONDS,
@@ -109,14 +109,14 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None) ->
     assert requests is not None
 
     def connection() -> web.RequestHandler:
-        if len(others := requests.connections) >= MOST_CONNECTIONS:
+        if len(others := requests.connections) >= MAX_CONNECTIONS:
             others[0].force_close()
         if tls is not None:
-            tls.renew()
+            tls.reload_if_changed()
         return requests()
 
     host, port = split_address(address)
-    secure: dict[str, Any] = {} if tls is None else {"ssl": tls.context, **TLS}
+    secure: dict[str, Any] = {} if tls is None else {"ssl": tls.context, **TLS_OPTIONS}
     try:
         return await aiofastnet.create_server(asyncio.get_running_loop(), connection, host, port, **secure)
     except OSError as error:
@@ -134,14 +134,14 @@ def _application(
     registry: CollectorRegistry,
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
-    told: Callable[[], Mapping[str, Any]],
+    ready_details: Callable[[], Mapping[str, Any]],
     routes: Sequence[web.RouteDef],
 ) -> web.Application:
     async def metrics(request: web.Request) -> web.Response:
         openmetrics = OPENMETRICS in request.headers.get("Accept", "")
         body = encode(registry, openmetrics=openmetrics)
         headers = {"Content-Type": content_type(openmetrics), **NO_STORE}
-        response = web.Response(body=body, headers=headers, zlib_executor_size=GZIP_ASIDE_FROM_BYTES)
+        response = web.Response(body=body, headers=headers, zlib_executor_size=GZIP_IN_THREAD_FROM_BYTES)
         if len(body) >= GZIP_FROM_BYTES:
             response.enable_compression()
         return response
@@ -151,9 +151,9 @@ def _application(
 
     async def readyz(_: web.Request) -> web.Response:
         if (reason := not_ready()) is not None:
-            body = {"status": "not ready", "reason": reason, **told()}
+            body = {"status": "not ready", "reason": reason, **ready_details()}
             return web.json_response(body, status=503, headers=NO_STORE)
-        return web.json_response({"status": "ready", **told()}, headers=NO_STORE)
+        return web.json_response({"status": "ready", **ready_details()}, headers=NO_STORE)
 
     async def page(_: web.Request) -> web.Response:
         return web.Response(text=status(), headers=NO_STORE)

@@ -17,16 +17,16 @@ from typing import Any, Final
 
 from broker.protocol.codec import encode
 
-__all__ = ["MORE", "Gathered", "chunks"]
+__all__ = ["MORE", "ChunkAssembler", "split_message"]
 
 MORE: Final = {"more": True}
 """What all parts but the last say."""
 
 
-def chunks(
+def split_message(
     type: str,
     detail: Mapping[str, Any],
-    most: int,
+    max_bytes: int,
     *,
     cut: Sequence[str],
     first: Mapping[str, Any] | None = None,
@@ -38,20 +38,20 @@ def chunks(
     that a value under ``cut`` may have in one part."""
     frame = encode(type, detail)
     longest = max(cut, key=lambda key: len(detail[key]))
-    if (len(frame) <= most and len(detail[longest]) <= max_items) or sum(len(detail[key]) for key in cut) < 2:
+    if (len(frame) <= max_bytes and len(detail[longest]) <= max_items) or sum(len(detail[key]) for key in cut) < 2:
         return [frame]
-    left, right = _halves(detail[longest])
+    left, right = _split_in_half(detail[longest])
     emptied = {key: {} if isinstance(detail[key], dict) else detail[key][:0] for key in cut}
     before = {**detail, longest: left, **(first or {})}
     after = {**detail, **emptied, longest: right, **(rest or {})}
     return [
         one
         for half in (before, after)
-        for one in chunks(type, half, most, cut=cut, first=first, rest=rest, max_items=max_items)
+        for one in split_message(type, half, max_bytes, cut=cut, first=first, rest=rest, max_items=max_items)
     ]
 
 
-def _halves(value: Any) -> tuple[Any, Any]:
+def _split_in_half(value: Any) -> tuple[Any, Any]:
     """The second half is never empty."""
     half = len(value) // 2
     if isinstance(value, dict):
@@ -60,11 +60,11 @@ def _halves(value: Any) -> tuple[Any, Any]:
     return value[:half], value[half:]
 
 
-class Gathered:
+class ChunkAssembler:
     """Parts of one message that came, until it is whole. ``most``: entries of its lists and maps that are held."""
 
-    def __init__(self, most: int) -> None:
-        self._most, self._held = most, 0
+    def __init__(self, max_entries: int) -> None:
+        self._max_entries, self._entry_count = max_entries, 0
         self._detail: dict[str, Any] = {}
 
     def add(self, detail: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -72,17 +72,17 @@ class Gathered:
         for key, value in detail.items():
             known = self._detail.get(key)
             if isinstance(value, list | dict):
-                self._held += len(value)
+                self._entry_count += len(value)
             if isinstance(value, list) and isinstance(known, list):
                 known += value
             elif isinstance(value, dict) and isinstance(known, dict):
                 known |= value
             else:
                 self._detail[key] = value
-        if self._held > self._most:
-            raise ValueError(f"its parts have more than {self._most} entries")
+        if self._entry_count > self._max_entries:
+            raise ValueError(f"its parts have more than {self._max_entries} entries")
         if detail.get("more") is True:
             return None
-        whole, self._detail, self._held = self._detail, {}, 0
+        whole, self._detail, self._entry_count = self._detail, {}, 0
         whole.pop("more", None)
         return whole

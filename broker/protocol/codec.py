@@ -79,7 +79,7 @@ def decode(frame: bytes, into: type[Message] = Message) -> Message:
     try:
         value = orjson.loads(frame)
     except orjson.JSONDecodeError as error:
-        raise _unreadable(frame, error) from None
+        raise _decode_error(frame, error) from None
     if type(value) is not dict:
         raise FrameError(f"the frame is {_json_type(value)}, not an object", close_code=CloseCode.NOT_AN_OBJECT)
     kind = value.get("type")
@@ -103,7 +103,7 @@ def decode_batch(frames: list[bytes], into: type[M]) -> list[M]:
 def check_batch(frames: list[bytes]) -> list[dict[str, Any]]:
     """The same for whoever passes them on: what the JSON is."""
     text = b"[%b]" % b",".join(frames)
-    values = _list(text, len(frames), len(frames))
+    values = _decode_list(text, len(frames), len(frames))
     if max(map(len, frames), default=0) > 2 * MAX_NESTING:
         for value in values:
             _check_nesting(value)
@@ -115,7 +115,7 @@ def decode_parts(parts: Parts, topic: str, author: str, epoch: str, first_seq: i
     read. Of each the extension has seen that it is one value and one object, if the list is JSON, and no deeper than 64
     levels (gossip_ext/src/wire/event.rs). FrameError 19 or 20 when the list is none."""
     count, text = parts
-    values = _list(text, 2 * count, count)
+    values = _decode_list(text, 2 * count, count)
     seqs = range(first_seq, first_seq + count)
     return Run(seqs, topic, author, epoch, into, (values[::2], values[1::2]))
 
@@ -124,7 +124,7 @@ class Run(Sequence[M]):
     """Events that follow each other in one sequence, as their batch told of them: each one's detail and what else is in
     its meta, or only how many they are. A message is made when it is looked at: that is half of what reading costs."""
 
-    __slots__ = ("_into", "_origin", "_seqs", "_told")
+    __slots__ = ("_into", "_origin", "_payloads", "_seqs")
 
     def __init__(
         self,
@@ -135,13 +135,13 @@ class Run(Sequence[M]):
         into: type[M],
         told: tuple[list[Any], list[dict[str, Any]]] | None = None,
     ) -> None:
-        self._seqs, self._into, self._told = seqs, into, told
+        self._seqs, self._into, self._payloads = seqs, into, told
         self._origin = (topic, author, epoch)
 
     @property
     def details(self) -> list[Any]:
         """Not to be changed. Each is None when only their number was told."""
-        return [None] * len(self._seqs) if self._told is None else self._told[0]
+        return [None] * len(self._seqs) if self._payloads is None else self._payloads[0]
 
     def __len__(self) -> int:
         return len(self._seqs)
@@ -152,7 +152,7 @@ class Run(Sequence[M]):
     def __getitem__(self, at: slice) -> Run[M]: ...
     def __getitem__(self, at: int | slice) -> M | Run[M]:
         if isinstance(at, slice):
-            told = None if self._told is None else (self._told[0][at], self._told[1][at])
+            told = None if self._payloads is None else (self._payloads[0][at], self._payloads[1][at])
             return Run(self._seqs[at], *self._origin, self._into, told)
         place = range(len(self._seqs))[at]
         return next(iter(self[place : place + 1]))
@@ -160,7 +160,7 @@ class Run(Sequence[M]):
     def __iter__(self) -> Iterator[M]:
         topic, author, epoch = self._origin
         into = self._into
-        metas: Iterable[dict[str, Any]] = ({} for _ in self._seqs) if self._told is None else self._told[1]
+        metas: Iterable[dict[str, Any]] = ({} for _ in self._seqs) if self._payloads is None else self._payloads[1]
         for seq, detail, meta in zip(self._seqs, self.details, metas, strict=True):
             meta["author"], meta["epoch"], meta["seq"] = author, epoch, seq
             yield new_tuple(into, (topic, detail, meta))
@@ -172,12 +172,12 @@ class Places(Run[M]):
     __slots__ = ()
 
 
-def _list(text: bytes, length: int, events: int) -> list[Any]:
+def _decode_list(text: bytes, length: int, events: int) -> list[Any]:
     """What a batch's events read as: if they are fewer or more, the numbers of the rest would be wrong."""
     try:
         values: list[Any] = orjson.loads(text)
     except orjson.JSONDecodeError as error:
-        raise _unreadable(text, error) from None
+        raise _decode_error(text, error) from None
     if len(values) != length:
         what = f"{events} events of a batch read as {len(values)} values in place of {length}"
         raise FrameError(what, close_code=CloseCode.BAD_JSON)
@@ -276,7 +276,7 @@ class FrameReader:
         self._buffer.clear()
 
 
-def _unreadable(frame: bytes, error: orjson.JSONDecodeError) -> FrameError:
+def _decode_error(frame: bytes, error: orjson.JSONDecodeError) -> FrameError:
     """orjson tells bad UTF-8 only in words, so ask Python; this is the path of a connection that ends."""
     if not frame:
         return FrameError("empty frame", close_code=CloseCode.EMPTY_FRAME)
@@ -285,7 +285,7 @@ def _unreadable(frame: bytes, error: orjson.JSONDecodeError) -> FrameError:
     except UnicodeDecodeError as bad:
         return FrameError(f"bad UTF-8 at byte {bad.start}", close_code=CloseCode.BAD_UTF8)
     if "depth" in error.msg or "ecursion" in error.msg:
-        return _too_nested()
+        return _nesting_error()
     return FrameError(f"bad JSON: {error.msg} (byte {error.pos})", close_code=CloseCode.BAD_JSON)
 
 
@@ -294,10 +294,10 @@ def _check_nesting(value: Any) -> None:
     try:
         orjson.dumps([[[[value]]]])  # 254 levels are written, MAX_NESTING are left
     except orjson.JSONEncodeError:
-        raise _too_nested() from None
+        raise _nesting_error() from None
 
 
-def _too_nested() -> FrameError:
+def _nesting_error() -> FrameError:
     return FrameError(f"bad JSON: nesting deeper than {MAX_NESTING} levels", close_code=CloseCode.BAD_JSON)
 
 

@@ -13,15 +13,15 @@ from typing import Generic, Protocol, TypeVar
 
 __all__ = ["Deadlines"]
 
-STALE_DEADLINES = 1_024
+MAX_STALE_DEADLINES = 1_024
 """Ended entries that a heap of deadlines may hold beside as many as are live, before it is swept."""
 
 
-class _Perishable(Protocol):
+class _Cancellable(Protocol):
     live: bool
 
 
-T = TypeVar("T", bound=_Perishable)
+T = TypeVar("T", bound=_Cancellable)
 
 
 class Deadlines(Generic[T]):
@@ -40,17 +40,17 @@ class Deadlines(Generic[T]):
         """``live`` is how many items are live; the heap stays under twice that and a constant."""
         self._added += 1
         heapq.heappush(self._heap, (when, self._added, item))
-        if len(self._heap) > 2 * live + STALE_DEADLINES:
+        if len(self._heap) > 2 * live + MAX_STALE_DEADLINES:
             self._heap = [entry for entry in self._heap if entry[2].live]
             heapq.heapify(self._heap)
 
-    def next(self) -> float | None:
+    def next_due(self) -> float | None:
         heap = self._heap
         while heap and not heap[0][2].live:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
-    def due(self, now: float) -> Iterator[T]:
+    def pop_due(self, now: float) -> Iterator[T]:
         """Live items whose time has come, each once, earliest first. An item ended meanwhile is not given."""
-        while (when := self.next()) is not None and when <= now:
+        while (when := self.next_due()) is not None and when <= now:
             yield heapq.heappop(self._heap)[2]

@@ -16,21 +16,21 @@ from pydantic_core import PydanticUseDefault
 
 from broker.errors import FrameError
 from broker.protocol.codec import encode
-from broker.protocol.topics.positions import MAX_NAME
+from broker.protocol.topics.positions import MAX_ID_CHARS
 from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.topics.verdict import Repair
-from broker.protocol.values import adapter, misfit
+from broker.protocol.values import describe_validation_error, type_adapter
 from broker.protocol.wire import CloseCode
 
 __all__ = [
     "LENIENT",
-    "Ack", "Begin", "Contact", "Flag", "Head", "HubError", "Invitation", "Lost", "Mode", "Pause", "PeerList",
-    "Pending", "Progress", "Question", "Resume", "Shape", "SignedBatch", "Subscribe", "SwarmState", "Sync",
-    "Unsubscribe",
+    "AckMessage", "BeginMessage", "Contact", "Flag", "HeadMessage", "HubError", "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList",
+    "PendingMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "SubscribeMessage", "SwarmStateMessage", "SyncMessage",
+    "UnsubscribeMessage",
 ]  # fmt: skip
 
-MAX_PATTERNS_A_MESSAGE: Final = 10_000
-MAX_TAG: Final = 64
+MAX_PATTERNS_PER_MESSAGE: Final = 10_000
+MAX_TAG_LENGTH: Final = 64
 """Characters of what a subscriber calls its subscription."""
 MAX_CONTACTS: Final = 64
 """Of one invitation, and addresses of each."""
@@ -51,14 +51,14 @@ LENIENT: Final = WrapValidator(_or_default)
 Flag = Annotated[StrictBool, LENIENT]
 Number = Annotated[StrictInt, Field(ge=0, le=MAX_SEQ)]
 Seq = Annotated[StrictInt, Field(ge=1, le=MAX_SEQ)]
-Name = Annotated[str, Field(max_length=MAX_NAME)]
-Tag = Annotated[str, Field(max_length=MAX_TAG)]
+Name = Annotated[str, Field(max_length=MAX_ID_CHARS)]
+Tag = Annotated[str, Field(max_length=MAX_TAG_LENGTH)]
 Id = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 Ids = Annotated[tuple[Id, ...], Field(max_length=MAX_NODES, fail_fast=True)]
 Addresses = Annotated[tuple[str, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)]
 
 
-class Shape:
+class Schema:
     """The detail of one type of message, as a dataclass."""
 
     TYPE: ClassVar[str]
@@ -67,16 +67,16 @@ class Shape:
     def read(cls, detail: Any) -> Self:
         kind: Any = cls
         try:
-            found: Self = adapter(kind).validator.validate_python(detail)
+            found: Self = type_adapter(kind).validator.validate_python(detail)
         except ValidationError as error:
-            why = misfit(error) if isinstance(detail, dict) else "its detail is no object"
+            why = describe_validation_error(error) if isinstance(detail, dict) else "its detail is no object"
             raise FrameError(f"{cls.TYPE}: {why}", close_code=CloseCode.BAD_MESSAGE) from None
         return found
 
     def to_json(self) -> dict[str, Any]:
         """Without the fields that are None."""
         kind: Any = type(self)
-        detail: dict[str, Any] = adapter(kind).dump_python(self, by_alias=True, exclude_none=True)
+        detail: dict[str, Any] = type_adapter(kind).dump_python(self, by_alias=True, exclude_none=True)
         return detail
 
     def frame(self) -> bytes:
@@ -84,7 +84,7 @@ class Shape:
 
 
 @dataclass(frozen=True)
-class HubError(Shape):
+class HubError(Schema):
     """A complaint that does not end the connection. ``action``: what was wanted with what it is ``about``."""
 
     TYPE = "hub.error"
@@ -98,17 +98,17 @@ class HubError(Shape):
 
 
 @dataclass(frozen=True)
-class _Patterns(Shape):
+class _PatternsMessage(Schema):
     topics: Annotated[list[str], Field(min_length=1, fail_fast=True)]
 
     def __post_init__(self) -> None:
-        if len(self.topics) > MAX_PATTERNS_A_MESSAGE:
-            why = f"{self.TYPE}: more than {MAX_PATTERNS_A_MESSAGE} topics in one message"
+        if len(self.topics) > MAX_PATTERNS_PER_MESSAGE:
+            why = f"{self.TYPE}: more than {MAX_PATTERNS_PER_MESSAGE} topics in one message"
             raise FrameError(why, close_code=CloseCode.LIMIT)
 
 
 @dataclass(frozen=True)
-class Subscribe(_Patterns):
+class SubscribeMessage(_PatternsMessage):
     """A wrong ``policy`` or ``patience`` is answered, and ends no connection; ``since`` is for `parse_since`."""
 
     TYPE = "__subscribe"
@@ -119,22 +119,22 @@ class Subscribe(_Patterns):
     tag: Tag | None = None
 
 
-class Unsubscribe(_Patterns):
+class UnsubscribeMessage(_PatternsMessage):
     TYPE = "__unsubscribe"
 
 
-class Pause(_Patterns):
+class PauseMessage(_PatternsMessage):
     TYPE = "topic.pause"
 
 
 @dataclass(frozen=True)
-class Resume(_Patterns):
+class ResumeMessage(_PatternsMessage):
     TYPE = "topic.resume"
     tag: Tag | None = None
 
 
 @dataclass(frozen=True)
-class Begin(Shape):
+class BeginMessage(Schema):
     """``at``: topic, author, epoch, first and newest number of sequences. ``mark``: the hub's life and its number."""
 
     TYPE = "topic.begin"
@@ -152,7 +152,7 @@ class Begin(Shape):
 
 
 @dataclass(frozen=True)
-class Head(Shape):
+class HeadMessage(Schema):
     """From a hub: the newest number of a sequence."""
 
     TYPE = "topic.head"
@@ -165,7 +165,7 @@ class Head(Shape):
 
 
 @dataclass(frozen=True)
-class Progress(Shape):
+class ProgressMessage(Schema):
     """To a hub: how far the sender's own sequence is, or how far it has heard that of another ``author``."""
 
     TYPE = "topic.head"
@@ -180,7 +180,7 @@ class Progress(Shape):
 
 
 @dataclass(frozen=True)
-class Ack(Shape):
+class AckMessage(Schema):
     TYPE = "topic.ack"
     topic: str
     epoch: str
@@ -190,7 +190,7 @@ class Ack(Shape):
 
 
 @dataclass(frozen=True)
-class _Range(Shape):
+class _RangeMessage(Schema):
     """Numbers of one sequence, both ends included."""
 
     topic: str
@@ -208,24 +208,24 @@ class _Range(Shape):
         return Repair(self.topic, self.author, self.epoch, self.a, self.b)
 
 
-class Question(_Range):
+class RepairMessage(_RangeMessage):
     TYPE = "topic.repair"
 
 
 @dataclass(frozen=True)
-class Lost(_Range):
+class LostMessage(_RangeMessage):
     TYPE = "topic.lost"
     why: Annotated[str | None, LENIENT] = None
 
 
-class Pending(_Range):
+class PendingMessage(_RangeMessage):
     """From a hub, in answer to ``topic.repair``: the publisher is still sending these events to the hub."""
 
     TYPE = "topic.pending"
 
 
 @dataclass(frozen=True)
-class Sync(Shape):
+class SyncMessage(Schema):
     """To a hub, and its answer: that comes behind all events and repairs that the hub has sent or owes the asker."""
 
     TYPE = "topic.sync"
@@ -238,7 +238,7 @@ Mode = Literal["gossip", "hub", "standby"]
 
 
 @dataclass(frozen=True)
-class PeerList(Shape):
+class PeerList(Schema):
     TYPE = "hub.peers"
     add: Ids = ()
     remove: Ids = ()
@@ -255,7 +255,7 @@ class Contact:
 
 
 @dataclass(frozen=True)
-class Invitation(Shape):
+class InvitationMessage(Schema):
     """From a hub. ``id`` None: the swarm is to be left. ``authors`` None: every member may publish. ``mode`` None:
     the hub lacks the capability ``gossip/2``. ``reserve``: the swarm is to be joined only while no hub is connected."""
 
@@ -272,7 +272,7 @@ class Invitation(Shape):
 
 
 @dataclass(frozen=True)
-class SwarmState(Shape):
+class SwarmStateMessage(Schema):
     """To a hub: whether the sender hears a swarm, or wants one. ``linked``: it has a neighbour that is no hub.
     ``pin``: its program asks for gossip on this topic."""
 
@@ -288,7 +288,7 @@ class SwarmState(Shape):
 
 
 @dataclass(frozen=True)
-class SignedBatch(Shape):
+class SignedBatch(Schema):
     """``data`` is base64, of which ``more`` may follow."""
 
     TYPE = "topic.batch"

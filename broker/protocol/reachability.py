@@ -22,144 +22,155 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ["Effect", "Insert", "Outcome", "Probe", "Rebuild", "Remove", "Renew", "Watch"]
+__all__ = [
+    "Effect",
+    "Outcome",
+    "ProbeRelay",
+    "RebuildEndpoint",
+    "ReconnectRelay",
+    "RelayMonitor",
+    "RemoveRelay",
+    "RestoreRelay",
+]
 
-INTERVAL: Final = 2.0
+PROBE_INTERVAL: Final = 2.0
 """Between a probe that came through and the next. With the limits below, the worst relay (it takes what is sent and is
 silent) is found out in 2 + 2 + 2 seconds, so that the hub is elsewhere within 10."""
-LIMIT: Final = 2.0
+PROBE_TIMEOUT: Final = 2.0
 """For a probe: two round trips by relay."""
-FIRST_LIMIT: Final = 4.0
+FIRST_PROBE_TIMEOUT: Final = 4.0
 """For one that begins with making its own connection to the relay: six round trips."""
-SETTLE: Final = 0.5
+RECHECK_DELAY: Final = 0.5
 """For what was done to have its effect, before it is looked at."""
-UNKNOWN_INTERVAL: Final = 10.0
+REFUSED_PROBE_INTERVAL: Final = 10.0
 """Between probes of a relay that does not let them in."""
-AWAY_FIRST: Final = 30.0
-AWAY_MOST: Final = 600.0
+INITIAL_EXCLUSION: Final = 30.0
+MAX_EXCLUSION: Final = 600.0
 """A relay that failed is out of the choice for so long; twice as long each time that it fails again."""
-GOOD: Final = 120.0
+HEALTHY_AFTER: Final = 120.0
 """A relay that has brought probes through for so long is as good as one that never failed."""
-GONE: Final = 90.0
+STUCK_WINDOW: Final = 90.0
 """For so long after a relay was found to be gone the endpoint may be stuck on it: iroh's paths by it end after 30 s,
 and the actor that takes nothing out of its queue 60 s after that."""
-REBUILD_FIRST: Final = 60.0
-REBUILD_MOST: Final = 600.0
+INITIAL_REBUILD_INTERVAL: Final = 60.0
+MAX_REBUILD_INTERVAL: Final = 600.0
 """Between two times that the endpoint is made anew; twice as long each time, unless all was well for GOOD meanwhile."""
-LOST: Final = 15.0
+PROBE_RESULT_TIMEOUT: Final = 15.0
 """A probe whose end was not told by then is over."""
 
 
 @dataclass(frozen=True, slots=True)
-class Probe:
+class ProbeRelay:
     """Dial this hub through ``url``."""
 
     url: str
-    limit: float
+    timeout: float
 
 
 @dataclass(frozen=True, slots=True)
-class Remove:
+class RemoveRelay:
     """Leave the relay."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
-class Insert:
+class RestoreRelay:
     """It may be home again."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
-class Renew:
+class ReconnectRelay:
     """Make the connection to it anew."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
-class Rebuild:
+class RebuildEndpoint:
     """Make the endpoint that talks to relays anew."""
 
 
-Effect = Probe | Remove | Insert | Renew | Rebuild
+Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay | RebuildEndpoint
 Outcome = str
 """``ok``, ``unreachable``, ``silent``, ``refused``: see ``Endpoint.probed`` in _gossip_ext.pyi."""
 
 
 @dataclass(slots=True)
-class _Relay:
+class _RelayHealth:
     reachable: bool | None = None
     """None: not known."""
     message: str = ""
-    fresh: bool = True
+    needs_connection: bool = True
     """The next probe makes its own connection first."""
-    strikes: int = 0
+    failed_probes: int = 0
     """Probes that it did not bring through: after the first one the next makes sure, then it is renewed, then the
     endpoint made anew, then it is left."""
-    gone: float | None = None
+    down_at: float | None = None
     """When it was last found to be away."""
-    since: float = 0.0
+    healthy_since: float = 0.0
     """When its probes began to come through."""
-    until: float | None = None
+    excluded_until: float | None = None
     """It is out of the choice, at most until then."""
-    away: float = AWAY_FIRST
+    next_exclusion: float = INITIAL_EXCLUSION
 
 
-class Watch:
+class RelayMonitor:
     """All relays of one hub. ``moves``, ``renewals`` and ``rebuilds`` count what was done."""
 
     def __init__(self, urls: Sequence[str], now: float) -> None:
-        self._relays = {url: _Relay() for url in urls}
-        self._next = now + SETTLE
+        self._relays = {url: _RelayHealth() for url in urls}
+        self._next_probe_at = now + RECHECK_DELAY
         self._probing: tuple[str, float] | None = None
         self.home: str | None = None
-        self._trouble: str | None = None
-        self._rebuild_from, self._rebuild_pause = now, REBUILD_FIRST
+        self._home_error: str | None = None
+        self._rebuild_from, self._rebuild_pause = now, INITIAL_REBUILD_INTERVAL
         self.moves = self.renewals = self.rebuilds = 0
 
     # What happens.
 
-    def look(self, now: float, home: str | None, trouble: str | None = None) -> list[Effect]:
+    def poll(self, now: float, home: str | None, home_error: str | None = None) -> list[Effect]:
         """To be called some times a second. ``home``: the relay that the endpoint is connected to, or would be.
         ``trouble``: what it says of it, when it will not be let in there."""
         known = home is not None and home in self._relays
-        self.home, self._trouble = (home, trouble) if known else (None, None)
+        self.home, self._home_error = (home, home_error) if known else (None, None)
         effects: list[Effect] = []
         for url, relay in self._relays.items():
-            if relay.until is not None and now >= relay.until:
-                relay.until = None
-                effects.append(Insert(url))
-        if self._probing is not None and now - self._probing[1] >= LOST:
-            effects += self.probed(now, "unreachable", "the probe did not end")
-        if self._probing is None and now >= self._next and (target := self._target()) is not None:
+            if relay.excluded_until is not None and now >= relay.excluded_until:
+                relay.excluded_until = None
+                effects.append(RestoreRelay(url))
+        if self._probing is not None and now - self._probing[1] >= PROBE_RESULT_TIMEOUT:
+            effects += self.on_probe_result(now, "unreachable", "the probe did not end")
+        if self._probing is None and now >= self._next_probe_at and (target := self._probe_target()) is not None:
             self._probing = target, now
-            effects.append(Probe(target, FIRST_LIMIT if self._relays[target].fresh else LIMIT))
+            effects.append(
+                ProbeRelay(target, FIRST_PROBE_TIMEOUT if self._relays[target].needs_connection else PROBE_TIMEOUT)
+            )
         return effects
 
-    def probed(self, now: float, outcome: Outcome, message: str) -> list[Effect]:
+    def on_probe_result(self, now: float, outcome: Outcome, message: str) -> list[Effect]:
         """The probe has ended."""
         if self._probing is None:
             return []
         url, _ = self._probing
         self._probing = None
         relay = self._relays[url]
-        relay.fresh = outcome != "ok"
+        relay.needs_connection = outcome != "ok"
         if outcome == "ok":
-            return self._came_through(relay, now)
-        if outcome == "refused" and not (url == self.home and self._trouble):
+            return self._on_probe_succeeded(relay, now)
+        if outcome == "refused" and not (url == self.home and self._home_error):
             relay.reachable, relay.message = None, f"it lets no probe in: {message}"
-            self._next = now + UNKNOWN_INTERVAL
+            self._next_probe_at = now + REFUSED_PROBE_INTERVAL
             return []
-        return self._did_not(url, relay, outcome, message, now)
+        return self._on_probe_failed(url, relay, outcome, message, now)
 
-    def lost(self, now: float, urls: Iterable[str]) -> None:
+    def on_relays_lost(self, now: float, urls: Iterable[str]) -> None:
         """Connections to these have ended, and they let nobody in. What that means is asked at once."""
         for relay in [self._relays[url] for url in urls if url in self._relays]:
-            relay.gone = now
-            self._next = min(self._next, now)
+            relay.down_at = now
+            self._next_probe_at = min(self._next_probe_at, now)
 
     # What is known.
 
@@ -177,71 +188,80 @@ class Watch:
 
     # Inside.
 
-    def _chosen(self, url: str) -> bool:
-        return self._relays[url].until is None
+    def _is_eligible(self, url: str) -> bool:
+        return self._relays[url].excluded_until is None
 
-    def _target(self) -> str | None:
-        if self.home is not None and self._chosen(self.home):
+    def _probe_target(self) -> str | None:
+        if self.home is not None and self._is_eligible(self.home):
             return self.home
-        return next(filter(self._chosen, self._relays), None)
+        return next(filter(self._is_eligible, self._relays), None)
 
-    def _came_through(self, relay: _Relay, now: float) -> list[Effect]:
+    def _on_probe_succeeded(self, relay: _RelayHealth, now: float) -> list[Effect]:
         if relay.reachable is not True:
-            relay.since = now
-        relay.reachable, relay.message, relay.strikes, relay.gone = True, "", 0, None
-        if now - relay.since >= GOOD:
-            relay.away, self._rebuild_pause = AWAY_FIRST, REBUILD_FIRST
-        self._next = now + INTERVAL
+            relay.healthy_since = now
+        relay.reachable, relay.message, relay.failed_probes, relay.down_at = True, "", 0, None
+        if now - relay.healthy_since >= HEALTHY_AFTER:
+            relay.next_exclusion, self._rebuild_pause = INITIAL_EXCLUSION, INITIAL_REBUILD_INTERVAL
+        self._next_probe_at = now + PROBE_INTERVAL
         return []
 
-    def _did_not(self, url: str, relay: _Relay, outcome: Outcome, message: str, now: float) -> list[Effect]:
+    def _on_probe_failed(
+        self, url: str, relay: _RelayHealth, outcome: Outcome, message: str, now: float
+    ) -> list[Effect]:
         if outcome == "unreachable":
-            relay.gone = now
-            relay.strikes = 1  # once it is there again, and not we on it, our connection is made anew at once
-            return self._failed(url, message, now)
-        relay.strikes += 1
-        why = self._trouble if outcome == "refused" else f"it does not bring this hub what is for it: {message}"
-        if outcome == "silent" and now >= self._rebuild_from and (relay.strikes >= 3 or self._stuck(url, now)):
-            return self._rebuilt(url, str(why), now)
-        if outcome == "silent" and relay.strikes == 1:
-            self._next = now
+            relay.down_at = now
+            relay.failed_probes = 1  # once it is there again, and not we on it, our connection is made anew at once
+            return self._fail_over(url, message, now)
+        relay.failed_probes += 1
+        why = self._home_error if outcome == "refused" else f"it does not bring this hub what is for it: {message}"
+        if (
+            outcome == "silent"
+            and now >= self._rebuild_from
+            and (relay.failed_probes >= 3 or self._may_be_stuck(url, now))
+        ):
+            return self._rebuild(url, str(why), now)
+        if outcome == "silent" and relay.failed_probes == 1:
+            self._next_probe_at = now
             return []
-        if relay.strikes == 2 or len(self._relays) == 1:
-            return self._renewed(url, str(why), now)
-        return self._failed(url, str(why), now)
+        if relay.failed_probes == 2 or len(self._relays) == 1:
+            return self._reconnect(url, str(why), now)
+        return self._fail_over(url, str(why), now)
 
-    def _renewed(self, url: str, message: str, now: float) -> list[Effect]:
+    def _reconnect(self, url: str, message: str, now: float) -> list[Effect]:
         self._relays[url].reachable, self._relays[url].message = False, message
         self.renewals += 1
-        self._next = now + SETTLE
-        return [Renew(url)]
+        self._next_probe_at = now + RECHECK_DELAY
+        return [ReconnectRelay(url)]
 
-    def _stuck(self, url: str, now: float) -> bool:
+    def _may_be_stuck(self, url: str, now: float) -> bool:
         others = [relay for one, relay in self._relays.items() if one != url]
-        return any(relay.gone is not None and now - relay.gone < GONE for relay in others)
+        return any(relay.down_at is not None and now - relay.down_at < STUCK_WINDOW for relay in others)
 
-    def _rebuilt(self, url: str, message: str, now: float) -> list[Effect]:
+    def _rebuild(self, url: str, message: str, now: float) -> list[Effect]:
         self._relays[url].reachable, self._relays[url].message = False, message
         self.rebuilds += 1
-        self._next = now + SETTLE
+        self._next_probe_at = now + RECHECK_DELAY
         self._rebuild_from = now + self._rebuild_pause
-        self._rebuild_pause = min(self._rebuild_pause * 2, REBUILD_MOST)
-        return [Rebuild()]
+        self._rebuild_pause = min(self._rebuild_pause * 2, MAX_REBUILD_INTERVAL)
+        return [RebuildEndpoint()]
 
-    def _failed(self, url: str, message: str, now: float) -> list[Effect]:
+    def _fail_over(self, url: str, message: str, now: float) -> list[Effect]:
         """Leaves it, if there is another one to go to."""
         relay = self._relays[url]
         relay.reachable, relay.message = False, message
-        self._next = now + SETTLE
+        self._next_probe_at = now + RECHECK_DELAY
         others = [one for one in self._relays if one != url]
         if not others:
             return []
         effects: list[Effect] = []
-        if not any(map(self._chosen, others)):
+        if not any(map(self._is_eligible, others)):
             for one in others:  # each has failed: any may be there again
-                self._relays[one].until = None
-                effects.append(Insert(one))
-        relay.strikes = 0
-        relay.until, relay.away = now + relay.away, min(relay.away * 2, AWAY_MOST)
+                self._relays[one].excluded_until = None
+                effects.append(RestoreRelay(one))
+        relay.failed_probes = 0
+        relay.excluded_until, relay.next_exclusion = (
+            now + relay.next_exclusion,
+            min(relay.next_exclusion * 2, MAX_EXCLUSION),
+        )
         self.moves += 1
-        return [*effects, Remove(url)]
+        return [*effects, RemoveRelay(url)]

@@ -18,11 +18,11 @@ from typing import Any, Literal, cast
 import orjson
 
 from broker.errors import FrameError, NotJson
-from broker.protocol.text import shown
+from broker.protocol.text import escape_unprintable
 from broker.protocol.wire import GOSSIP, PROTOCOL_VERSION, CloseCode
 
 __all__ = [
-    "GossipPlace",
+    "GossipAddress",
     "Kind",
     "Operation",
     "Registration",
@@ -44,14 +44,14 @@ MAX_TOPICS = 1_000
 MAX_TOPIC = 255
 MAX_CAPABILITIES = 64
 MAX_CAPABILITY = 64
-MAX_ADDRS, MAX_RELAYS, MAX_PLACE = 16, 4, 300
+MAX_ADDRS, MAX_RELAYS, MAX_ADDRESS_LENGTH = 16, 4, 300
 """Of a peer: its interfaces, its relays, and the characters of each. Machines have more: no more are told, and of more
 the first are taken."""
 MAX_NODE_ID = 64
 MAX_HUBS = 64
 """Of one realm."""
-MESSAGE_BYTES = 4_096
-MAX_MESSAGE = 65_536
+DEFAULT_GOSSIP_MESSAGE_BYTES = 4_096
+MAX_GOSSIP_MESSAGE_BYTES = 65_536
 """Bytes that a peer may name as its limit of a gossip message."""
 
 Kind = Literal["query", "mutation", "subscription"]
@@ -77,9 +77,9 @@ class Operation:
         for key in ("input_schema", "output_schema", "errors"):
             value = getattr(self, key)
             if value is not None and type(value) is not bytes:
-                object.__setattr__(self, key, self._text(key, value))
+                object.__setattr__(self, key, self._to_json_text(key, value))
 
-    def _text(self, key: str, value: Any) -> bytes:
+    def _to_json_text(self, key: str, value: Any) -> bytes:
         """A listing has five levels around it, and is a message itself (values.MAX_NESTING)."""
         try:
             return orjson.dumps([[[[[[[[[value]]]]]]]]])[9:-9]
@@ -88,12 +88,12 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class GossipPlace:
+class GossipAddress:
     """Where a peer can be dialled by gossip, and the largest message it takes."""
 
     addrs: tuple[str, ...] = ()
     relays: tuple[str, ...] = ()
-    max: int = MESSAGE_BYTES
+    max: int = DEFAULT_GOSSIP_MESSAGE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,17 +107,17 @@ class Registration:
     capabilities: tuple[str, ...] = ()
     max_frame_bytes: int | None = None
     """The largest frame that it takes, None when not told."""
-    gossip: GossipPlace | None = None
+    gossip: GossipAddress | None = None
     hubs: tuple[str, ...] = ()
     """Of a hub: the NodeIds of its realm, its own among them."""
     addrs: tuple[str, ...] = ()
     """Of a hub: where it can be dialled now."""
     relays: tuple[str, ...] = ()
-    patience: float | None = None
+    max_block: float | None = None
     """The hub's default backpressure budget, in seconds, for a subscriber that sends none."""
 
     @property
-    def gossips(self) -> bool:
+    def supports_gossip(self) -> bool:
         """Whether it can be in a swarm."""
         return self.gossip is not None and GOSSIP in self.capabilities
 
@@ -146,7 +146,7 @@ def parse(detail: Any, *, from_hub: bool = False) -> Registration:
         hubs=_strings(detail, "hubs", MAX_HUBS, MAX_NODE_ID),
         addrs=_places(detail, "addrs", MAX_ADDRS),
         relays=_places(detail, "relays", MAX_RELAYS),
-        patience=patience if type(patience := detail.get("patience")) in (int, float) else None,
+        max_block=patience if type(patience := detail.get("patience")) in (int, float) else None,
     )
 
 
@@ -164,8 +164,8 @@ def to_detail(registration: Registration) -> dict[str, Any]:
         detail["capabilities"] = list(registration.capabilities)
     if registration.max_frame_bytes is not None:
         detail["maxFrameBytes"] = registration.max_frame_bytes
-    if registration.patience is not None:
-        detail["patience"] = registration.patience
+    if registration.max_block is not None:
+        detail["patience"] = registration.max_block
     if (place := registration.gossip) is not None:
         detail["gossip"] = {
             "addrs": list(place.addrs[:MAX_ADDRS]),
@@ -236,7 +236,7 @@ def _errors(item: dict[str, Any], where: str) -> list[Any] | dict[str, Any] | No
 def _name(detail: dict[str, Any]) -> str | None:
     name = _text(detail, "name", "", MAX_NAME)
     # A name is shown on terminals: an escape sequence in it would be the reader's problem.
-    if name is not None and shown(name) != name:
+    if name is not None and escape_unprintable(name) != name:
         raise _bad("name", "has characters that cannot be printed")
     return name or None
 
@@ -248,16 +248,16 @@ def _whole(detail: dict[str, Any], key: str) -> int | None:
     return value
 
 
-def _gossip(detail: dict[str, Any]) -> GossipPlace | None:
+def _gossip(detail: dict[str, Any]) -> GossipAddress | None:
     value = detail.get("gossip")
     if value is None:
         return None
     if not isinstance(value, dict):
         raise _bad("gossip", "is not an object")
-    most = value.get("max", MESSAGE_BYTES)
-    if type(most) is not int or not 0 < most <= MAX_MESSAGE:
-        raise _bad("gossip.max", f"is not a whole number from 1 to {MAX_MESSAGE}")
-    return GossipPlace(
+    most = value.get("max", DEFAULT_GOSSIP_MESSAGE_BYTES)
+    if type(most) is not int or not 0 < most <= MAX_GOSSIP_MESSAGE_BYTES:
+        raise _bad("gossip.max", f"is not a whole number from 1 to {MAX_GOSSIP_MESSAGE_BYTES}")
+    return GossipAddress(
         addrs=_places(value, "addrs", MAX_ADDRS, "gossip."),
         relays=_places(value, "relays", MAX_RELAYS, "gossip."),
         max=most,
@@ -284,7 +284,7 @@ def _strings(detail: dict[str, Any], key: str, most: int, longest: int, where: s
 def _places(detail: dict[str, Any], key: str, most: int, where: str = "") -> tuple[str, ...]:
     value = detail.get(key)
     first = {key: value[:most]} if isinstance(value, list) else detail
-    return _strings(first, key, most, MAX_PLACE, where)
+    return _strings(first, key, most, MAX_ADDRESS_LENGTH, where)
 
 
 def _list(detail: dict[str, Any], key: str, most: int) -> list[Any]:

@@ -9,17 +9,17 @@ from pydantic import Field, StrictInt
 
 from broker.protocol.calls.caller import MAX_CALLS
 from broker.protocol.codec import MAX_REQUEST_ID
-from broker.protocol.messages import Number, Shape, Tag
+from broker.protocol.messages import Number, Schema, Tag
 from broker.protocol.registration import MAX_OPERATIONS
 
-__all__ = ["SHORTCUT", "Called", "Shortcut", "ShortcutWanted"]
+__all__ = ["SHORTCUT", "CallReport", "ShortcutRequest", "ShortcutUpdate"]
 
 SHORTCUT: Final = "shortcut/1"
 """The capability of a hub that gives shortcuts, and of a spoke to which one may lead."""
 
 
 @dataclass(frozen=True)
-class ShortcutWanted(Shape):
+class ShortcutRequest(Schema):
     """To a hub, with the ``addrs`` and ``relays`` of a ``hub.introduce``."""
 
     TYPE = "hub.shortcut"
@@ -30,7 +30,7 @@ class ShortcutWanted(Shape):
 
 
 @dataclass(frozen=True)
-class Shortcut(Shape):
+class ShortcutUpdate(Schema):
     """From a hub: the ``operations`` to call directly at ``id`` from now on. As the answer to ``ref`` it is an
     introduction too, or ``refused``. To who is called: its caller ``id`` is ``gone`` from the hub."""
 
@@ -43,7 +43,7 @@ class Shortcut(Shape):
 
 
 @dataclass(frozen=True)
-class Called(Shape):
+class CallReport(Schema):
     """To a hub: calls on shortcuts that have not ended, and the microseconds of some that have, ``last`` the last."""
 
     TYPE = "hub.called"

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal
 
-__all__ = ["TURN", "Effect", "Path", "Stall"]
+__all__ = ["POLL_INTERVAL", "Effect", "Path", "StallDetector"]
 
-TURN: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between looks."""
-MOST: Final = 2 * TURN
+MAX_COUNTED_INTERVAL: Final = 2 * POLL_INTERVAL
 """What counts of the time between two: who was held up itself has not listened meanwhile."""
 
 Path = tuple[str, bool, int]
@@ -27,59 +27,59 @@ Path = tuple[str, bool, int]
 Effect = Literal["ask", "leave"]
 
 
-class Stall:
+class StallDetector:
     """Of one connection. Each of its paths that is alive brings a packet every third of ``patience``; half of it is for
     a path to count as silent, and half for the answer: then it is as dead as if nothing had come."""
 
-    def __init__(self, patience: float) -> None:
-        self._patience, self._half = patience, patience / 2
-        self._last: float | None = None
+    def __init__(self, timeout: float) -> None:
+        self._timeout, self._half_timeout = timeout, timeout / 2
+        self._last_poll: float | None = None
         self._clock = 0.0
-        self._heard: dict[str, tuple[int, float]] = {}
+        self._activity: dict[str, tuple[int, float]] = {}
         self._waited: float | None = None
         """For an answer, while another path spoke; or for room, if there was none for the question. None: neither."""
-        self._asked = True
-        self._answered: float | None = None
+        self._probe_sent = True
+        self._answered_at: float | None = None
         """When, since the silence began."""
 
-    def look(self, now: float, paths: Iterable[Path]) -> Effect | None:
+    def poll(self, now: float, paths: Iterable[Path]) -> Effect | None:
         """To be called every TURN. After ``leave`` it is over."""
-        passed = 0.0 if self._last is None else min(now - self._last, MOST)
-        self._last = now
+        passed = 0.0 if self._last_poll is None else min(now - self._last_poll, MAX_COUNTED_INTERVAL)
+        self._last_poll = now
         self._clock += passed
         silent = speaks = False
         heard: dict[str, tuple[int, float]] = {}
         for name, by_relay, count in paths:
-            before = self._heard.get(name)
+            before = self._activity.get(name)
             _, since = heard[name] = before if before is not None and before[0] == count else (count, self._clock)
-            quiet = self._clock - since >= self._half
+            quiet = self._clock - since >= self._half_timeout
             silent |= quiet and by_relay
             speaks |= not quiet
-        self._heard = heard
+        self._activity = heard
         if not silent:
-            self._waited = self._answered = None
+            self._waited = self._answered_at = None
         elif speaks:
-            return self._stuck(passed)
+            return self._check_stall(passed)
         return None
 
-    def asked(self, sent: bool) -> None:
+    def on_probe_sent(self, sent: bool) -> None:
         """What became of ``ask``. Without room the question did not go out, and nobody can have answered it. So it is
         asked again, and the connection left only when there was no room for all of the patience."""
-        if sent and not self._asked:
+        if sent and not self._probe_sent:
             self._waited = 0.0
-        self._asked = sent
+        self._probe_sent = sent
 
-    def answered(self) -> None:
+    def on_probe_answered(self) -> None:
         """What was asked has been answered: nothing was on its way over the silent path."""
-        self._waited, self._answered = None, self._clock
+        self._waited, self._answered_at = None, self._clock
 
-    def _stuck(self, passed: float) -> Effect | None:
+    def _check_stall(self, passed: float) -> Effect | None:
         if self._waited is not None:
             self._waited += passed
-            if self._waited >= (self._half if self._asked else self._patience):
+            if self._waited >= (self._half_timeout if self._probe_sent else self._timeout):
                 return "leave"
-            return None if self._asked else "ask"
-        if self._answered is None or self._clock - self._answered >= self._patience:
-            self._waited, self._asked = 0.0, True
+            return None if self._probe_sent else "ask"
+        if self._answered_at is None or self._clock - self._answered_at >= self._timeout:
+            self._waited, self._probe_sent = 0.0, True
             return "ask"
         return None

@@ -22,27 +22,36 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from broker.errors import NotJson
 
-__all__ = ["MAX_NESTING", "adapter", "as_utf8", "dumps", "fit", "loads", "misfit", "validated"]
+__all__ = [
+    "MAX_NESTING",
+    "as_utf8",
+    "convert_to",
+    "describe_validation_error",
+    "dumps",
+    "loads",
+    "type_adapter",
+    "validate_value",
+]
 
 MAX_NESTING: Final = 250
 """Levels of arrays and objects in a message. orjson reads 1,024 levels but writes only 254, so 254 is the true limit of
 one that is passed on; four are left for what the hub wraps around a peer's JSON (a schema in a listing)."""
-SMALLEST, LARGEST = -(2**63), 2**64 - 1
+MIN_INT, MAX_INT = -(2**63), 2**64 - 1
 """Whole numbers that survive: orjson reads others as floating point."""
-DIGITS: Final = bytes(48 if chr(byte).isdecimal() and byte < 128 else 32 for byte in range(256))
-AS_TEXT: Final = "send it as a text"
-MANY: Final = b"0" * len(str(2**63))
-INSTEAD: Final[dict[type, str]] = {
+DIGIT_MASK: Final = bytes(48 if chr(byte).isdecimal() and byte < 128 else 32 for byte in range(256))
+SEND_AS_STRING: Final = "send it as a text"
+LONG_NUMBER: Final = b"0" * len(str(2**63))
+REJECTED_TYPES: Final[dict[type, str]] = {
     **dict.fromkeys((bytes, bytearray, memoryview), "send a text, such as their base64"),
     **dict.fromkeys((set, frozenset), "it has no order; send a list"),
 }
 """What pydantic would write, to anybody's surprise."""
-NO_FLOATS: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
+FLOAT_FREE_TYPES: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
 """Types that contain no NaN."""
 AMPLE_BYTES: Final = 2**31
 """A process that can allocate this much is not short of memory: orjson needs less for a string of 250 MB."""
 
-_null = re.compile(b"null").search
+_find_null = re.compile(b"null").search
 """Half the price of ``in``, on texts of this size."""
 
 T = TypeVar("T")
@@ -58,10 +67,12 @@ def dumps(value: Any) -> bytes:
     if _SHORT_OF_MEMORY and not _can_allocate(needed := _buffer_bytes(value)):
         raise MemoryError(f"the value is too large to send: encoding it needs {needed >> 20} MiB of memory")
     try:
-        text = orjson.dumps([[[[value]]]], _written)  # of 254 levels MAX_NESTING are left, at no price
+        text = orjson.dumps([[[[value]]]], _serialize_default)  # of 254 levels MAX_NESTING are left, at no price
     except orjson.JSONEncodeError as error:
-        raise NotJson(_fault(value) or str(error)) from None
-    if _null(text) and _suspect(value) and (fault := _fault(value)):  # orjson makes null of NaN
+        raise NotJson(_find_unserializable(value) or str(error)) from None
+    if (
+        _find_null(text) and _may_contain_nan(value) and (fault := _find_unserializable(value))
+    ):  # orjson makes null of NaN
         raise NotJson(fault)
     return text[4:-4]  # a copy without the room that orjson leaves behind (codec.compact)
 
@@ -78,29 +89,29 @@ def loads(text: bytes | str) -> Any:
     not be sent as it is: a whole number that would be changed, nesting that is too deep."""
     data = as_utf8(text.encode(errors="surrogatepass") if isinstance(text, str) else text, "strict")
     value = orjson.loads(data)
-    if MANY in data.translate(DIGITS):
-        json.loads(data, parse_int=_whole)
+    if LONG_NUMBER in data.translate(DIGIT_MASK):
+        json.loads(data, parse_int=_check_integer)
     if len(data) >= 2 * (MAX_NESTING - 1):
         dumps([value])  # it will be part of a message
     return value
 
 
-def fit(kind: type[T], value: Any) -> T:
+def convert_to(kind: type[T], value: Any) -> T:
     """JSON as one of a class, or of any other type that pydantic knows. ValueError says where it is none."""
     try:
-        return cast("T", validated(adapter(cast("Any", kind)), value))
+        return cast("T", validate_value(type_adapter(cast("Any", kind)), value))
     except ValidationError as error:
         name = getattr(kind, "__name__", None) or str(kind)
-        raise ValueError(f"{value!r:.60} is no {name}: {misfit(error)}") from None
+        raise ValueError(f"{value!r:.60} is no {name}: {describe_validation_error(error)}") from None
 
 
 @lru_cache(maxsize=1_024)
-def adapter(kind: Any) -> TypeAdapter[Any]:
+def type_adapter(kind: Any) -> TypeAdapter[Any]:
     """Kept: to make one takes a thousand times as long as to use it."""
     return TypeAdapter(kind)
 
 
-def validated(adapter: TypeAdapter[Any], value: Any) -> Any:
+def validate_value(adapter: TypeAdapter[Any], value: Any) -> Any:
     """What JSON is in Python's types; fields go by their names or aliases. Raises pydantic's ValidationError."""
     try:
         return adapter.validate_python(value, by_alias=True, by_name=True)
@@ -108,26 +119,26 @@ def validated(adapter: TypeAdapter[Any], value: Any) -> Any:
         return adapter.validate_json(orjson.dumps(value), by_alias=True, by_name=True)
 
 
-def misfit(error: ValidationError) -> str:
+def describe_validation_error(error: ValidationError) -> str:
     """The first thing that is wrong, and where."""
     first = error.errors(include_url=False, include_context=False, include_input=False)[0]
     place = ".".join(map(str, first["loc"]))
     return f"{place}: {first['msg']}" if place else first["msg"]
 
 
-def _written(value: Any) -> Any:
+def _serialize_default(value: Any) -> Any:
     """For orjson: what it does not know itself."""
-    if isinstance(value, tuple(INSTEAD)):
+    if isinstance(value, tuple(REJECTED_TYPES)):
         raise TypeError
     return to_jsonable_python(value)
 
 
-def _whole(digits: str) -> None:
-    if not SMALLEST <= int(digits) <= LARGEST:
-        raise ValueError(f"{digits:.40} is a whole number over 64 bits, which would be changed: {AS_TEXT}")
+def _check_integer(digits: str) -> None:
+    if not MIN_INT <= int(digits) <= MAX_INT:
+        raise ValueError(f"{digits:.40} is a whole number over 64 bits, which would be changed: {SEND_AS_STRING}")
 
 
-def _suspect(value: Any) -> bool:
+def _may_contain_nan(value: Any) -> bool:
     """Whether there may be a NaN or an infinity in it. Quick, since each null in a text leads here."""
     todo = [value]
     for one in todo:
@@ -139,7 +150,7 @@ def _suspect(value: Any) -> bool:
         elif kind is float:
             if one - one:  # 0 for every other number
                 return True
-        elif kind not in NO_FLOATS:
+        elif kind not in FLOAT_FREE_TYPES:
             try:
                 plain = to_jsonable_python(one)
             except (PydanticSerializationError, ValueError, TypeError, RecursionError):
@@ -174,7 +185,7 @@ def _buffer_bytes(value: Any) -> int:
             if isinstance(one, str):
                 length = len(one) if one.isascii() else len(one.encode(errors="replace"))
                 size, peak = size + length, max(peak, size + 8 * length)
-            elif type(one) not in NO_FLOATS and (inner := _members(one)):
+            elif type(one) not in FLOAT_FREE_TYPES and (inner := _members(one)):
                 path.append(iter(inner))
                 break
         else:
@@ -192,7 +203,7 @@ def _members(value: Any) -> Iterable[Any]:
     return [getattr(value, name, None) for name in fields]
 
 
-def _fault(value: Any) -> str | None:
+def _find_unserializable(value: Any) -> str | None:
     """What JSON cannot carry, where, and what to send in its place. None: nothing is wrong."""
     todo: list[tuple[str, Any, int]] = [("", value, 1)]
     while todo:
@@ -202,11 +213,11 @@ def _fault(value: Any) -> str | None:
             case None | bool():
                 pass
             case str():
-                if not _is_text(one):
+                if not _is_valid_unicode(one):
                     return f"{where} has half a character (a surrogate), as names of files may"
             case int():
-                if not SMALLEST <= one <= LARGEST:
-                    return f"{where} is a whole number over 64 bits: {AS_TEXT}"
+                if not MIN_INT <= one <= MAX_INT:
+                    return f"{where} is a whole number over 64 bits: {SEND_AS_STRING}"
             case float():
                 if not isfinite(one):
                     return f"{where} is {one}, which JSON does not have: send null or a text"
@@ -215,7 +226,7 @@ def _fault(value: Any) -> str | None:
                     return f"nested deeper than {MAX_NESTING} levels, or part of itself"
                 if isinstance(one, dict):
                     for key in one:
-                        if type(key) is not str or not _is_text(key):
+                        if type(key) is not str or not _is_valid_unicode(key):
                             return f"{where} has the key {key!r}, and keys are texts"
                     inner = [(f"{place}.{key}".lstrip("."), each) for key, each in one.items()]
                 else:
@@ -223,7 +234,7 @@ def _fault(value: Any) -> str | None:
                 todo += [(name, each, level + 1) for name, each in reversed(inner)]
             case orjson.Fragment():
                 pass
-            case _ if instead := INSTEAD.get(type(one)):
+            case _ if instead := REJECTED_TYPES.get(type(one)):
                 return f"{where} is of the type {type(one).__name__}: {instead}"
             case _:
                 try:
@@ -234,7 +245,7 @@ def _fault(value: Any) -> str | None:
     return None
 
 
-def _is_text(text: str) -> bool:
+def _is_valid_unicode(text: str) -> bool:
     try:
         text.encode()
     except UnicodeEncodeError:

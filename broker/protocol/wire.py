@@ -11,9 +11,9 @@ PROTOCOL_VERSION: Final = 1
 MAX_HUB_FRAME_BYTES: Final = 64 * 1024 * 1024
 """The highest ``limits.max_frame_bytes`` that a hub can have."""
 RESERVED_PREFIXES: Final = ("call.", "hub.", "topic.", "__")
-DEAD: Final = "hub.dead."
-PRESENCE: Final = "hub.presence."
-HUB_TOPICS: Final = (DEAD, PRESENCE)
+DEAD_LETTER_PREFIX: Final = "hub.dead."
+PRESENCE_PREFIX: Final = "hub.presence."
+HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
 """How the topics begin that the hub alone publishes on: a name's dead letters, and whether a NodeId is online."""
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can be in a topic's swarm."""
@@ -24,17 +24,17 @@ SYNC: Final = "topic.sync"
 """The capability of a hub that answers this message after all that it has sent before."""
 PENDING: Final = "topic.pending"
 """The capability of a subscriber that keeps waiting for events while the hub answers with this message."""
-REALM: Final = "realm/1"
+CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability of a hub that shares topics with this one."""
 BEGIN: Final = "topic.begin"
 """The capability of a hub that says where sequences begin, and of a spoke that wants to be told."""
-LASTING: Final = "lasting/1"
+GROUPS_CAPABILITY: Final = "lasting/1"
 """The capability of a hub that knows last values, times to live and named subscriptions."""
 DIRECT: Final = "direct/1"
 """The capability of a spoke that takes introductions to others, and of a hub that makes them."""
 DIRECT_STREAMS: Final = "direct.streams/1"
 """The capability of a spoke that goes on with a stream when it is asked again by way of the hub."""
-REALM_SCOPE: Final = "realm"
+CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that lets a further hub into the realm."""
 
 

@@ -21,9 +21,20 @@ if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool, Redis
     from redis.asyncio.connection import AbstractConnection
 
-__all__ = ["SCHEMES", "Command", "Missed", "RedisFails", "Server", "Word", "first_of", "pauses", "script", "shown"]
+__all__ = [
+    "SCHEMES",
+    "Argument",
+    "Command",
+    "Missed",
+    "RedisFails",
+    "Server",
+    "pauses",
+    "redact_url",
+    "script",
+    "unwrap_group",
+]
 
-ANSWER: Final = 10.0
+REPLY_TIMEOUT: Final = 10.0
 """Seconds within which there is a connection, and within which the server answers."""
 PAUSE_FIRST, PAUSE_MOST = 0.05, 2.0
 """Seconds between tries."""
@@ -31,15 +42,17 @@ SENTINEL: Final = "redis+sentinel://"
 SCHEMES: Final = ("redis://", "rediss://", "unix://", SENTINEL)
 
 _HOST: Final = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?"
-_PLACES: Final = re.compile(
+_LOCATIONS: Final = re.compile(
     rf"rediss?://{_HOST}(/\d*)?|unix:///.+|redis\+sentinel://{_HOST}(,{_HOST})*/[\w.-]+(/\d+)?", re.ASCII
 )
 _URL: Final = re.compile(r"(?P<scheme>[a-z+]+://)(?P<who>[^/?#\s]*@)?(?P<place>[^@?#\n]+)(?P<options>\?[^@#\s]*)?")
-_FOR_GOOD: Final = re.compile(r"WRONGTYPE|CROSSSLOT|unknown command|compiling script|DB index|executing the script")
+_PERMANENT_ERRORS: Final = re.compile(
+    r"WRONGTYPE|CROSSSLOT|unknown command|compiling script|DB index|executing the script"
+)
 """What a server says that it would say again, besides that a login or a permission is wrong."""
 
-Word = bytes | str | int | float
-Command = Sequence[Word]
+Argument = bytes | str | int | float
+Command = Sequence[Argument]
 
 
 class RedisFails(ConnectError):
@@ -62,15 +75,15 @@ class Missed(BrokerError):
         self.count = count
 
 
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """A URL without login and options. UsageError does not repeat a wrong one: any part of it may be the password."""
-    parts = _parts(url)
+    parts = _parse_url(url)
     return parts["scheme"] + parts["place"]
 
 
-def _parts(url: str) -> re.Match[str]:
+def _parse_url(url: str) -> re.Match[str]:
     parts = _URL.fullmatch(url.strip())
-    if parts is None or not _PLACES.fullmatch(parts["scheme"] + parts["place"]):
+    if parts is None or not _LOCATIONS.fullmatch(parts["scheme"] + parts["place"]):
         raise UsageError(
             "this is no URL of Redis: redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB], unix:///PATH or "
             "redis+sentinel://HOST:PORT,HOST:PORT/NAME\nin a password, write / ? # @ as %2F %3F %23 %40"
@@ -80,7 +93,7 @@ def _parts(url: str) -> re.Match[str]:
 
 def _pools(url: str) -> list[ConnectionPool]:
     """The server's, then those of its sentinels."""
-    parts = _parts(url)
+    parts = _parse_url(url)
     try:
         from redis.asyncio import ConnectionPool, RedisError, Sentinel, SentinelConnectionPool
         from redis.asyncio.connection import parse_url
@@ -101,11 +114,11 @@ def _pools(url: str) -> list[ConnectionPool]:
             pools = [ConnectionPool.from_url(parts[0], **ours)]
         pools[0].make_connection()  # type: ignore[no-untyped-call]
     except (ValueError, TypeError, RedisError):
-        raise UsageError(f"{shown(url)}: redis-py does not take its port, or an option after the ?") from None
+        raise UsageError(f"{redact_url(url)}: redis-py does not take its port, or an option after the ?") from None
     return pools
 
 
-def script(text: str, keys: Sequence[str], *words: Word) -> Command:
+def script(text: str, keys: Sequence[str], *words: Argument) -> Command:
     """The command that runs it. Its text goes along each time, so a server that has restarted needs no preparing."""
     return ("EVAL", text, len(keys), *keys, *words)
 
@@ -118,7 +131,7 @@ def pauses() -> Iterator[float]:
         pause = min(2 * pause, PAUSE_MOST)
 
 
-def first_of(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """The error itself, where task groups have wrapped it."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -143,15 +156,15 @@ class Server:
 
     def __init__(self, where: str | Redis) -> None:
         if isinstance(where, str):
-            self.name, self._own = f"Redis at {shown(where)}", _pools(where)
-            self._pool = self._own[0]
+            self.name, self._owned_pools = f"Redis at {redact_url(where)}", _pools(where)
+            self._pool = self._owned_pools[0]
         else:
-            self.name, self._own, self._pool = "Redis", [], where.connection_pool
+            self.name, self._owned_pools, self._pool = "Redis", [], where.connection_pool
 
-    async def ask(self, command: Command) -> Any:
-        return (await self.ask_all([command]))[0]
+    async def execute(self, command: Command) -> Any:
+        return (await self.execute_all([command]))[0]
 
-    async def ask_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
+    async def execute_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
         """In one go, on one connection. ``blocks``: seconds that they may rightly take."""
         async with self.connection() as connection:
             return await self.exchange(connection, commands, blocks)
@@ -159,12 +172,12 @@ class Server:
     async def exchange(
         self, connection: AbstractConnection, commands: Sequence[Command], blocks: float = 0
     ) -> list[Any]:
-        async with asyncio.timeout(ANSWER + blocks):
-            await self.say(connection, commands)
+        async with asyncio.timeout(REPLY_TIMEOUT + blocks):
+            await self.send(connection, commands)
             return [await connection.read_response(True, math.inf) for _ in commands]
 
     @staticmethod
-    async def say(connection: AbstractConnection, commands: Sequence[Command]) -> None:
+    async def send(connection: AbstractConnection, commands: Sequence[Command]) -> None:
         with _cancellable():
             await connection.send_packed_command(connection.pack_commands(commands), check_health=False)
 
@@ -175,17 +188,17 @@ class Server:
 
         connection = None
         try:
-            async with asyncio.timeout(ANSWER):
+            async with asyncio.timeout(REPLY_TIMEOUT):
                 with _cancellable():
                     connection = await self._pool.get_connection()  # type: ignore[no-untyped-call]
             yield connection
         except BaseException as errors:
             if connection is not None:
                 await connection.disconnect(nowait=True)
-            if not isinstance(error := first_of(errors), RedisError | OSError):
+            if not isinstance(error := unwrap_group(errors), RedisError | OSError):
                 raise
-            why = str(error) or f"no answer within {ANSWER:g} s"
-            refuses = isinstance(error, AuthenticationError | NoPermissionError) or _FOR_GOOD.search(why)
+            why = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
+            refuses = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(why)
             # A server repeats a command that it does not know, and redis-py lists the options of sentinels.
             why = re.split(r", with args| : <", why)[0]
             raise RedisFails(f"{self.name}: {why}", retryable=not refuses) from None
@@ -194,4 +207,4 @@ class Server:
                 await self._pool.release(connection)
 
     async def aclose(self) -> None:
-        await asyncio.gather(*(pool.disconnect() for pool in self._own), return_exceptions=True)
+        await asyncio.gather(*(pool.disconnect() for pool in self._owned_pools), return_exceptions=True)

@@ -15,14 +15,14 @@ from typing import Final, NamedTuple
 
 from broker.redis.server import Command, Missed, Server, script
 
-__all__ = ["END", "KEY", "START", "Page", "Position", "Stream", "read"]
+__all__ = ["END", "KEY", "START", "Page", "RedisStream", "StreamPosition", "read"]
 
 KEY: Final = "broker:events"
-BLOCK: Final = 2.0
+BLOCK_SECONDS: Final = 2.0
 """Seconds for which a reader waits for an entry before it looks whether the stream is still the same."""
 PAGE_EVENTS, PAGE_BYTES = 512, 1_048_576
 """A page ends within 16 entries of either."""
-REMEMBERED: Final = 86_400
+WRITER_KEY_TTL: Final = 86_400
 """Seconds for which Redis knows a writer's last batch."""
 
 _READ: Final = f"""#!lua flags=allow-oom
@@ -51,34 +51,36 @@ _APPEND: Final = f"""#!lua
 if tonumber(redis.call('GET', KEYS[2]) or 0) >= tonumber(ARGV[1]) then return end
 for i = 3, #ARGV do redis.call('XADD', KEYS[1], '*', 'event', ARGV[i]) end
 redis.call('XTRIM', KEYS[1], 'MAXLEN', ARGV[2])
-redis.call('SET', KEYS[2], ARGV[1], 'EX', {REMEMBERED})
+redis.call('SET', KEYS[2], ARGV[1], 'EX', {WRITER_KEY_TTL})
 """
 
 
-class Position(NamedTuple):
+class StreamPosition(NamedTuple):
     """Behind the entry ``id``, the ``number``-th that the stream had in that life; None while that is not known."""
 
-    life: str
+    incarnation: str
     id: str
     number: int | None
 
 
-START, END = Position("", "0-0", None), Position("", "$", None)
+START, END = StreamPosition("", "0-0", None), StreamPosition("", "$", None)
 
 
 class Page(NamedTuple):
     entries: list[tuple[bytes, bytes]]
     """Id and event."""
-    position: Position
+    position: StreamPosition
     missed: Missed | None
     more: bool
 
 
-async def read(server: Server, key: str, at: Position, *, wait: bool) -> Page:
+async def read(server: Server, key: str, at: StreamPosition, *, wait: bool) -> Page:
     """What follows ``at``; with ``wait``, once there is something or BLOCK is over."""
-    commands: list[Command] = [("XREAD", "BLOCK", int(BLOCK * 1000), "COUNT", 1, "STREAMS", key, at.id)] if wait else []
-    commands.append(script(_READ, [key], at.life, at.id, secrets.token_hex(8)))
-    *words, added, length, more, entries = (await server.ask_all(commands, blocks=BLOCK * wait))[-1]
+    commands: list[Command] = (
+        [("XREAD", "BLOCK", int(BLOCK_SECONDS * 1000), "COUNT", 1, "STREAMS", key, at.id)] if wait else []
+    )
+    commands.append(script(_READ, [key], at.incarnation, at.id, secrets.token_hex(8)))
+    *words, added, length, more, entries = (await server.execute_all(commands, blocks=BLOCK_SECONDS * wait))[-1]
     life, last, before = (word.decode() for word in words)
 
     number: int | None
@@ -90,12 +92,12 @@ async def read(server: Server, key: str, at: Position, *, wait: bool) -> Page:
     else:
         number = at.number if before == at.id else None
     gone = None if number is None or at.number is None else number - at.number
-    position = Position(life, last, None if number is None else number + len(entries))
+    position = StreamPosition(life, last, None if number is None else number + len(entries))
 
     missed, where = None, f"{key} in {server.name}"
-    if not at.life or position == at:
+    if not at.incarnation or position == at:
         pass
-    elif life != at.life:
+    elif life != at.incarnation:
         missed = Missed(f"{where} was emptied: nobody can say what was missed")
     elif (gone or 0) < 0 or (before != at.id and (before or gone is None)):
         missed = Missed(f"{where} has lost entries that it had: nobody can say what was missed")
@@ -104,25 +106,25 @@ async def read(server: Server, key: str, at: Position, *, wait: bool) -> Page:
     return Page(entries, position, missed, bool(more))
 
 
-class Stream:
+class RedisStream:
     """What `Channels` is, with a history of ``length`` events. ``hear`` gets those of all topics."""
 
     def __init__(
         self,
         server: Server,
-        hear: Callable[[bytes], None],
-        missed: Callable[[Missed], None],
+        on_event: Callable[[bytes], None],
+        on_missed: Callable[[Missed], None],
         *,
         key: str,
         length: int,
-        since: Position,
+        since: StreamPosition,
     ) -> None:
-        self._server, self._hear, self._missed = server, hear, missed
+        self._server, self._on_event, self._on_missed = server, on_event, on_missed
         self._key, self._length, self._position = key, length, since
         self._writer, self._batch = f"{key}:writer:{secrets.token_hex(8)}", 1
 
     @asynccontextmanager
-    async def hearing(self) -> AsyncIterator[None]:
+    async def receiving(self) -> AsyncIterator[None]:
         """Until something fails. It goes on from where it was."""
         await self._read(wait=False)
         async with asyncio.TaskGroup() as group:
@@ -136,14 +138,14 @@ class Stream:
     async def send(self, events: list[tuple[str, bytes]]) -> None:
         """After a failure it is given the same again: Redis takes a batch once, by its number."""
         payloads = (payload for _, payload in events)
-        await self._server.ask(script(_APPEND, [self._key, self._writer], self._batch, self._length, *payloads))
+        await self._server.execute(script(_APPEND, [self._key, self._writer], self._batch, self._length, *payloads))
         self._batch += 1
 
     async def finish(self) -> None:
         """Returns when all that was sent has been heard, however fast others write."""
         self._reader.cancel()
         await asyncio.wait([self._reader])
-        left = await self._server.ask(("XLEN", self._key))
+        left = await self._server.execute(("XLEN", self._key))
         while (page := await self._read(wait=False)).more and left > 0:
             left -= len(page.entries)
 
@@ -155,7 +157,7 @@ class Stream:
         page = await read(self._server, self._key, self._position, wait=wait)
         self._position = page.position
         if page.missed is not None:
-            self._missed(page.missed)
+            self._on_missed(page.missed)
         for _, data in page.entries:
-            self._hear(data)
+            self._on_event(data)
         return page

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
-from broker.runtime.loop import watch
 from broker.protocol.wire import CloseCode
+from broker.runtime.loop import watch
 
 __all__ = ["Handler", "SwarmHandler", "attach", "explain"]
 

@@ -1,8 +1,8 @@
 """The shell of a spoke: connection keeping, typed operations, calls, publishing, subscriptions."""
 
-from broker.spoke.calls.calls import Answer, Missing, RollCall
+from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
-from broker.spoke.direct.directs import Neighbour
+from broker.spoke.direct.manager import Neighbour
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import NamedSubscription
 from broker.spoke.options import SpokeOptions

@@ -13,22 +13,22 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from broker.spoke.calls.answers import Answers
-from broker.spoke.calls.calls import Calls
-from broker.spoke.direct.directs import Directs
-from broker.spoke.link.link import GOODBYE, Link
-from broker.spoke.topics.datagrams import Datagrams
+from broker.spoke.calls.client import CallClient
+from broker.spoke.calls.server import CallServer
+from broker.spoke.direct.manager import DirectManager
+from broker.spoke.link.link import QUICK_CLOSE_TIMEOUT, Link
+from broker.spoke.topics.datagrams import SpokeDatagrams
 from broker.spoke.topics.publisher import Publisher
 
-__all__ = ["LEAVE_TIMEOUT", "drain", "leave"]
+__all__ = ["LEAVE_TIMEOUT", "drain", "flush_before_close"]
 
 LEAVE_TIMEOUT: Final = 3.0
 """Seconds for the hub to have what was published. It holds acknowledgements back for a slow subscriber's 2 s."""
-POLL: Final = 0.005
+POLL_INTERVAL: Final = 0.005
 """Seconds between two looks at a queue of which no event tells."""
 
 
-async def drain(link: Link, calls: Calls, answers: Answers, directs: Directs, timeout: float) -> int:
+async def drain(link: Link, calls: CallClient, answers: CallServer, directs: DirectManager, timeout: float) -> int:
     """Finishes what is answered, and what is still on its way here. The hub was told that nothing is offered. Returns
     how many were cancelled at the deadline."""
     now = asyncio.get_running_loop().time
@@ -37,13 +37,13 @@ async def drain(link: Link, calls: Calls, answers: Answers, directs: Directs, ti
     async def all_arrived() -> None:
         """Or there is no time left."""
         ways = [peer.link for peer in directs.peers.by_id.values() if peer.link is not None]
-        questions = [calls.settled(way) for way in (*ways, *([None] if link.up else []))]
+        questions = [calls.round_trip(way) for way in (*ways, *([None] if link.up else []))]
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await asyncio.gather(*questions)
 
     directs.peers.stopping = True
-    directs.offers_changed()
+    directs.on_offers_changed()
     await all_arrived()
     left = max(until - now(), 0)
     cancelled = await asyncio.gather(answers.finish(left), directs.finish(left))
@@ -51,15 +51,17 @@ async def drain(link: Link, calls: Calls, answers: Answers, directs: Directs, ti
     return sum(cancelled)
 
 
-async def leave(link: Link, calls: Calls, publisher: Publisher, datagrams: Datagrams, timeout: float) -> bool:
+async def flush_before_close(
+    link: Link, calls: CallClient, publisher: Publisher, datagrams: SpokeDatagrams, timeout: float
+) -> bool:
     """Returns when the hub has everything that was published, or False after ``timeout`` seconds."""
     try:
-        async with asyncio.timeout(max(timeout - GOODBYE, 0)):
+        async with asyncio.timeout(max(timeout - QUICK_CLOSE_TIMEOUT, 0)):
             await publisher.finish()
-            if link.up and (datagrams.sent or not publisher.acknowledges):
+            if link.up and (datagrams.sent or not publisher.hub_acknowledges):
                 while link.transport is not None and link.conn in dict(link.transport.queued()):  # noqa: ASYNC110
-                    await asyncio.sleep(POLL)
-                await calls.settled()
+                    await asyncio.sleep(POLL_INTERVAL)
+                await calls.round_trip()
     except TimeoutError:
         return False
     return True

@@ -17,32 +17,32 @@ from random import Random, SystemRandom
 from typing import Any, Literal, TypeVar, overload
 
 from broker import _gossip_ext as ext
-from broker.runtime.clock import Clock, SystemClock
+from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
 from broker.protocol.groups.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics.keeping import event_options
 from broker.protocol.topics.patterns import check_pattern
-from broker.spoke.calls.answers import Ended, parent
-from broker.spoke.calls.calls import Answer, RollCall
+from broker.protocol.topics.retention import event_options
+from broker.runtime.clock import Clock, SystemClock
+from broker.spoke.calls.client import Answer, RollCall
 from broker.spoke.calls.offering import Offering
 from broker.spoke.calls.operations import Offer, check_size
-from broker.spoke.direct.directs import Neighbour
-from broker.spoke.gossip.swarms import JOIN_TIMEOUT
-from broker.spoke.life import Life
+from broker.spoke.calls.server import CallEndedListener, parent_call
+from broker.spoke.direct.manager import Neighbour
 from broker.spoke.draining import LEAVE_TIMEOUT
-from broker.spoke.link.network import Network, by_ticket
+from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.groups.subscription import NamedSubscription
+from broker.spoke.link.network import Network, bind_for_ticket
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
+from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.foreign_subscription import ForeignSubscription
-from broker.spoke.topics.listeners import Listener, Listeners
+from broker.spoke.topics.listeners import Listener, TopicListeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
-from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.transport import Stats
 
 __all__ = ["Spoke", "connect"]
@@ -73,32 +73,32 @@ class Spoke(Offering):
         options: SpokeOptions | None = None,
         presence: bool = False,
         will: Will | None = None,
-        network: Network = by_ticket,
+        network: Network = bind_for_ticket,
         clock: Clock | None = None,
         chance: Random | None = None,
     ) -> None:
         super().__init__()
-        self.network, self._clock, self._chance = network, clock or SystemClock(), chance or SystemRandom()
+        self.network, self._clock, self._rng = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None
-        self._listeners = Listeners(self.subscribe)
-        self._ended: list[Ended] = []
-        self._assemble()
+        self._listeners = TopicListeners(self.subscribe)
+        self._call_observers: list[CallEndedListener] = []
+        self._build_runtime()
 
-    def _assemble(self) -> None:
-        self._life = life = Life(
+    def _build_runtime(self) -> None:
+        self._runtime = life = SpokeRuntime(
             secret=self._secret,
             options=self.options,
             name=lambda: self.name,
             offers=self._offers,
             listeners=self._listeners,
-            ended=self._ended,
+            call_observers=self._call_observers,
             presence=self._presence,
             network=lambda *args: self.network(*args),
             clock=self._clock,
-            chance=self._chance,
+            rng=self._rng,
         )
         self._link, self._calls, self._answers, self._directs = life.link, life.calls, life.answers, life.directs
         self._publisher, self._subscriptions, self._datagrams = life.publisher, life.subscriptions, life.datagrams
@@ -124,7 +124,7 @@ class Spoke(Offering):
         if name is not None:
 
             def named() -> NamedSubscription:
-                return self._life.names.subscribe([pattern], name, since=since, at_once=at_once, in_order=in_order)
+                return self._runtime.groups.subscribe([pattern], name, since=since, at_once=at_once, in_order=in_order)
 
             named()  # what is wrong with it is said here
         elif since or at_once != 1 or in_order:
@@ -145,12 +145,12 @@ class Spoke(Offering):
 
     def _check_described(self, size: int) -> None:
         if self._link.up:
-            rest = self._life.registration(offering=False)
+            rest = self._runtime.registration(offering=False)
             check_size(len(encode("hub.register", rest)) + size, self._link.max_frame_bytes)
 
     def _offers_changed(self) -> None:
         if self._link.up:
-            self._link.before_others(self._life.tell_offers)
+            self._link.coalesce(self._runtime.announce_offers)
 
     def configure(
         self, *, name: str | None = None, secret: bytes | None = None, options: SpokeOptions | None = None
@@ -183,7 +183,7 @@ class Spoke(Offering):
 
     def trouble(self) -> str | None:
         """Why it is not connected, as far as that is known; None while it is."""
-        return self._link.trouble()
+        return self._link.failure_summary()
 
     def start(self, ticket: str | Ticket) -> None:
         """Begins to connect, and from then on stays connected as far as the network lets; also after :meth:`close`.
@@ -194,45 +194,45 @@ class Spoke(Offering):
         ``wss://`` URL."""
         file = TicketFile.named(ticket)
         parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
-        self._live()
-        hub = self._link.hubs.own
+        self._rebuild_if_closed()
+        hub = self._link.hubs.primary
         if hub is None:
-            self._begin(parsed)
-            self._link.keep(parsed, file)
+            self._bind(parsed)
+            self._link.start(parsed, file)
         elif hub != parsed.node_id and not file:
             raise RuntimeError(f"this spoke runs already, with hub {hub[:10]}: close it, or make another one")
 
     def listen(self) -> Ticket:
         """Waits to be dialled instead (options.accept). Returns the ticket for ``broker hub --dial``: who has it may be
         this spoke's hub."""
-        self._live()
-        self._begin(None)
+        self._rebuild_if_closed()
+        self._bind(None)
         addrs = () if self.endpoint is None else tuple(self.endpoint.addrs())
-        return Ticket(self.node_id, addrs, self.options.relays, self._link.hubs_reason.secret)
+        return Ticket(self.node_id, addrs, self.options.relays, self._link.hub_admission.secret)
 
-    def _begin(self, ticket: Ticket | None) -> None:
+    def _bind(self, ticket: Ticket | None) -> None:
         if self._link.transport is None:
             if self.options is not self._link.options:
                 self.configure()
-            self._life.begin(ticket)
+            self._runtime.start(ticket)
 
-    def _live(self) -> None:
+    def _rebuild_if_closed(self) -> None:
         """It may have ended before."""
-        if self._life.closing:
+        if self._runtime.closing:
             raise RuntimeError("this spoke is being closed: await that before it starts again")
-        if self._life.closed.is_set():
-            self._assemble()
+        if self._runtime.closed.is_set():
+            self._build_runtime()
 
     def run(self, ticket: str | Ticket, *, insist: bool = False) -> Coroutine[Any, Any, None]:
         """Serves until :meth:`close`; connects again for ever. Joins what :meth:`start` has begun. Raises Refused if
         never let in, without ``insist``."""
-        self._live()  # at once: who makes a task of this may go on before that has its first turn
+        self._rebuild_if_closed()  # at once: who makes a task of this may go on before that has its first turn
         return self._run(ticket, insist)
 
     async def _run(self, ticket: str | Ticket, insist: bool) -> None:
         if self._owner.is_foreign():
             return await self._owner.run(partial(self._run, ticket, insist))
-        life = self._life
+        life = self._runtime
         if file := TicketFile.named(ticket):
             await file.wait(None, life.closed)
         if life.closed.is_set():
@@ -241,7 +241,7 @@ class Spoke(Offering):
         try:
             await life.link.wait_closed(insist)
         except asyncio.CancelledError as error:
-            life.attendance.crashed |= not life.closing and is_crash(error)
+            life.presence.crashed |= not life.closing and is_crash(error)
             raise
         finally:
             if life.closing or life.closed.is_set():
@@ -262,7 +262,7 @@ class Spoke(Offering):
         now = asyncio.get_running_loop().time
         deadline = now() + (math.inf if timeout is None else timeout)
         await asyncio.sleep(0)  # usually it is started by a task that was just created
-        while not (self._owner.claimed or self._life.closed.is_set()):
+        while not (self._owner.claimed or self._runtime.closed.is_set()):
             if now() >= deadline:
                 raise Unreachable(
                     f"the spoke did not start within {timeout} s: it needs start() or run(), and a ticket"
@@ -274,12 +274,12 @@ class Spoke(Offering):
         """Offers nothing any more and finishes what it answers. Returns how many were cancelled at the deadline."""
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.drain, timeout))
-        return await self._life.drain(timeout)
+        return await self._runtime.drain(timeout)
 
     async def close(self, timeout: float = LEAVE_TIMEOUT) -> None:
         """Ends it. The hub gets what was published, for which there are ``timeout`` seconds; the log names what is left
         then. Who cancels this has it end at once."""
-        life = self._life
+        life = self._runtime
         if not life.owner.is_foreign():
             return await life.close(timeout)
         try:
@@ -288,8 +288,8 @@ class Spoke(Offering):
             if not life.closed.is_set():  # else another close finished first, and the loop ended with it
                 raise
 
-    def _alive(self) -> None:
-        if self._life.closed.is_set():
+    def _check_open(self) -> None:
+        if self._runtime.closed.is_set():
             raise Closed("the spoke was closed")
 
     # Asking, publishing, subscribing.
@@ -307,17 +307,17 @@ class Spoke(Offering):
         Raises CallError with the remote's code, CallTimeout after ``timeout`` seconds, HubAway without a hub."""
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.call, operation, input, timeout=timeout, result=result))
-        way = self._life.shortcuts.way(operation)
-        return await self._calls.call(operation, input, timeout=timeout, parent=parent(), way=way, result=result)
+        way = self._runtime.shortcuts.find_route(operation)
+        return await self._calls.call(operation, input, timeout=timeout, parent=parent_call(), route=way, result=result)
 
     def stream(
         self, operation: str, input: Any = None, *, timeout: float | None = None, window: int = 256, result: Any = None
     ) -> AsyncIterator[Any]:
         """The outputs of a subscription operation. At most ``window`` are under way unread. Without a timeout it lives
         as long as both its ends are connected."""
-        self._alive()
-        way = partial(self._directs.way, operation, stream=True)
-        asked = {"timeout": timeout, "window": window, "parent": parent(), "find_way": way, "result": result}
+        self._check_open()
+        way = partial(self._directs.find_route, operation, stream=True)
+        asked = {"timeout": timeout, "window": window, "parent": parent_call(), "find_way": way, "result": result}
         return self._calls.stream(operation, input, **asked)
 
     async def roll_call(
@@ -327,11 +327,11 @@ class Spoke(Offering):
         hub that knows no roll-call is asked plainly: one answer, in the hub's name."""
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.roll_call, operation, input, timeout=timeout, result=result))
-        self._alive()
-        if not self._calls.rolls:
-            output = await self._calls.call(operation, input, timeout=timeout, parent=parent(), result=result)
+        self._check_open()
+        if not self._calls.hub_supports_roll_call:
+            output = await self._calls.call(operation, input, timeout=timeout, parent=parent_call(), result=result)
             return RollCall([Answer(self.hub_node_id, None, output)])
-        return await self._calls.roll_call(operation, input, timeout=timeout, parent=parent(), result=result)
+        return await self._calls.roll_call(operation, input, timeout=timeout, parent=parent_call(), result=result)
 
     async def direct(self, spoke: str, *, timeout: float = 10.0) -> Neighbour:
         """From now on there is a connection of its own to another spoke (its name or NodeId), as far as the hub and the
@@ -339,12 +339,12 @@ class Spoke(Offering):
         none. Raises CallError when the hub or that spoke refuses, Unreachable or Refused when they cannot connect."""
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.direct, spoke, timeout=timeout))
-        self._alive()
-        return await self._directs.direct(spoke, timeout)
+        self._check_open()
+        return await self._directs.connect(spoke, timeout)
 
     def part(self, spoke: str) -> None:
         """Ends what :meth:`direct` began."""
-        self._owner.call(partial(self._directs.part, spoke))
+        self._owner.call(partial(self._directs.disconnect, spoke))
 
     def neighbours(self) -> list[Neighbour]:
         """Whom it can call directly now."""
@@ -383,10 +383,10 @@ class Spoke(Offering):
             ValueError: An argument is invalid, such as key or ttl with a datagram.
             Closed: The spoke is closed.
         """
-        self._alive()
+        self._check_open()
         check_carrier(carrier)
         more = None if key is None and ttl is None else event_options(key, ttl, carrier)
-        deferred = self._life.deferred
+        deferred = self._runtime.deferred
         if self._owner.is_foreign():
             return await deferred.hand_over(topic, detail, partial(self._publish, topic, carrier, id, more), timeout)
         if deferred.queue:
@@ -398,10 +398,10 @@ class Spoke(Offering):
     ) -> Published:
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail)
-        if carrier == "gossip" and not self._swarms.was_heard(topic):
-            await self._swarms.joined(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
+        if carrier == "gossip" and not self._swarms.join_finished(topic):
+            await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
         return await self._publisher.publish(
-            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, more=more
+            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=more
         )
 
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
@@ -420,7 +420,7 @@ class Spoke(Offering):
         """
         if self._owner.is_foreign():
             return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
-        await self._life.deferred.wait(timeout)
+        await self._runtime.deferred.wait(timeout)
         await self._publisher.flush(timeout)
 
     async def receipts(
@@ -454,9 +454,9 @@ class Spoke(Offering):
         if self._owner.is_foreign():
             ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
             return await self._owner.run(ask)
-        self._alive()
+        self._check_open()
         return await fetch_receipts(
-            self._calls, self._life.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
+            self._calls, self._runtime.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
         )
 
     @overload
@@ -500,7 +500,7 @@ class Spoke(Offering):
 
         Of a ``name`` the hub remembers what is handled, and all who use it share the rest; ``since`` counts when it is
         new. A member works on ``at_once`` events, one of a key; ``in_order`` makes all events one key."""
-        self._alive()
+        self._check_open()
         if not patterns:
             raise ValueError("subscribe to at least one pattern")
         for pattern in patterns:
@@ -517,13 +517,13 @@ class Spoke(Offering):
                     "read it on that loop, or declare a handler with on()",
                     name,
                 )
-            return self._life.names.subscribe(patterns, name, since=since, at_once=at_once, in_order=in_order)
+            return self._runtime.groups.subscribe(patterns, name, since=since, at_once=at_once, in_order=in_order)
         if at_once != 1 or in_order:
             raise ValueError("at_once and in_order are for a subscription with a name")
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
         for pattern in patterns if carrier == "stream" else ():
-            self._owner.call(partial(self._swarms.by_stream, pattern))
+            self._owner.call(partial(self._swarms.use_stream_only, pattern))
         make = partial(ForeignSubscription, self._owner) if self._owner.is_foreign() else Subscription
         return make(
             patterns,
@@ -533,7 +533,7 @@ class Spoke(Offering):
             bound=self.options.subscription_events,
             max_bytes=self.options.subscription_bytes,
             owner=self._subscriptions,
-            gap_patience=self._subscriptions.gap_patience,
+            gap_patience=self._subscriptions.repair_delays,
             gossip=carrier == "gossip",
             only_datagrams=carrier == "datagram",
         )
@@ -546,7 +546,7 @@ class Spoke(Offering):
             "calls_running": self._answers.running + self._directs.running,
             "published": self._publisher.published,
             "given_up": self._publisher.given_up,
-            "received": self._subscriptions.received + self._life.names.received,
+            "received": self._subscriptions.received + self._runtime.groups.received,
             **self._datagrams.counts(),
         }
 
@@ -566,9 +566,9 @@ class Spoke(Offering):
         ``by_hub``, calls asked of the hub; grants ``refused_...`` by their reason, connections ``cut`` by the hub;
         ``shortcuts`` that its calls take now."""
         calls, directs = self._calls, self._directs
-        own = {"connections": len(directs.neighbours()), "asked": calls.direct, "again": calls.again}
-        own["shortcuts"] = len(self._life.shortcuts)
-        return {**own, "by_hub": calls.asked - calls.direct, **directs.resuming.counts, **directs.counts}
+        own = {"connections": len(directs.neighbours()), "asked": calls.direct_count, "again": calls.resumed_count}
+        own["shortcuts"] = len(self._runtime.shortcuts)
+        return {**own, "by_hub": calls.started_count - calls.direct_count, **directs.resumer.counts, **directs.counts}
 
     def verdict_counts(self) -> dict[str, int]:
         """How many sequences of the present subscriptions are complete, repaired, lost, pending or unknown."""
@@ -580,7 +580,7 @@ class Spoke(Offering):
 
     def on_call_ended(self, listener: Callable[[str, str, float], None]) -> None:
         """``listener(operation, code, seconds)`` is called for each call that was answered here."""
-        self._ended[:] = [listener]
+        self._call_observers[:] = [listener]
 
     @property
     def endpoint(self) -> ext.Endpoint | None:
@@ -604,7 +604,7 @@ async def connect(
     direct: bool | None = None,
     presence: bool = False,
     will: Will | None = None,
-    network: Network = by_ticket,
+    network: Network = bind_for_ticket,
 ) -> AsyncIterator[Spoke]:
     """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
     the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).
@@ -626,7 +626,7 @@ async def connect(
         await spoke.wait_connected(timeout and max(timeout - (time.monotonic() - begun), 0.1))
         yield spoke
     except BaseException as error:
-        spoke._life.attendance.crashed = is_crash(error)
+        spoke._runtime.presence.crashed = is_crash(error)
         succeeded = isinstance(error, SystemExit) and not error.code
         raise
     finally:

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Self
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import Ticket
+from broker.runtime.ffi import attach
 from broker.targets.connections import Connection as IrohConnection
 from broker.targets.connections import Connections
 

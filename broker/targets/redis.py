@@ -14,12 +14,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from broker.errors import BrokerError, ConnectionLost, FrameError
-from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
 from broker.protocol.wire import CloseCode
-from broker.redis.channels import Channels
-from broker.redis.server import RedisFails, Server, first_of, pauses
-from broker.redis.stream import END, KEY, START, Stream
+from broker.redis.channels import RedisChannels
+from broker.redis.server import RedisFails, Server, pauses, unwrap_group
+from broker.redis.stream import END, KEY, START, RedisStream
+from broker.runtime.owner_loop import OwnerLoop
 from broker.targets.event_target import (
     CLOSE,
     DRAIN,
@@ -57,9 +57,9 @@ class RedisEventTarget:
             raise ValueError("since is None or 'start'; since and stream need a history, as Pub/Sub keeps nothing")
         self._server = server = Server(client)
         self._way = (
-            Stream(server, self._hear, self._tell, key=stream, length=history, since=START if since else END)
+            RedisStream(server, self._hear, self._tell, key=stream, length=history, since=START if since else END)
             if history
-            else Channels(server, self._hear, self._tell)
+            else RedisChannels(server, self._hear, self._tell)
         )
         self._reconnects = isinstance(client, str) or history > 0
         self._pauses: Iterator[float] | None = None
@@ -155,10 +155,10 @@ class RedisEventTarget:
     async def _keep_trying(self) -> Close:
         while True:
             try:
-                async with self._way.hearing():
+                async with self._way.receiving():
                     return await self._write()
             except Exception as errors:
-                error = first_of(errors)
+                error = unwrap_group(errors)
             if not (isinstance(error, RedisFails) and error.retryable and self._reconnects) or self._ending:
                 why, left = str(error), len(self._batch) + len(self._queue)
                 unsent = f"\n{left} that were dispatched here may not have arrived" if left else ""

@@ -23,10 +23,10 @@ import orjson
 from broker.errors import CallTimeout, Closed, EventTooLarge, FrameError, NotJson, TopicError
 from broker.protocol.codec import encode
 from broker.protocol.topics.patterns import matches
-from broker.redis.channels import Channels
+from broker.redis.channels import RedisChannels
 from broker.redis.lease import FENCE, Lease
-from broker.redis.server import Missed, RedisFails, Server, Word, first_of, pauses, script
-from broker.redis.stream import END, KEY, PAGE_BYTES, PAGE_EVENTS, Position, read
+from broker.redis.server import Argument, Missed, RedisFails, Server, pauses, script, unwrap_group
+from broker.redis.stream import END, KEY, PAGE_BYTES, PAGE_EVENTS, StreamPosition, read
 from broker.targets.redis import event_of
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Bridge:
         self._outward, self._inward, self._history, self._stream = outward, inward, history, stream
         self._key, self._mark = f"broker:bridge:{name}", f"redis:{name}:"
         self._lease = Lease(server, f"{self._key}:lease", secrets.token_hex(8))
-        self._channels = Channels(server, self._hear, self._missed)
+        self._channels = RedisChannels(server, self._hear, self._missed)
         self._inbox: deque[tuple[bytes, str]] = deque()
         self._inbox_bytes = 0
         self._came, self._listening = asyncio.Event(), asyncio.Event()
@@ -98,10 +98,10 @@ class Bridge:
         """Until it is cancelled, or hub or Redis refuse."""
         try:
             while True:
-                if not await self._insist(self._lease.take):
+                if not await self._insist(self._lease.acquire):
                     await self._tell("waiting")
-                    while not await self._insist(self._lease.take):
-                        await self._lease.rest()
+                    while not await self._insist(self._lease.acquire):
+                        await self._lease.wait_poll_interval()
                 try:
                     await self._term()
                 except* _TermOver:
@@ -109,7 +109,7 @@ class Bridge:
         finally:
             if self._inbox:
                 self._missed(Missed(f"{len(self._inbox)} events still waited for the hub", count=len(self._inbox)))
-            await self._lease.give_up()
+            await self._lease.release()
 
     async def drain(self) -> None:
         """Takes no more in, and returns when nothing that was would come twice."""
@@ -118,7 +118,7 @@ class Bridge:
     async def _term(self) -> None:
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             group.create_task(self._keep_lease())
-            asking = partial(self._server.ask, ("HMGET", self._key, "batch", "out", "in"))
+            asking = partial(self._server.execute, ("HMGET", self._key, "batch", "out", "in"))
             batch, out_at, in_at = await self._insist(asking)
             self._batch, self._out_at = int(batch or 0), out_at or self._out_at
             if self._outward:
@@ -127,7 +127,7 @@ class Bridge:
                 group.create_task(self._carry_out(events, placed := asyncio.Event()))
                 await placed.wait()
             if self._inward and self._history:
-                self._in_at = Position(*orjson.loads(in_at)) if in_at else self._in_at
+                self._in_at = StreamPosition(*orjson.loads(in_at)) if in_at else self._in_at
                 await self._take_page(wait=False)
                 group.create_task(self._follow_stream())
             elif self._inward:
@@ -138,7 +138,7 @@ class Bridge:
             await self._tell("working")
 
     async def _keep_lease(self) -> None:
-        await self._lease.keep()
+        await self._lease.hold()
         raise _TermOver
 
     async def _insist(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -148,22 +148,22 @@ class Bridge:
             try:
                 return await work()
             except Exception as errors:
-                if not isinstance(error := first_of(errors), RedisFails) or not error.retryable:
+                if not isinstance(error := unwrap_group(errors), RedisFails) or not error.retryable:
                     raise
                 self._warn("fails", f"{error}; the bridge goes on trying")
             await asyncio.sleep(next(waits))
 
-    async def _write(self, text: str, *words: Word, grows: bool) -> None:
+    async def _write(self, text: str, *words: Argument, grows: bool) -> None:
         head = "#!lua\n" if grows else "#!lua flags=allow-oom\n"
         command = script(head + text, [self._lease.key, self._key, self._stream], self._lease.token, *words)
-        if await self._insist(partial(self._server.ask, command)) is None:
+        if await self._insist(partial(self._server.execute, command)) is None:
             raise _TermOver
 
     # Out.
 
     async def _carry_out(self, events: Subscription, placed: asyncio.Event) -> None:
         """``placed``: Redis has a position, so whatever comes from now on will go out."""
-        lost, why, words = 0, "", list[Word]()
+        lost, why, words = 0, "", list[Argument]()
         await events.settle(LOOK)
         while True:
             if events.placed:
@@ -178,9 +178,9 @@ class Bridge:
                 why = events.why
                 self._missed(Missed(f"events may be missing on their way out: {why}"))
 
-    async def _gather(self, events: Subscription) -> list[Word]:
+    async def _gather(self, events: Subscription) -> list[Argument]:
         """Topic and payload of each event that is there, or comes soon."""
-        words, size = list[Word](), 0
+        words, size = list[Argument](), 0
         with suppress(TimeoutError):
             async with asyncio.timeout(LOOK):
                 async for event in events:
@@ -192,7 +192,7 @@ class Bridge:
                 raise Closed("the bridge's spoke was closed")
         return words
 
-    async def _send(self, words: list[Word], events: Subscription) -> None:
+    async def _send(self, words: list[Argument], events: Subscription) -> None:
         at = orjson.dumps(events.positions())
         await self._write(_OUT, self._batch + 1, at, self._history, *words, grows=bool(self._history and words))
         self._batch, self._out_at = self._batch + 1, at
@@ -227,7 +227,7 @@ class Bridge:
                 self._warn("hub", str(error))
 
     async def _listen(self) -> None:
-        async with self._channels.hearing():
+        async with self._channels.receiving():
             await self._channels.listen(self._inward)
             self._listening.set()
             await asyncio.Future[Any]()

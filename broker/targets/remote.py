@@ -14,9 +14,9 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from broker.errors import FrameError
-from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.codec import decode, encode
 from broker.protocol.wire import RESERVED_PREFIXES, CloseCode
+from broker.runtime.owner_loop import OwnerLoop
 from broker.targets.event_target import (
     CLOSE,
     DRAIN,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker import _gossip_ext as ext
-from broker.runtime.clock import SystemClock
 from broker.errors import TicketError
 from broker.protocol.access.login import secret_of
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import Ticket
+from broker.runtime.clock import SystemClock
 from broker.targets.connections import Connections
 from broker.targets.event_target import Event
 from broker.targets.remote import RemoteEventTarget

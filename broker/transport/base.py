@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from broker.runtime.clock import Clock
 from broker.errors import EventTooLarge
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Handler
 
 __all__ = ["BaseTransport", "Bounds", "Connection", "Packed", "Reading"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from broker.runtime.clock import Clock, SystemClock
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock, SystemClock
 from broker.transport.base import BaseTransport, Bounds, Connection, Reading
 
 __all__ = ["MemoryTransport", "Network"]

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from benchmarks import fleet, fleet_report
-from broker.lab.fleet import Delivery, Report
+from broker.lab.fleet import Delivery, SubscriberReport
 from broker.runtime.loop import GC_OBJECTS
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def report(numbers, duplicates=0, out_of_order=0):
-    return Report([Delivery("topic", 3, number, 0.0, 1.0) for number in numbers], duplicates, out_of_order)
+    return SubscriberReport([Delivery("topic", 3, number, 0.0, 1.0) for number in numbers], duplicates, out_of_order)
 
 
 def result(system, *seconds, hub_bytes=100_000_000):

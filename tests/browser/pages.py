@@ -14,7 +14,7 @@ async def run(page, code, given=None):
     return await page.evaluate(f"async given => {{ {code} }}", given)
 
 
-async def becomes(page, expression, wanted=True):
+async def wait_for_value(page, expression, wanted=True):
     """Polled from here: the page's own timers may be a test's, and the console's policy forbids eval."""
     loop = asyncio.get_running_loop()
     end = loop.time() + PATIENCE

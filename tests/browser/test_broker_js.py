@@ -11,7 +11,7 @@ import pytest
 from playwright.async_api import Error
 
 from broker.errors import CallError
-from tests.browser.pages import IN_A_BROWSER, becomes, run
+from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
 from tests.rig import Numbers, a_hub, conn_of, cut, details, serving, spokes, take, until
 
@@ -46,7 +46,7 @@ async def joined(page, site, **config):
 
 async def subscribe(page, then=READ):
     await run(page, f"window.events = hub.subscribe('t.*'); {then}")
-    await becomes(page, "events.verdict", "complete")
+    await wait_for_value(page, "events.verdict", "complete")
 
 
 async def publish(spoke, values, topic="t.a"):
@@ -57,7 +57,7 @@ async def publish(spoke, values, topic="t.a"):
 
 async def accounted_for(page, count):
     """Events 1 to ``count`` were each read once and in order, or are named lost. Returns those."""
-    await becomes(page, "got.length + events.lost", count)
+    await wait_for_value(page, "got.length + events.lost", count)
     got, verdict = await page.evaluate("[JSON.stringify(got.map(one => parseInt(one))), events.verdict]")
     lost = {seq for a, b in re.findall(r"\[(\d+), (\d+)]", verdict) for seq in range(int(a), int(b) + 1)}
     assert orjson.loads(got) == [seq for seq in range(1, count + 1) if seq not in lost]
@@ -78,7 +78,7 @@ async def test_the_manual(page, site):
         async with shop.subscribe("orders.seen", since="start") as seen:
             await page.add_script_tag(content=code.replace("127.0.0.1:9464", hub.http_address), type="module")
             assert details(await take(seen, 1)) == [{"id": 7}]
-        await becomes(page, "shown.length", 4)
+        await wait_for_value(page, "shown.length", 4)
         shown = await page.evaluate("shown")
         assert shown == [["7 of a1"], ["a line"], [{"id": 8}], [{"id": 8}, "complete"]]
         assert await shop.call("page.title") == "app"
@@ -101,7 +101,7 @@ async def test_a_page_answers_fails_streams_and_is_aborted(page, site):
                 await python.call(id)
         async with aclosing(aiter(python.stream("count"))) as items:
             assert [await anext(items) for _ in range(1_000)] == list(range(1_000))
-        await becomes(page, "window.ended")
+        await wait_for_value(page, "window.ended")
         assert await page.evaluate("made") <= 1_000 + 257
 
 
@@ -159,7 +159,7 @@ async def test_mistakes_are_told_and_cost_no_connection(page, site):
         assert await page.evaluate("denied.verdict") == "pending"
         await subscribe(page)
         await run(page, r"await hub.publish('t.a', ['\\ud800', 1e20]);")
-        await becomes(page, "[got, events.verdict]", [[["\\ud800", 1e20]], "complete"])
+        await wait_for_value(page, "[got, events.verdict]", [[["\\ud800", 1e20]], "complete"])
         assert conn_of(hub, "page") == conn
 
 
@@ -174,10 +174,10 @@ async def test_listeners_subscribe_by_reference(page, site):
             hub.addEventListener("t.*", () => got.push("once"), { once: true });
             hub.addEventListener("t.*", { handleEvent: e => got.push(e.detail) }, { signal: stopping.signal });
             hub.dispatchEvent(new CustomEvent("t.a", { detail: 1 }));""")  # fmt: skip
-        await becomes(page, "got", [[True, "t.a", 1], "once", 1])
+        await wait_for_value(page, "got", [[True, "t.a", 1], "once", 1])
         await run(page, "got.length = 0; hub.removeEventListener('t.*', twice);")
         await python.publish("t.a", 2, carrier="datagram")
-        await becomes(page, "got", [2])
+        await wait_for_value(page, "got", [2])
         await run(page, "stopping.abort();")
         await until(lambda: not Numbers(hub)("patterns"))
 
@@ -186,11 +186,11 @@ async def test_an_invite_admits_all_tabs_until_a_ban(page, site):
     async with hub_for(site, open=False) as hub:
         with pytest.raises(Error, match="not admitted"):
             await join(page, site, hub)
-        node_id = await join(page, site, hub, invite=hub.router.admission.invite((), 60)[0])
+        node_id = await join(page, site, hub, invite=hub.router.admission.create_invite((), 60)[0])
         assert await join(await page.context.new_page(), site, hub) == node_id
         await subscribe(page)
         hub.router.admission.ban(node_id)
-        await becomes(page, "[hub.state, window.end?.details.code]", ["closed", 4033])
+        await wait_for_value(page, "[hub.state, window.end?.details.code]", ["closed", 4033])
 
 
 async def test_a_token_in_place_of_a_key(page, site):
@@ -209,7 +209,7 @@ async def test_a_page_that_never_reads_holds_up_nobody(page, site):
     async with joined(page, site, topics={"ring_events": 2_000}) as (hub, python):
         await subscribe(page, then="")
         await publish(python, range(1, 1_101))
-        await until(lambda: hub.router.topics.channels["t.a"].paused)
+        await until(lambda: hub.router.topics.by_name["t.a"].paused)
         await publish(python, range(1_101, 6_001))
         assert await page.evaluate("events.verdict") == "pending"
         await run(page, READ)
@@ -222,10 +222,10 @@ async def test_what_found_no_room_beside_a_reader_comes_again(page, site):
         await subscribe(page, then="hub.addEventListener('t.*', e => window.last = e.detail);")
         for first in range(1, 17_001, 1_000):
             await publish(python, range(first, first + 1_000))
-            await becomes(page, "window.last", first + 999)
+            await wait_for_value(page, "window.last", first + 999)
         await run(page, READ)
         assert not await accounted_for(page, 17_000)
-        await becomes(page, "events.verdict", f"repaired({17_000 - 16_384})")
+        await wait_for_value(page, "events.verdict", f"repaired({17_000 - 16_384})")
 
 
 async def test_a_page_that_hangs_costs_the_hub_little(page, site):
@@ -257,7 +257,7 @@ async def test_cuts_lose_and_double_nothing_in_either_direction(page, site):
             assert not await accounted_for(page, first + 499)
             await run(page, "await sent;")
         assert details(await take(up, 3_000)) == list(range(1, 3_001))
-        await becomes(page, "events.verdict.startsWith('repaired')")
+        await wait_for_value(page, "events.verdict.startsWith('repaired')")
 
 
 async def test_ten_minutes_of_sleep(page, site):
@@ -265,18 +265,18 @@ async def test_ten_minutes_of_sleep(page, site):
     await page.add_init_script(
         "WebSocket = class extends WebSocket { constructor(...a) { window.socket = super(...a); } }"
     )
-    await page.clock.install()
+    await page.clock.set_ingress()
     async with joined(page, site) as (hub, python):
         await subscribe(page)
         await publish(python, [1])
-        await becomes(page, "got", [1])
+        await wait_for_value(page, "got", [1])
         await run(page, "socket.onclose = socket.onmessage = socket.send = () => {};")
         cut(hub, "page")
         await publish(python, [2, 3])
         await page.clock.fast_forward("10:00")
         assert await page.evaluate("events.verdict") == "pending"
         await page.clock.fast_forward("00:11")
-        await becomes(page, "[got, events.verdict]", [[1, 2, 3], "repaired(2)"])
+        await wait_for_value(page, "[got, events.verdict]", [[1, 2, 3], "repaired(2)"])
 
 
 @pytest.mark.parametrize(("remembers", "word"), [(True, "complete"), (False, "unknown")])
@@ -285,12 +285,12 @@ async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, word):
     async with joined(page, site, data=data) as (hub, _):
         await subscribe(page)
         await run(page, "hub.operation('page.title', () => document.title); await hub.publish('t.a', 1);")
-        await becomes(page, "got", [1])
-    await becomes(page, "events.verdict", "pending")
+        await wait_for_value(page, "got", [1])
+    await wait_for_value(page, "events.verdict", "pending")
     await run(page, "window.sent = hub.publish('up', 'meanwhile');")
     async with hub_for(site, data=data, http=hub.http_address) as hub, spokes(hub.ticket, "python") as (python,):
         await run(page, "await sent; await hub.publish('t.a', 2);")
-        await becomes(page, "[got, events.verdict]", [[1, 2], word])
+        await wait_for_value(page, "[got, events.verdict]", [[1, 2], word])
         assert await python.call("page.title") == "app"
         async with python.subscribe("t.a", since="start") as refilled:
             assert details(await take(refilled, 2)) == [1, 2]
@@ -314,7 +314,7 @@ async def test_the_back_button(page, site):
 
 
 async def test_nothing_wakes_what_was_closed(page, site):
-    await page.clock.install()
+    await page.clock.set_ingress()
     async with joined(page, site) as (hub, _):
         await run(
             page,
@@ -330,5 +330,5 @@ async def test_last_values(page, site, tmp_path):
         await run(page, "for (const one of ['old', 'last']) await hub.publish('t.a', one, { key: 'k' });")
         await run(page, f"window.events = hub.subscribe('t.a', {{ since: 'last' }}); {READ}")
         await run(page, "await hub.publish('t.a', 'new');")
-        await becomes(page, "[got, events.verdict]", [["last", "new"], "complete"])
+        await wait_for_value(page, "[got, events.verdict]", [["last", "new"], "complete"])
         assert await run(page, "for await (const e of hub.subscribe('t.a', { since: 1 })) return e.meta.key;") == "k"

@@ -1,6 +1,6 @@
 """Listeners of broker.js that are removed and added while events arrive."""
 
-from tests.browser.pages import IN_A_BROWSER, becomes, run
+from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.browser.test_broker_js import hub_for, join, joined, publish
 from tests.rig import Numbers, until
 
@@ -22,7 +22,7 @@ async def test_a_listener_that_is_replaced_in_one_task_loses_nothing(page, site)
             listen();
             await hub.call("hub.topics");""")  # fmt: skip
         await publish(python, range(200))
-        await becomes(page, "got", list(range(200)))
+        await wait_for_value(page, "got", list(range(200)))
         await run(page, "hub.removeEventListener('t.a', listener);")
         await until(lambda: not Numbers(hub)("patterns"))
 
@@ -32,6 +32,6 @@ async def test_a_new_listener_subscribes_again_after_a_refusal(page, site):
     async with hub_for(site, access=access) as hub:
         await join(page, site, hub)
         await run(page, "window.first = () => {}; hub.addEventListener('t.a', first);")
-        await becomes(page, "errors", ["ACCESS_DENIED"])
+        await wait_for_value(page, "errors", ["ACCESS_DENIED"])
         await run(page, "hub.removeEventListener('t.a', first); hub.addEventListener('t.a', () => {});")
-        await becomes(page, "errors", ["ACCESS_DENIED"] * 2)
+        await wait_for_value(page, "errors", ["ACCESS_DENIED"] * 2)

@@ -11,9 +11,9 @@ from broker.events import Event
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
 from broker.protocol.wire import BEGIN
-from broker.spoke.part import Welcome
+from broker.spoke.component import ConnectedHub
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import Subscriptions
 from tests.browser.pages import IN_A_BROWSER
 
 pytestmark = IN_A_BROWSER
@@ -31,7 +31,7 @@ class History:
         self.steps, self.words, self.asked, self.all = [], [], [], []
         self.now = self.answered = self.number = self.life = 0
         self.newest = {key: chance.choice([0, 0, 3]) for key in SEQUENCES[: chance.randint(1, 3)]}
-        self.owner = Subscriptions(self.hear, self)
+        self.owner = SubscriptionManager(self.hear, self)
         self.up("h")
         self.subscribe()
         faults = [self.skip, self.lose, self.tell, self.reconnect, self.wait, self.subscribe, self.old_event]
@@ -69,7 +69,7 @@ class History:
 
     def up(self, hub):
         self.answered = len(self.asked)
-        self.owner.hub_up(Welcome(hub, Registration(capabilities=(BEGIN,)), 1 << 20))
+        self.owner.on_hub_connected(ConnectedHub(hub, Registration(capabilities=(BEGIN,)), 1 << 20))
 
     def some(self):
         key = self.chance.choice(list(self.newest))
@@ -143,7 +143,7 @@ class History:
         self.say("topic.begin", {"mark": [str(self.life), self.number]})
 
     def reconnect(self):
-        self.owner.hub_down()
+        self.owner.on_hub_disconnected()
         self.did("down")
         if self.chance.random() < 0.3:
             self.life, self.number = self.life + 1, 1

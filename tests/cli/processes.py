@@ -19,7 +19,7 @@ from typing import IO, Any, Self
 
 ROOT = Path(__file__).parents[2]
 COMMAND = (sys.executable, "-m", "broker")
-PATIENCE = 40.0
+TIMEOUT = 40.0
 """Seconds after which a process that should have ended is a failure."""
 
 
@@ -30,7 +30,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 def broker(
-    *args: object, input: str | None = None, cwd: Path | None = None, patience: float = PATIENCE, **env: str
+    *args: object, input: str | None = None, cwd: Path | None = None, timeout: float = TIMEOUT, **env: str
 ) -> subprocess.CompletedProcess[str]:
     """Runs a command to its end. Without ``input`` its stdin is /dev/null, and not a pipe."""
     return subprocess.run(
@@ -39,7 +39,7 @@ def broker(
         stdin=subprocess.DEVNULL if input is None else None,
         capture_output=True,
         text=True,
-        timeout=patience,
+        timeout=timeout,
         cwd=cwd,
         env=environment(**env),
         check=False,
@@ -115,7 +115,7 @@ class Running:
         """Its exit status, after a signal or by itself."""
         if number is not None:
             self.process.send_signal(number)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT)
 
 
 def eventually(check: Callable[[], bool]) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from broker.runtime.signals import ECHO
 from tests.cli.conftest import Start
-from tests.cli.processes import PATIENCE, Running, broker, rows
+from tests.cli.processes import TIMEOUT, Running, broker, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
 
@@ -29,7 +29,7 @@ def serve(start: Start, hub: Running, *args: object, **more: object) -> Running:
 
 
 def get(address: str, path: str) -> tuple[int, str]:
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=PATIENCE) as response:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=TIMEOUT) as response:
         return response.status, response.read().decode()
 
 
@@ -121,7 +121,7 @@ def test_an_interrupted_call_ends_its_command(start: Start, hub: Running, tmp_pa
 
 def assert_gone(pid: int) -> None:
     with contextlib.suppress(psutil.NoSuchProcess):
-        psutil.Process(pid).wait(PATIENCE)
+        psutil.Process(pid).wait(TIMEOUT)
 
 
 def test_a_spoke_that_ends_finishes_its_calls(start: Start, hub: Running, tmp_path: Path) -> None:

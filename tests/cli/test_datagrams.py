@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Start
-from tests.cli.processes import PATIENCE, Running, broker
+from tests.cli.processes import TIMEOUT, Running, broker
 from tests.cli.test_topics import subscribe
 
 pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the other
@@ -79,6 +79,6 @@ def test_ten_thousand_to_a_process_that_has_stopped(start: Start, tmp_path: Path
 
 def value(hub: Running, sample: str) -> float:
     """Of one sample, by the beginning of its line."""
-    with urllib.request.urlopen(f"http://{hub.ready['http']}/metrics", timeout=PATIENCE) as response:
+    with urllib.request.urlopen(f"http://{hub.ready['http']}/metrics", timeout=TIMEOUT) as response:
         (line,) = [line for line in response.read().decode().splitlines() if line.startswith(sample)]
     return float(line.rpartition(" ")[2])

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, PATIENCE, broker, environment, rows
+from tests.cli.processes import COMMAND, TIMEOUT, broker, environment, rows
 
 FREE = ("--http", "127.0.0.1:0")
 
@@ -98,7 +98,7 @@ def on_terminal(*args: object, env: dict[str, str]) -> tuple[int, str]:
             while chunk := os.read(controller, 65_536):
                 shown += chunk
         os.close(controller)
-        return process.wait(PATIENCE), shown.decode()
+        return process.wait(TIMEOUT), shown.decode()
 
 
 def test_a_demo_on_a_terminal() -> None:

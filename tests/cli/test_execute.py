@@ -27,11 +27,11 @@ def command(line: str) -> Command:
 
 
 async def once(line: str, value: Any = None) -> Any:
-    return await command(line).once(value, CALL)
+    return await command(line).handle_call(value, CALL)
 
 
 async def items(line: str, value: Any = None) -> list[Any]:
-    return [item async for item in command(line).items(value, CALL)]
+    return [item async for item in command(line).handle_stream(value, CALL)]
 
 
 async def test_the_input_comes_out_of_cat() -> None:
@@ -77,7 +77,7 @@ async def test_the_status_is_in_the_details() -> None:
 
 
 async def test_a_stream_fails_after_its_items() -> None:
-    stream = aiter(command("sh -c 'echo 1; echo; echo 2; exit 2'").items(None, CALL))
+    stream = aiter(command("sh -c 'echo 1; echo; echo 2; exit 2'").handle_stream(None, CALL))
     assert [await anext(stream), await anext(stream)] == [1, 2]
     with pytest.raises(ExecutionFailed, match="status 2"):
         await anext(stream)
@@ -111,7 +111,7 @@ async def test_a_call_can_be_cancelled_at_any_moment() -> None:
 
 async def test_a_stream_that_is_left_kills_the_whole_group(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
-    stream = command(f"sh -c 'sleep 100 & echo $! > {pid}; yes 1'").items(None, CALL)
+    stream = command(f"sh -c 'sleep 100 & echo $! > {pid}; yes 1'").handle_stream(None, CALL)
     async with aclosing(cast("Any", stream)) as values:
         assert await anext(values) == 1
     assert_gone(int(pid.read_text()))

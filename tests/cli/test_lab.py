@@ -14,7 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cli.conftest import Start
-from tests.cli.processes import PATIENCE, Running, broker
+from tests.cli.processes import TIMEOUT, Running, broker
 
 
 def _samples(address: str) -> dict[tuple[str, ...], float]:
@@ -36,7 +36,7 @@ def _why_not(address: str) -> str:
 
 
 def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, "it never came true"
         time.sleep(0.05)

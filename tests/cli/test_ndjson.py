@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from broker.cli import output
-from broker.cli.ndjson import MAX_LINE, Progress, json_lines
+from broker.cli.ndjson import MAX_LINE_CHARACTERS, ProgressBar, json_lines
 from broker.errors import EventTooLarge, UsageError
 from broker.protocol.codec import MAX_NESTING
 from tests.cli.processes import Running, broker, rows
@@ -19,7 +19,7 @@ VALUES = [{"id": 1, "name": "Zoë"}, None, "Łukasz 👩‍🔧", -2.5, ["a", 18
 TEXT = "\n".join(json.dumps(value, ensure_ascii=False) for value in VALUES)
 
 
-class Counting(Progress):
+class Counting(ProgressBar):
     def __init__(self) -> None:
         super().__init__(None)
         self.bytes = 0
@@ -28,8 +28,8 @@ class Counting(Progress):
         self.bytes += amount
 
 
-async def read(path: Path | str, progress: Progress | None = None) -> list[tuple[str, Any]]:
-    return [row async for batch in json_lines(str(path), progress or Progress(None)) for row in batch]
+async def read(path: Path | str, progress: ProgressBar | None = None) -> list[tuple[str, Any]]:
+    return [row async for batch in json_lines(str(path), progress or ProgressBar(None)) for row in batch]
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 65_536])
@@ -78,7 +78,7 @@ async def test_utf_16_without_a_mark(encoding: str, tmp_path: Path) -> None:
 async def test_what_is_no_event_is_named_with_its_cause(line: bytes, why: str, tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b'1\n"1234567890123456789012"\n' + line + b"\n4\n")
-    lines = json_lines(str(path), Progress(None))
+    lines = json_lines(str(path), ProgressBar(None))
     assert [value for _, value in await anext(lines)] == [1, "1234567890123456789012"]
     with pytest.raises(UsageError) as raised:
         await anext(lines)
@@ -97,10 +97,10 @@ async def test_a_line_without_an_end_is_refused_at_the_limit(tmp_path: Path) -> 
     with path.open("wb") as file:
         file.write(b'1\n"')
         for _ in range(4):
-            file.write(b"x" * MAX_LINE)
+            file.write(b"x" * MAX_LINE_CHARACTERS)
     with pytest.raises(EventTooLarge, match=":2: this line has no end"):
         await read(path, progress)
-    assert progress.bytes < 1.5 * MAX_LINE
+    assert progress.bytes < 1.5 * MAX_LINE_CHARACTERS
 
 
 def test_an_event_that_is_nested_too_deeply_is_named_and_the_others_arrive(hub: Running) -> None:

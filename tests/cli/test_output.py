@@ -20,22 +20,22 @@ from rich.text import Text
 from broker import Hub, HubConfig
 from broker.cli import hub as hub_command
 from broker.cli import relay as relay_command
-from broker.cli.ndjson import Progress, json_lines
+from broker.cli.ndjson import ProgressBar, json_lines
 from broker.cli.output import (
     LineWriter,
     LogFormat,
     dumps,
     error_lines,
     note,
+    print_stderr,
     read_chunks,
     start_logging,
     table,
-    tell,
 )
 from broker.errors import UsageError
 from broker.relay_server import RelayConfig, RelayServer
 
-QUIET = Progress(None)
+QUIET = ProgressBar(None)
 
 
 @pytest.fixture
@@ -233,7 +233,7 @@ def test_each_line_of_json_logs_is_a_record(capsys: pytest.CaptureFixture[str]) 
         log.warning("no text: %s", "caf\udce9")
         log.warning("%d", "no number")
         note("one\ntwo")
-        tell(logging.ERROR, ["error: three"])
+        print_stderr(logging.ERROR, ["error: three"])
         with warnings.catch_warnings():
             warnings.simplefilter("always")
             warnings.warn("four", stacklevel=1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.processes import PATIENCE, broker, environment, eventually, rows
+from tests.cli.processes import TIMEOUT, broker, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
 
 
@@ -23,7 +23,7 @@ def test_the_exit_status_says_whether_all_subscribers_have_every_event(start, ti
 
     subscriber = start("sub", ticket, "config", "--count", 3, "--json")
     eventually(lambda: any(row["topic"] == "config" for row in topics(ticket)))
-    done = broker("pub", ticket, "config", "--file", "-", "--receipts", PATIENCE, input="1\n2\n3\n")
+    done = broker("pub", ticket, "config", "--file", "-", "--receipts", TIMEOUT, input="1\n2\n3\n")
     published, receipts = rows(done.stdout)
     assert (done.returncode, published["count"], receipts["complete"]) == (0, 3, True)
     assert receipts["counts"] == {"received": 1}
@@ -60,7 +60,7 @@ def test_no_gossip_keeps_a_subscriber_out_of_the_swarm(start, ticket):
     eventually(lambda: topics(ticket))
     start("sub", ticket, "news", "--carrier", "gossip")
     eventually(lambda: topics(ticket)[0]["by_gossip"])
-    assert broker("pub", ticket, "news", "1", "--receipts", PATIENCE, "--no-gossip").returncode == 0
+    assert broker("pub", ticket, "news", "1", "--receipts", TIMEOUT, "--no-gossip").returncode == 0
     (topic,) = topics(ticket)
     assert (topic["subscribers"], topic["by_gossip"]) == (2, 1)
     assert sorted(row["carrier"] for row in rows(broker("ls", ticket, "spokes", "--json").stdout)) == [

@@ -13,7 +13,7 @@ import pytest
 
 from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, PATIENCE, Running, broker, environment, eventually, rows
+from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
 
@@ -38,7 +38,7 @@ def events(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def metric(hub: Running, name: str) -> float:
-    with urllib.request.urlopen(f"http://{hub.ready['http']}/metrics", timeout=PATIENCE) as response:
+    with urllib.request.urlopen(f"http://{hub.ready['http']}/metrics", timeout=TIMEOUT) as response:
         lines = response.read().decode().splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name + "{"))
 
@@ -189,7 +189,7 @@ def test_nobody_reads_the_output_any_more(hub: Running, tmp_path: Path, events: 
         assert sub.stdout is not None
         assert sub.stdout.readline()
         sub.stdout.close()
-        assert sub.wait(PATIENCE) == 0
+        assert sub.wait(TIMEOUT) == 0
     assert errors.read_text() == ""
 
 
@@ -201,7 +201,7 @@ def test_nobody_reads_the_output_and_nothing_comes(start: Start, hub: Running) -
     for reading in (sub, start("call", hub.ticket, "one.item", "--stream")):
         reading.row()
         reading.stdout.close()
-        assert (reading.process.wait(PATIENCE), "error" in reading.errors) == (0, False)
+        assert (reading.process.wait(TIMEOUT), "error" in reading.errors) == (0, False)
 
 
 def test_a_reader_that_pauses_gets_everything(start: Start, hub: Running, events: Path) -> None:

@@ -19,7 +19,7 @@ from broker import _gossip_ext as ext
 from broker.cli import main
 from broker.protocol.ticket import Ticket
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, PATIENCE, Running, broker, environment, eventually, rows
+from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
 
 COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "bench", "check", "key", "key new", "key show")
 NOBODY = Ticket(node_id=ext.node_id(bytes(range(32))), addrs=("127.0.0.1:9",)).encode()
@@ -59,7 +59,7 @@ def test_who_has_an_invite_is_asked_for_an_identity_to_keep() -> None:
     there, here = os.openpty()
     try:
         done = subprocess.run(
-            [*COMMAND, "call", ticket, "t.op"], stderr=here, timeout=PATIENCE, env=environment(), check=False
+            [*COMMAND, "call", ticket, "t.op"], stderr=here, timeout=TIMEOUT, env=environment(), check=False
         )
         said = os.read(there, 10_000).decode()
     finally:

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from broker.errors import call_error
-from broker.protocol.messages import Shape
+from broker.protocol.messages import Schema
 from broker.protocol.topics.patterns import is_reserved
-from broker.protocol.values import adapter
+from broker.protocol.values import type_adapter
 from broker.protocol.wire import ALPN, CloseCode
 
 PROTOCOL = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text(encoding="utf-8")
@@ -36,7 +36,7 @@ def test_reserved_prefixes_are_reserved() -> None:
     assert f"`{ALPN}`" in PROTOCOL
 
 
-def shapes(base=Shape):
+def shapes(base=Schema):
     import_module("broker.hub")  # with those of all its parts
     for shape in base.__subclasses__():
         yield from [shape] * hasattr(shape, "TYPE")
@@ -56,7 +56,7 @@ def said_of(type):
 
 @pytest.mark.parametrize("type", sorted({shape.TYPE for shape in shapes()}))
 def test_a_message_has_the_keys_of_its_shapes(type):
-    keys = {key for one in shapes() if type == one.TYPE for key in adapter(one).json_schema()["properties"]}
+    keys = {key for one in shapes() if type == one.TYPE for key in type_adapter(one).json_schema()["properties"]}
     rows = list(said_of(type))
     assert keys - set(re.findall(r"\w+", str(rows))) == set(), "not in docs/protocol.md"
     lists = [re.sub(r": \[.*?\]+", "", row[0]) for row in rows if row and "," in row[0]]

@@ -11,7 +11,7 @@ from typing import Any
 from broker import _gossip_ext as ext
 
 # A busy machine is slow; a test that needs this long has failed.
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
 class Node:
@@ -31,9 +31,9 @@ class Node:
         if select.select([self.endpoint.fileno()], [], [], wait)[0]:
             self.items += self.endpoint.drain()
 
-    def wait(self, *kinds: int, conn: int | None = None, patience: float = PATIENCE) -> tuple[Any, ...]:
+    def wait(self, *kinds: int, conn: int | None = None, timeout: float = TIMEOUT) -> tuple[Any, ...]:
         """The first item of one of the kinds (of ``conn``). It is taken off ``items``."""
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while True:
             for place, item in enumerate(self.items):
                 if item[0] in kinds and conn in (None, item[1]):
@@ -42,11 +42,11 @@ class Node:
             assert left > 0, f"no item of kind {kinds}; there are {[item[:2] for item in self.items]}"
             self.collect(left)
 
-    def frames(self, conn: int, count: int, patience: float = PATIENCE) -> list[bytes]:
+    def frames(self, conn: int, count: int, timeout: float = TIMEOUT) -> list[bytes]:
         """The next ``count`` payloads of ``conn`` or more: all that came with them."""
         got: list[bytes] = []
         while len(got) < count:
-            got += self.wait(ext.FRAMES, conn=conn, patience=patience)[2]
+            got += self.wait(ext.FRAMES, conn=conn, timeout=timeout)[2]
         return got
 
     def dial(self, other: Node, token: int = 1) -> int:
@@ -85,9 +85,9 @@ def connect(spoke: Node, to: Node) -> tuple[int, int]:
     return near, far
 
 
-def wait_until(true: Any, patience: float = PATIENCE) -> None:
+def wait_until(condition: Any, timeout: float = TIMEOUT) -> None:
     """Polls something that has no descriptor to wait for (a counter, a gauge)."""
-    deadline = time.monotonic() + patience
-    while not true():
+    deadline = time.monotonic() + timeout
+    while not condition():
         assert time.monotonic() < deadline, "it did not come true"
         select.select([], [], [], 0.005)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import iroh
 
-from tests.ext.pair import PATIENCE, Node
+from tests.ext.pair import TIMEOUT, Node
 
 
 @asynccontextmanager
@@ -26,8 +26,8 @@ async def peer() -> AsyncIterator[iroh.Endpoint]:
 
 async def connect(endpoint: iroh.Endpoint, to: Node, alpn: bytes = b"alkhub/1") -> iroh.Connection:
     address = iroh.EndpointAddr(iroh.EndpointId.from_string(to.node_id), None, to.endpoint.addrs())
-    return await asyncio.wait_for(endpoint.connect(address, alpn), PATIENCE)
+    return await asyncio.wait_for(endpoint.connect(address, alpn), TIMEOUT)
 
 
 async def closed(connection: iroh.Connection) -> str:
-    return await asyncio.wait_for(connection.closed(), PATIENCE)
+    return await asyncio.wait_for(connection.closed(), TIMEOUT)

@@ -24,11 +24,11 @@ def peers(count: int, message_bytes: int = MESSAGE_BYTES, **options: Any) -> Ite
     """Endpoints that know where the others are, and admit them."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(hub(gossip_message_bytes=message_bytes, **options)) for _ in range(count)]
-        acquaint(nodes)
+        introduce_peers(nodes)
         yield nodes
 
 
-def acquaint(nodes: Sequence[Node]) -> None:
+def introduce_peers(nodes: Sequence[Node]) -> None:
     for one in nodes:
         for other in nodes:
             if one is not other:
@@ -62,7 +62,7 @@ def events(author: str, first: int, count: int, detail: Any = "x") -> list[bytes
     return [event(author, seq, detail) for seq in range(first, first + count)]
 
 
-def named(frame: bytes) -> Frame:
+def reference_to(frame: bytes) -> Frame:
     """What a batch says of an event that it does not hold."""
     return len(frame), ext.event_hash(frame)
 
@@ -75,7 +75,7 @@ def publish(node: Node, swarm: ext.Swarm, first: int, frames: Sequence[bytes]) -
             node.wait(ext.SWARM_DRAINED, conn=swarm.id)
 
 
-def hear(node: Node, swarm: ext.Swarm, last: int, author: str | None = None) -> dict[int, Frame]:
+def receive_events(node: Node, swarm: ext.Swarm, last: int, author: str | None = None) -> dict[int, Frame]:
     """What came by number, as soon as 1 to ``last`` are there. Nothing comes twice."""
     got: dict[int, Frame] = {}
     while len(got) < last:
@@ -88,9 +88,9 @@ def hear(node: Node, swarm: ext.Swarm, last: int, author: str | None = None) -> 
     return got
 
 
-def neighbour(node: Node, swarm: ext.Swarm, peer: str, up: bool, patience: float = 20.0) -> None:
+def wait_for_neighbour(node: Node, swarm: ext.Swarm, peer: str, up: bool, timeout: float = 20.0) -> None:
     """Waits for that piece of news."""
     while True:
-        item = node.wait(ext.NEIGHBOUR, conn=swarm.id, patience=patience)
+        item = node.wait(ext.NEIGHBOUR, conn=swarm.id, timeout=timeout)
         if item[2:] == (peer, up):
             return

@@ -15,7 +15,7 @@ from broker import _gossip_ext as ext
 from broker.protocol.gossip.references import Frame
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from tests.ext.pair import node, wait_until
-from tests.ext.swarms import named
+from tests.ext.swarms import reference_to
 
 TOPIC = "plant.line-3.temperature"
 EPOCH = "0123456789abcdef"
@@ -111,7 +111,7 @@ def test_events_come_back_as_their_author_wrote_them(
 def test_a_swarm_makes_of_its_authors_events_what_opens_here() -> None:
     author = publication()
     texts = ['"', "\\", '}},"meta":{', "\x00\u2028é😀", "x" * 3_000]
-    own = f',"meta":{{"author":"{author.author}","epoch":"{EPOCH}","seq":1}}}}'
+    own = f',"meta":{{"author":"{author.publisher}","epoch":"{EPOCH}","seq":1}}}}'
     frames = [author.publish({"n": n, text: [own, text]}, ts_ms=n) for n in range(40) for text in texts]
     with node(secret=AUTHOR, gossip_message_bytes=4_096) as one:
         swarm = one.endpoint.join(TOPIC, bytes(32), [])
@@ -122,11 +122,11 @@ def test_a_swarm_makes_of_its_authors_events_what_opens_here() -> None:
     assert sum(map(len, batches)) < sum(map(len, frames)), "what is the same in every event is left out"
     assert max(map(len, batches)) <= 4_096
     opened = [ext.open_batch(TOPIC, data) for data in batches]
-    assert {batch[:2] for batch in opened} == {(author.author, EPOCH)}
+    assert {batch[:2] for batch in opened} == {(author.publisher, EPOCH)}
     pairs = [(seq, frame) for _, _, first, some in opened for seq, frame in enumerate(some, start=first)]
     assert [seq for seq, _ in pairs] == list(range(1, len(frames) + 1))
     # An event with the 3,000 characters twice fits no batch.
-    assert [frame for _, frame in pairs] == [named(frame) if len(frame) > 4_096 else frame for frame in frames]
+    assert [frame for _, frame in pairs] == [reference_to(frame) if len(frame) > 4_096 else frame for frame in frames]
 
 
 @given(st.binary(max_size=400))

@@ -9,9 +9,9 @@ from broker.protocol.gossip.references import Frame
 from tests.ext import swarms
 from tests.ext.chunks import announcement, chunk
 from tests.ext.pair import Node, wait_until
-from tests.ext.swarms import hear, join, named, peers, sized
+from tests.ext.swarms import join, peers, receive_events, reference_to, sized
 from tests.ext.test_batches import EPOCH, OTHER, publication
-from tests.ext.test_liars import HONEST, beside_a_liar, told
+from tests.ext.test_invalid_batches import HONEST, beside_a_liar, told
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -42,7 +42,7 @@ def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence(
         assert (at_a.max_event_bytes(), at_b.max_event_bytes()) == (MAX_EVENT_BYTES, at_b.message_bytes())
         frames = [sized(a.node_id, seq, size) for seq, size in enumerate((200, 900_000, 200, 4_097, 200), 1)]
         assert at_a.publish(swarms.EPOCH, 1, frames)
-        assert list(hear(b, at_b, 5).items()) == list(enumerate(frames, 1))
+        assert list(receive_events(b, at_b, 5).items()) == list(enumerate(frames, 1))
         counted = at_b.counters()
         assert counted["chunks_in"] == at_a.counters()["chunks_out"] > 900_000 // swarms.MESSAGE_BYTES
         assert (counted["chunks_dropped"], counted["chunk_bytes"], at_b.arriving(60)) == (0, 0, [])
@@ -53,10 +53,10 @@ def test_the_largest_event_arrives_and_a_larger_one_is_only_named() -> None:
         at_a, at_b = join([a, b], chunks=True)
         largest, larger = sized(a.node_id, 1, MAX_EVENT_BYTES), sized(a.node_id, 2, MAX_EVENT_BYTES + 1)
         swarms.publish(a, at_a, 1, [largest])
-        assert hear(b, at_b, 1) == {1: largest}
+        assert receive_events(b, at_b, 1) == {1: largest}
         chunks = at_a.counters()["chunks_out"]
         swarms.publish(a, at_a, 2, [larger])
-        assert hear(b, at_b, 1) == {2: named(larger)}
+        assert receive_events(b, at_b, 1) == {2: reference_to(larger)}
         assert at_a.counters()["chunks_out"] == chunks
 
 
@@ -73,7 +73,7 @@ def test_chunks_may_come_in_any_order_and_wait_for_their_announcement() -> None:
 def test_an_event_with_a_missing_chunk_is_only_named_until_that_chunk_comes() -> None:
     with beside_a_liar() as (a, at_a, liar):
         relay(liar, chunk(EVENT, 0, 1_000), chunk(EVENT, 2_000, END), announcement(EVENT))
-        assert next_batch(a, at_a) == [named(EVENT)]
+        assert next_batch(a, at_a) == [reference_to(EVENT)]
         assert at_a.arriving(60) == [(HONEST, EPOCH, 1)]
         wait_until(lambda: not at_a.arriving(0.05))
         assert at_a.counters()["chunk_bytes"] >= END - 1_000
@@ -110,7 +110,7 @@ def test_an_invalid_chunk_is_counted_and_takes_no_memory(message: bytes, counter
         told(a, at_a, liar, message, counter)
         assert (at_a.counters()["chunks_in"], at_a.counters()["chunk_bytes"]) == (0, 0)
         liar.relay(announcement(EVENT))
-        assert next_batch(a, at_a) == [named(EVENT)]
+        assert next_batch(a, at_a) == [reference_to(EVENT)]
 
 
 def test_a_chunk_of_a_member_that_may_not_publish_is_refused() -> None:
@@ -124,7 +124,7 @@ def test_an_event_that_does_not_match_its_hash_is_dropped() -> None:
     with beside_a_liar() as (a, at_a, liar):
         wrong = chunk(EVENT, 1_000, 2_000, data=b"7" * 1_000)
         relay(liar, chunk(EVENT, 0, 1_000), wrong, chunk(EVENT, 2_000, END), announcement(EVENT))
-        assert next_batch(a, at_a) == [named(EVENT)]
+        assert next_batch(a, at_a) == [reference_to(EVENT)]
         assert (at_a.counters()["chunks_dropped"], at_a.counters()["chunk_bytes"]) == (3, 0)
 
 
@@ -132,7 +132,7 @@ def test_an_event_that_contradicts_its_announcement_is_dropped() -> None:
     event = publication(2).publish("x" * 3_000)
     with beside_a_liar() as (a, at_a, liar):
         relay(liar, chunk(event, 0, len(event), seq=1), announcement(event, seq=1))
-        assert next_batch(a, at_a) == [named(event)]
+        assert next_batch(a, at_a) == [reference_to(event)]
         assert at_a.counters()["malformed"] == 1
 
 

@@ -27,14 +27,14 @@ from tests.ext.swarms import (
     ID,
     MESSAGE_BYTES,
     TOPIC,
-    acquaint,
     event,
     events,
-    hear,
+    introduce_peers,
     join,
-    neighbour,
     peers,
     publish,
+    receive_events,
+    wait_for_neighbour,
 )
 
 # Runs one member in a process of its own, which drains and keeps nothing.
@@ -62,7 +62,7 @@ def test_who_is_not_among_the_peers_is_refused_in_the_handshake_and_counted() ->
         wait_until(lambda: a.endpoint.counters()["refused_not_admitted"] == 1)
         a.endpoint.admit_peers([b.node_id])
         at_b.join_peers([a.node_id])
-        neighbour(a, at_a, b.node_id, up=True)
+        wait_for_neighbour(a, at_a, b.node_id, up=True)
         assert a.endpoint.counters()["refused_banned"] == 0
 
 
@@ -77,8 +77,8 @@ def test_a_peer_that_is_removed_is_cut_at_once_and_stays_out() -> None:
             wait_until(lambda: b.node_id in at_a.neighbours() and a.node_id in at_b.neighbours())
             start = time.monotonic()
             a.endpoint.admit_peers([], [b.node_id])
-            neighbour(a, at_a, b.node_id, up=False)
-            neighbour(b, at_b, a.node_id, up=False)
+            wait_for_neighbour(a, at_a, b.node_id, up=False)
+            wait_for_neighbour(b, at_b, a.node_id, up=False)
             took.append(time.monotonic() - start)
         assert median(took) < 1, "a busy machine delays one"
         assert at_a.neighbours() == [c.node_id]
@@ -97,7 +97,7 @@ def test_full_takes_the_place_of_the_whole_set() -> None:
         at_a = swarms[0]
         wait_until(lambda: all(len(swarm.neighbours()) == 2 for swarm in swarms))
         a.endpoint.admit_peers([c.node_id], full=True)
-        neighbour(a, at_a, b.node_id, up=False)
+        wait_for_neighbour(a, at_a, b.node_id, up=False)
         assert at_a.neighbours() == [c.node_id]
         assert all(swarm.neighbours() for swarm in swarms)
 
@@ -106,13 +106,13 @@ def test_who_is_denied_is_cut_from_gossip_too_and_refused_as_banned() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         a.endpoint.admit(open=True, allow=[], deny=[b.node_id])
-        neighbour(a, at_a, b.node_id, up=False)
-        neighbour(b, at_b, a.node_id, up=False)
+        wait_for_neighbour(a, at_a, b.node_id, up=False)
+        wait_for_neighbour(b, at_b, a.node_id, up=False)
         at_b.join_peers([a.node_id])
         wait_until(lambda: a.endpoint.counters()["refused_banned"] >= 1)
         a.endpoint.admit(open=True, allow=[], deny=[])
         at_b.join_peers([a.node_id])
-        neighbour(a, at_a, b.node_id, up=True)
+        wait_for_neighbour(a, at_a, b.node_id, up=True)
 
 
 def test_peers_may_gossip_with_a_spoke_that_admits_nobody_else() -> None:
@@ -146,7 +146,7 @@ def test_gossip_and_streams_share_an_endpoint() -> None:
         assert a.endpoint.send(far, b"by stream")
         assert at_a.publish(EPOCH, 1, [event(a.node_id, 1)])
         assert b.frames(near, 1) == [b"by stream"]
-        assert hear(b, at_b, 1) == {1: event(a.node_id, 1)}
+        assert receive_events(b, at_b, 1) == {1: event(a.node_id, 1)}
         assert at_a.id not in (near, far)
 
 
@@ -161,9 +161,9 @@ def test_leaving_sends_what_is_queued_and_tells_the_neighbours(dropped: bool) ->
             swarms[0].leave()
             swarms[0].leave()
         swarms.clear()
-        assert hear(b, at_b, 3000) == dict(enumerate(frames, 1))
-        neighbour(b, at_b, a.node_id, up=False)
-        neighbour(a, a.endpoint.join(TOPIC, ID, [b.node_id]), b.node_id, up=True)
+        assert receive_events(b, at_b, 3000) == dict(enumerate(frames, 1))
+        wait_for_neighbour(b, at_b, a.node_id, up=False)
+        wait_for_neighbour(a, a.endpoint.join(TOPIC, ID, [b.node_id]), b.node_id, up=True)
 
 
 def test_an_endpoint_closes_in_time_with_swarms_joined() -> None:
@@ -176,7 +176,7 @@ def test_an_endpoint_closes_in_time_with_swarms_joined() -> None:
         a.endpoint.close(timeout=60)
         assert time.monotonic() - start < 30, "by itself, and not because its time was up"
         for _, at_b in joined:
-            neighbour(b, at_b, a.node_id, up=False)
+            wait_for_neighbour(b, at_b, a.node_id, up=False)
 
 
 def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> None:
@@ -187,7 +187,7 @@ def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> 
         wait_until(lambda: b.endpoint.counters()["gossip_dials_failed"] == 1)
         b.endpoint.learn(a.node_id, a.endpoint.addrs())
         at_b.join_peers([a.node_id])
-        neighbour(b, at_b, a.node_id, up=True)
+        wait_for_neighbour(b, at_b, a.node_id, up=True)
         assert at_a.neighbours() == [b.node_id]
 
 
@@ -199,7 +199,7 @@ def test_four_of_the_candidates_become_neighbours() -> None:
         chosen = [one for one in others if one.node_id in at_newcomer.neighbours()]
         assert at_newcomer.publish(EPOCH, 1, [event(newcomer.node_id, 1)])
         for one in chosen:
-            assert hear(one, swarms[one.node_id], 1) == {1: event(newcomer.node_id, 1)}
+            assert receive_events(one, swarms[one.node_id], 1) == {1: event(newcomer.node_id, 1)}
         assert len(chosen) == newcomer.endpoint.counters()["gossip_connections"] == 4
 
 
@@ -209,9 +209,9 @@ def test_candidates_that_refuse_are_replaced_by_the_others() -> None:
             one.endpoint.admit_peers([], [newcomer.node_id])
         at_willing = willing.endpoint.join(TOPIC, ID, [])
         at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=[one.node_id for one in (*refusing, willing)])
-        neighbour(newcomer, at_newcomer, willing.node_id, up=True)
+        wait_for_neighbour(newcomer, at_newcomer, willing.node_id, up=True)
         assert at_willing.publish(EPOCH, 1, [event(willing.node_id, 1)])
-        assert hear(newcomer, at_newcomer, 1) == {1: event(willing.node_id, 1)}
+        assert receive_events(newcomer, at_newcomer, 1) == {1: event(willing.node_id, 1)}
 
 
 def test_halves_that_lost_their_middle_find_each_other_again() -> None:
@@ -220,20 +220,20 @@ def test_halves_that_lost_their_middle_find_each_other_again() -> None:
         b.endpoint.admit_peers([], [a.node_id])
         at_middle, at_a, at_b = join([middle, a, b])
         at_middle.leave()
-        neighbour(a, at_a, middle.node_id, up=False)
-        neighbour(b, at_b, middle.node_id, up=False)
-        acquaint([a, b])
+        wait_for_neighbour(a, at_a, middle.node_id, up=False)
+        wait_for_neighbour(b, at_b, middle.node_id, up=False)
+        introduce_peers([a, b])
         at_a.join_peers([b.node_id])
-        neighbour(a, at_a, b.node_id, up=True)
+        wait_for_neighbour(a, at_a, b.node_id, up=True)
         assert at_b.publish(EPOCH, 1, [event(b.node_id, 1)])
-        assert hear(a, at_a, 1) == {1: event(b.node_id, 1)}
+        assert receive_events(a, at_a, 1) == {1: event(b.node_id, 1)}
 
 
 def test_a_program_that_drains_nothing_is_overrun_and_told_so_and_goes_on() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], inbox_bytes=200_000)
-        neighbour(a, at_a, b.node_id, up=True)
-        neighbour(b, at_b, a.node_id, up=True)
+        wait_for_neighbour(a, at_a, b.node_id, up=True)
+        wait_for_neighbour(b, at_b, a.node_id, up=True)
         frames = events(a.node_id, 1, 60_000, "y" * 100)
         publish(a, at_a, 1, frames)
         b.collect(5)
@@ -275,8 +275,8 @@ def test_a_neighbour_that_stops_reading_does_not_hold_up_the_others_for_long() -
         at_a, at_b = join([a, b])
         with member(secret, [a, b]) as process:
             stopped = ext.node_id(secret)
-            neighbour(a, at_a, stopped, up=True)
-            neighbour(b, at_b, stopped, up=True)
+            wait_for_neighbour(a, at_a, stopped, up=True)
+            wait_for_neighbour(b, at_b, stopped, up=True)
             os.kill(process.pid, signal.SIGSTOP)
             seq, pauses, last = 1, [0.0], time.monotonic()
             while stopped in at_a.neighbours() + at_b.neighbours():

@@ -14,7 +14,20 @@ from broker.events import Event
 from broker.protocol.codec import Message, decode, decode_parts
 from broker.protocol.gossip.references import Frame
 from tests.ext.pair import hub, wait_until
-from tests.ext.swarms import EPOCH, ID, TOPIC, event, events, hear, join, named, neighbour, peers, publish, sized
+from tests.ext.swarms import (
+    EPOCH,
+    ID,
+    TOPIC,
+    event,
+    events,
+    join,
+    peers,
+    publish,
+    receive_events,
+    reference_to,
+    sized,
+    wait_for_neighbour,
+)
 
 
 def test_two_exchange() -> None:
@@ -25,7 +38,7 @@ def test_two_exchange() -> None:
         for node, swarm, other, other_swarm in ((a, at_a, b, at_b), (b, at_b, a, at_a)):
             frames = events(node.node_id, 1, 3)
             assert swarm.publish(EPOCH, 1, frames)
-            assert hear(other, other_swarm, 3, node.node_id) == dict(enumerate(frames, 1))
+            assert receive_events(other, other_swarm, 3, node.node_id) == dict(enumerate(frames, 1))
         assert (at_a.counters()["events_out"], at_a.counters()["events_in"]) == (3, 3)
 
 
@@ -37,7 +50,7 @@ def test_five_hear_everything_once_and_nothing_of_their_own() -> None:
         publish(author, swarm, 1, frames)
         for node, other in zip(nodes, swarms, strict=True):
             if node is not author:
-                assert hear(node, other, 2000) == dict(enumerate(frames, 1))
+                assert receive_events(node, other, 2000) == dict(enumerate(frames, 1))
         assert swarm.counters()["batches_in"] == 0
         assert ext.BATCH not in author.kinds()
 
@@ -48,7 +61,7 @@ def test_a_thousand_identical_payloads_all_arrive() -> None:
         frames = events(nodes[0].node_id, 1, 1000, {"n": 1})
         publish(nodes[0], swarms[0], 1, frames)
         for node, swarm in zip(nodes[1:], swarms[1:], strict=True):
-            assert hear(node, swarm, 1000) == dict(enumerate(frames, 1))
+            assert receive_events(node, swarm, 1000) == dict(enumerate(frames, 1))
 
 
 def test_who_joined_for_parts_reads_in_them_what_others_read_in_messages() -> None:
@@ -61,7 +74,7 @@ def test_who_joined_for_parts_reads_in_them_what_others_read_in_messages() -> No
         first = event(a.node_id, 1, {"n": [1, "]}"]})
         frames = [first, event(a.node_id, 2, None)[:-2] + b',"ts":1,"id":"}}"}}', *events(a.node_id, 3, 20)]
         publish(a, at_a, 1, frames)
-        assert hear(c, at_c, len(frames)) == dict(enumerate(frames, 1))
+        assert receive_events(c, at_c, len(frames)) == dict(enumerate(frames, 1))
         read: dict[int, Message] = {}
         while len(read) < len(frames):
             *_, seq, told = b.wait(ext.BATCH, conn=at_b.id)
@@ -86,8 +99,8 @@ def test_a_batch_with_an_event_that_has_no_parts_comes_in_frames(odd: Callable[[
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
         frames = [event(a.node_id, 1), odd(event(a.node_id, 2))]
         publish(a, at_a, 1, frames)
-        expected = frames if len(frames[1]) < 4_096 else [frames[0], named(frames[1])]
-        assert hear(b, at_b, 2) == dict(enumerate(expected, 1))
+        expected = frames if len(frames[1]) < 4_096 else [frames[0], reference_to(frames[1])]
+        assert receive_events(b, at_b, 2) == dict(enumerate(expected, 1))
 
 
 def test_who_joined_to_count_is_told_how_many_came_and_which_are_only_named() -> None:
@@ -103,7 +116,7 @@ def test_who_joined_to_count_is_told_how_many_came_and_which_are_only_named() ->
         large = event(a.node_id, 42).replace(b'"x"', b'"%b"' % (b"x" * 5_000))
         frames = [event(a.node_id, 41), large]
         publish(a, at_a, 41, frames)
-        assert hear(b, at_b, 2) == {41: frames[0], 42: named(large)}
+        assert receive_events(b, at_b, 2) == {41: frames[0], 42: reference_to(large)}
 
 
 def test_what_was_opened_for_one_of_a_process_is_told_to_each_in_its_way() -> None:
@@ -120,7 +133,7 @@ def test_what_was_opened_for_one_of_a_process_is_told_to_each_in_its_way() -> No
         publish(author, own, 1, frames)
         for node, swarm, way in zip(others, swarms, ways, strict=True):
             if way == "frames":
-                assert hear(node, swarm, len(frames), author.node_id) == dict(enumerate(frames, 1))
+                assert receive_events(node, swarm, len(frames), author.node_id) == dict(enumerate(frames, 1))
                 continue
             read: dict[int, Message | None] = {}
             while len(read) < len(frames):
@@ -147,7 +160,12 @@ def test_an_event_of_the_limit_fits_and_one_byte_more_goes_by_reference(message_
         limit = at_a.message_bytes()
         frames = [sized(a.node_id, seq, size) for seq, size in enumerate((limit, limit + 1, 900 * 1024, limit), 1)]
         publish(a, at_a, 1, frames)
-        assert hear(b, at_b, 4) == {1: frames[0], 2: named(frames[1]), 3: named(frames[2]), 4: frames[3]}
+        assert receive_events(b, at_b, 4) == {
+            1: frames[0],
+            2: reference_to(frames[1]),
+            3: reference_to(frames[2]),
+            4: frames[3],
+        }
         assert at_a.counters()["references_out"] == 2
         assert at_b.counters()["malformed"] == 0
 
@@ -172,7 +190,7 @@ def test_a_flood_is_batched_and_a_trickle_waits_5_ms_at_most() -> None:
         for seq in range(1, 2001):
             while not at_a.publish(EPOCH, seq, [event(a.node_id, seq)]):
                 a.wait(ext.SWARM_DRAINED)
-        hear(b, at_b, 2000)
+        receive_events(b, at_b, 2000)
         assert at_a.counters()["events_out"] == 2000
         assert at_a.counters()["batches_out"] < 400
 
@@ -194,7 +212,7 @@ def test_batches_are_kept_and_open_again() -> None:
         at_a, at_b = join([a, b])
         frames = events(a.node_id, 1, 200, "y" * 50)
         publish(a, at_a, 1, frames)
-        hear(b, at_b, 200)
+        receive_events(b, at_b, 200)
         for swarm in (at_a, at_b):
             got: dict[int, Frame] = {}
             for data in swarm.batches(a.node_id, EPOCH, 50, 150):
@@ -214,7 +232,7 @@ def test_no_more_than_keep_bytes_is_kept() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b], keep_bytes=20_000)
         publish(a, at_a, 1, events(a.node_id, 1, 2000, "y" * 100))
-        hear(b, at_b, 2000)
+        receive_events(b, at_b, 2000)
         assert 10_000 < at_b.counters()["kept_bytes"] <= 20_000
         assert at_b.batches(a.node_id, EPOCH, 1, 10) == []
         assert len(at_b.batches(a.node_id, EPOCH, 1, 2000)) > 1
@@ -231,7 +249,7 @@ def test_a_full_queue_refuses_and_says_when_there_is_room() -> None:
         assert at_a.counters()["publish_full"] == 1
         a.wait(ext.SWARM_DRAINED, conn=at_a.id)
         assert at_a.publish(EPOCH, refused, events(a.node_id, refused, 500, "y" * 100))
-        hear(b, at_b, refused + 499)
+        receive_events(b, at_b, refused + 499)
         assert ext.SWARM_DRAINED not in a.kinds()
 
 
@@ -279,14 +297,14 @@ def test_another_topic_on_the_same_id_is_counted_and_its_sender_shunned() -> Non
         for seq in range(1, 12):
             assert at_a.publish(EPOCH, seq, [event(a.node_id, seq, topic="orders.other")])
             wait_until(lambda seq=seq: at_b.counters()["wrong_topic"] == seq)
-        neighbour(b, at_b, a.node_id, up=False)
+        wait_for_neighbour(b, at_b, a.node_id, up=False)
         assert ext.BATCH not in b.kinds()
         assert b.endpoint.counters()["gossip_cut"] == 1
         at_a.join_peers([b.node_id])
         wait_until(lambda: b.endpoint.counters()["refused_banned"] >= 1)
         at_b.leave()  # and with it what it held against its neighbour
         again = b.endpoint.join("orders.other", ID, [a.node_id])
-        neighbour(b, again, a.node_id, up=True)
+        wait_for_neighbour(b, again, a.node_id, up=True)
 
 
 def test_malformed_arguments_say_what_is_wrong() -> None:

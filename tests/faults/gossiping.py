@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from broker.lab.network import Network, check_rights
+from broker.lab.network import Network, check_privileges
 from tests.cli.processes import COMMAND, environment
 
 __all__ = ["TOPIC", "Place", "Program", "Subscriber", "a_network", "metric", "published", "until"]
@@ -36,7 +36,7 @@ def until(true: Callable[[], Any], within: float, why: Callable[[], object] = la
 @contextmanager
 def a_network(letter: str, *hosts: str) -> Iterator[Network]:
     """Hosts that see each other; nothing is left of them."""
-    check_rights()
+    check_privileges()
     network = Network(f"{letter}{os.getpid() % 4096:03x}", f"10.93.{ord(letter)}")
     try:
         network.up()

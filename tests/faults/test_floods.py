@@ -16,9 +16,10 @@ from broker import Hub
 from broker import _gossip_ext as ext
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.hub import sessions
-from broker.hub.topics import readers, reservations
-from broker.protocol.topics import authors
-from broker.protocol.topics.publication import UNACKED_EVENTS
+from broker.hub.topics import lagging as readers
+from broker.hub.topics import reservations
+from broker.protocol.topics import sequence_table as authors
+from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.protocol.wire import CloseCode
 from tests.ext.pair import connect, node
 from tests.ext.pair import hub as ext_hub
@@ -86,7 +87,7 @@ async def test_a_connections_queue_of_events() -> None:
 
 
 async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None:
-    capacity = UNACKED_EVENTS + 1_000  # a smaller one could not wait for anybody
+    capacity = MAX_UNACKED_EVENTS + 1_000  # a smaller one could not wait for anybody
     async with (
         a_hub(topics={"ring_events": capacity}, limits={"topics_queue_bytes": 64 * KIB}) as hub,
         spokes(hub.ticket, "one", "two", "three") as publishers,
@@ -97,21 +98,21 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
         while full is None:
             full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
             published += full is None
-        assert f"no room for another event on a within 0.2 s: {UNACKED_EVENTS} wait" in full
+        assert f"no room for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} wait" in full
         assert "a slow subscriber holds publishers back" in full
         assert capacity < Numbers(hub)("ring_events") <= 2 * capacity, "it grows for who blocks and has patience"
         assert Numbers(hub)("events_lost_total") == 0
 
         for other in publishers[1:]:  # what they send before they are acknowledged is more than it grows by
-            for _ in range(UNACKED_EVENTS):
+            for _ in range(MAX_UNACKED_EVENTS):
                 await other.publish("a", "x" * 500)
                 published += 1
-        ring, most = hub.router.topics.channels["a"].ring, 0
+        ring, most = hub.router.topics.by_name["a"].ring, 0
 
         def overtaken() -> bool:
             nonlocal most
             most = max(most, len(ring))
-            return hub.router.topics.channels["a"].published == published
+            return hub.router.topics.by_name["a"].published == published
 
         await until(overtaken)
         assert most <= 2 * capacity, "and no further"
@@ -126,7 +127,7 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
 async def test_a_subscriber_that_has_used_its_patience_has_no_more_of_it_for_going_away() -> None:
     """A process that stops dead is slow first, and gone when its connection has died of silence."""
     async with (
-        a_hub(topics={"ring_events": UNACKED_EVENTS + 1_000}, limits={"topics_queue_bytes": 64 * KIB}) as hub,
+        a_hub(topics={"ring_events": MAX_UNACKED_EVENTS + 1_000}, limits={"topics_queue_bytes": 64 * KIB}) as hub,
         spokes(hub.ticket, "pub") as (pub,),
         a_peer(hub.ticket, name="stuck", inbox_bytes=64 * KIB) as stuck,
         a_peer(hub.ticket, name="quick") as quick,
@@ -136,9 +137,9 @@ async def test_a_subscriber_that_has_used_its_patience_has_no_more_of_it_for_goi
         await until(lambda: len(hub.router.topics.subscriptions) == 2)
         await pub.publish("a", 0)
         await pub.flush(PATIENCE)
-        ring = hub.router.topics.channels["a"].ring
+        ring = hub.router.topics.by_name["a"].ring
         (slow,) = (one.peer for one in hub.router.sessions.values() if one.name == "stuck")
-        while ring.patience_left(slow, 1.0):
+        while ring.budget_left(slow, 1.0):
             await pub.publish("a", "x" * 500)
         cut(hub, "stuck")
         await until(lambda: len(hub.router.sessions) == 2)
@@ -184,9 +185,9 @@ async def test_topics() -> None:
 
 
 async def test_authors_of_a_topic_that_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authors, "MAX_AUTHORS", 10)
-    monkeypatch.setattr(authors, "MAX_SILENT", 10)
-    monkeypatch.setattr(authors, "AT_ONCE", 1)
+    monkeypatch.setattr(authors, "MAX_CURRENT_SEQUENCES", 10)
+    monkeypatch.setattr(authors, "MAX_IDLE_SEQUENCES", 10)
+    monkeypatch.setattr(authors, "EVICTION_BATCH", 1)
 
     def event(epoch: int, seq: int) -> None:
         author.say("a", epoch, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": seq})
@@ -207,7 +208,7 @@ async def test_authors_of_a_topic_that_are_remembered(monkeypatch: pytest.Monkey
 
 
 async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readers, "MAX_REPAIRS_WAITING", 4)
+    monkeypatch.setattr(readers, "MAX_QUEUED_REPAIRS", 4)
     count = 60
     async with (
         a_hub(limits={"topics_queue_bytes": 64 * KIB}) as hub,
@@ -217,12 +218,12 @@ async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> No
         for _ in range(count):
             await pub.publish("a", "x" * 50_000)
         await pub.flush(PATIENCE)
-        ((author, epoch, _),) = hub.router.topics.channels["a"].ring.heads()
+        ((author, epoch, _),) = hub.router.topics.by_name["a"].ring.heads()
         place = {"topic": "a", "author": author, "epoch": epoch}
         stuck.stop_reading()
         for number in range(1, count + 1):
             stuck.say("topic.repair", {**place, "from": number, "to": number})
-        conn, waiting = conn_of(hub, "stuck"), hub.router.topics.readers._repairs
+        conn, waiting = conn_of(hub, "stuck"), hub.router.topics.lagging._repairs
 
         def handled() -> float:
             numbers = Numbers(hub)
@@ -254,7 +255,7 @@ async def test_places_of_those_whose_connection_broke(monkeypatch: pytest.Monkey
         await until(lambda: len(hub.router.sessions) == 1)
         assert len(hub.router.topics.reservations) == 2
         assert Numbers(hub)("limited_total", limit="places") == 3
-        assert hub.router.topics.channels["a"].ring.readers == 2, "the ring waits for no more of them"
+        assert hub.router.topics.by_name["a"].ring.lagging_count == 2, "the ring waits for no more of them"
 
 
 # The hub: calls and connections
@@ -266,7 +267,7 @@ async def echo(text: str) -> str:
 
 async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
     lane, held, big = 64 * KIB, 128 * KIB, "x" * 30_000
-    monkeypatch.setattr(sessions, "MAX_HELD", held)
+    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", held)
     most = [0, 0]
     async with (
         a_hub(limits={"calls_queue_bytes": lane}) as hub,
@@ -278,7 +279,7 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
 
         def look() -> bool:
             most[0] = max([most[0], *(size for one, size in hub.router.endpoint.queued() if one == conn)])
-            most[1] = max(most[1], sum(map(len, hub.router.sessions.held.get(conn, []))))
+            most[1] = max(most[1], sum(map(len, hub.router.sessions.backlog.get(conn, []))))
             return conn not in hub.router.sessions
 
         for number in range(1_000):
@@ -299,7 +300,7 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
 async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who answers many is not disconnected for what others ask of it: they are told to try again."""
     most = 1_024 * KIB
-    monkeypatch.setattr(sessions, "MAX_HELD", most)
+    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", most)
     async with (
         a_hub(limits={"calls_queue_bytes": 64 * KIB}) as hub,
         spokes(hub.ticket, "asks") as (asks,),
@@ -312,7 +313,7 @@ async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPa
             """What is held goes when the connection takes some more, which may be at any time."""
             nonlocal most_held
             while True:
-                most_held = max(most_held, sum(map(len, hub.router.sessions.held.get(conn, ()))))
+                most_held = max(most_held, sum(map(len, hub.router.sessions.backlog.get(conn, ()))))
                 await asyncio.sleep(0)
 
         watching = asyncio.create_task(watch())
@@ -405,7 +406,7 @@ def test_connections_that_have_not_said_anything() -> None:
         while h.endpoint.counters()["stream_timeouts"] < more and time.monotonic() < deadline:
             s.collect(0.05)
         assert h.endpoint.counters()["stream_timeouts"] == more
-        ends = [s.wait(ext.CLOSED, patience=60.0) for _ in range(more)]
+        ends = [s.wait(ext.CLOSED, timeout=60.0) for _ in range(more)]
         assert [item[2] for item in ends] == [37] * more
         assert all(f"{limit} connections" in str(item[3]) for item in ends)
         assert not h.endpoint.pending(), "none of them costs Python anything"

@@ -10,13 +10,13 @@ import pytest
 
 from broker import Event, SpokeOptions
 from broker.errors import CallTimeout, ExecutionFailed
-from broker.protocol.topics.publication import UNACKED_EVENTS
+from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.spoke.gossip import swarm
 from broker.spoke.topics import outbox
 from broker.spoke.topics import subscription as of_spoke
 from broker.spoke.topics.subscription import Subscription
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
-from tests.spoke.gossip.swarming import TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
 KIB = 1024
 
@@ -42,7 +42,7 @@ class Deaf:
 
 
 async def test_a_subscription_whose_hub_does_not_heed_its_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(of_spoke, "UNDER_WAY", 100)
+    monkeypatch.setattr(of_spoke, "MAX_IN_TRANSIT_EVENTS", 100)
     bound, count = 10, 500
     owner = Deaf()
     events = Subscription(("a",), since=None, policy="block", patience=2.0, bound=bound, owner=owner, gap_patience={})
@@ -64,11 +64,11 @@ async def test_events_that_the_hub_has_not_acknowledged() -> None:
         await pub.flush()
         hub.router.endpoint.admit(open=False, allow=[], deny=[])
         await until(lambda: not pub.connected)
-        for _ in range(UNACKED_EVENTS):
+        for _ in range(MAX_UNACKED_EVENTS):
             await pub.publish("a", 1, timeout=0.1)
-        with pytest.raises(CallTimeout, match=f"{UNACKED_EVENTS} wait for the hub's acknowledgement; it is away"):
+        with pytest.raises(CallTimeout, match=f"{MAX_UNACKED_EVENTS} wait for the hub's acknowledgement; it is away"):
             await pub.publish("a", 1, timeout=0.1)
-        with pytest.raises(CallTimeout, match=f"has not acknowledged {UNACKED_EVENTS} events"):
+        with pytest.raises(CallTimeout, match=f"has not acknowledged {MAX_UNACKED_EVENTS} events"):
             await pub.flush(0.1)
 
 
@@ -102,17 +102,17 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_sequences_of_one_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that spoke last are remembered; of the others nothing is passed over when they speak again."""
-    monkeypatch.setattr(swarm, "MAX_SOURCES", 4)
+    monkeypatch.setattr(swarm, "MAX_SEQUENCES", 4)
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(5))
-        await rb.has(range(5))
+        await rb.expect(range(5))
         (handle,) = b._swarms._handles
         for number in range(50):
             b._swarms.headed(handle, f"{number:064x}", "0" * 16, 1)
-        assert len(b._swarms._topics[TOPIC].sources) == 4
+        assert len(b._swarms._topics[TOPIC].sequences) == 4
         assert b.gossip_counts()["sources_forgotten"] >= 46
         await publish(a, range(5, 200))
-        await rb.has(range(200))
+        await rb.expect(range(200))
         (verdict,) = [one for one in rb.events.verdicts if one.author == a.node_id]
         assert (verdict.missing, verdict.lost, verdict.received) == ((), (), 200)
 

@@ -25,12 +25,12 @@ def test_of_what_arrives_anywhere_thirty_packets_in_a_hundred_are_lost(tmp_path:
         _, ready = place.hub("hub")
         subs = [place.sub(host, ready["ticket"], count) for host in subscribers]
         until(lambda: metric(ready, "broker_swarm_members") >= len(subs), READY)
-        network.lose(network.hosts, 30)
+        network.add_loss(network.hosts, 30)
         author = place.pub("author", ready["ticket"], count, "--rate", 100, "--connect-timeout", 60)
         authors = dict([published(author, count, LOSSY)])
         for sub in subs:
             assert sub.verdict(authors, LOSSY) == [0], "all of it is still in the hub's history"
-        network.mend()
+        network.heal()
         assert metric(ready, "broker_swarm_events_total") >= count / 2, "by gossip, in the main"
 
 
@@ -50,7 +50,7 @@ def test_halves_that_were_apart_for_a_minute_know_all_ten_seconds_later(tmp_path
         assert all(sub.program.lines() > before + 100 for sub, before in zip(subs, heard, strict=True)), (
             "each half has its author"
         )
-        network.mend()
+        network.heal()
         mended = time.monotonic()
         authors = dict(published(pub, count, READY) for pub in pubs)
         for sub in subs:
@@ -71,7 +71,7 @@ def test_who_was_cut_off_for_longer_than_the_history_lasts_is_told_what_it_lost(
         network.cut(["s1"], ["hub", "author", "s2"])
         authors = dict([published(author, count, READY)])
         assert other.verdict(authors, READY) == [0]
-        network.mend()
+        network.heal()
         mended = time.monotonic()
         (lost,) = alone.verdict(authors, READY)
         assert time.monotonic() - mended < HEALED

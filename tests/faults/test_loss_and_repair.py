@@ -145,7 +145,7 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         await until(lambda: events.verdict == "complete")
         assert accounted(events, count) == 0
         assert queued <= 1_048_576 + 100_000
-        assert len(hub.router.topics.channels["a"].ring) <= 20_000
+        assert len(hub.router.topics.by_name["a"].ring) <= 20_000
         if policy == "disconnect":
             await until(lambda: Numbers(hub)("disconnects_total", reason="slow_consumer") == 1)
             stuck.resume()
@@ -182,7 +182,7 @@ async def test_publishers_wait_for_a_blocking_reader_no_longer_than_its_patience
         await until(lambda: len(hub.router.topics.subscriptions) == 1)
         slow.stop_reading()
         publishing = asyncio.create_task(flood(pub, count, pad=pad))
-        await until(lambda: hub.router.topics.channels.get("a") and hub.router.topics.channels["a"].ring.held)
+        await until(lambda: hub.router.topics.by_name.get("a") and hub.router.topics.by_name["a"].ring.blocked)
         slow.resume()
         await publishing
         await pub.flush(PATIENCE)
@@ -224,9 +224,9 @@ async def test_an_announcement_that_finds_a_queue_full_does_not_cost_the_subscri
         meta = {"author": author.endpoint.node_id, "epoch": epoch}
         author.say("a", 1, meta={**meta, "seq": 1})
         assert (await anext(events)).detail == 1
-        channel = hub.router.topics.channels["a"]
-        group = RefusingOnce(channel.group)
-        channel.group = group  # type: ignore[assignment]
+        channel = hub.router.topics.by_name["a"]
+        group = RefusingOnce(channel.fan_out_set)
+        channel.fan_out_set = group  # type: ignore[assignment]
         author.say("topic.head", {"topic": "a", "epoch": epoch, "seq": 3, "acked": 1})
         assert (await author.hears("topic.ack", seq=1))["epoch"] == epoch
         await until(lambda: group.refused)

@@ -18,7 +18,7 @@ import pytest
 
 from broker import Spoke, connect
 from broker.config import LimitsConfig
-from broker.hub.topics.readers import FEED_BYTES
+from broker.hub.topics.lagging import MAX_READ_BYTES
 from tests.faults.hub_process import hub_process
 from tests.faults.load import SILENCE
 
@@ -261,7 +261,7 @@ async def test_a_hubs_memory_is_flat_while_one_of_a_hundred_does_not_read_for_a_
 
     # Every queue of every connection full, and the ring grown to twice what it holds for one that blocks. On a machine
     # that cannot keep up with the publisher they are: all hundred are behind, each somewhere else.
-    each = LANE + SEND_WINDOW + TURN + FEED_BYTES
+    each = LANE + SEND_WINDOW + TURN + MAX_READ_BYTES
     bound = seen.idle + SUBSCRIBERS * each + 2 * RING_EVENTS * FRAME + LOOSE
     assert highest(seen.memory) <= bound, f"more than {bound // MIB} MiB: {shown}"
     # Flat: kept for the one that does not read, it would be higher by all that was published meanwhile.

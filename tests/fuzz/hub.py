@@ -13,8 +13,8 @@ from typing import Any, Final, cast
 
 from broker.config import AccessConfig, AdmissionConfig, HubConfig, LimitsConfig, ScopeConfig, TopicsConfig
 from broker.errors import FrameError
+from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.cluster.realm import Realm
 from broker.hub.wiring import HubRouter
 from broker.protocol.codec import Message, decode
 from broker.protocol.gossip.references import Frame
@@ -216,7 +216,7 @@ class Play:
         self.watch.look()
         assert not self.router.sessions._out
         assert self.router.sessions.keys() <= self.endpoint.live.keys()
-        assert len(self.router.topics.channels) <= RINGS.most_topics
+        assert len(self.router.topics.by_name) <= RINGS.most_topics
         for node_id, sessions in self.router.sessions.by_node.items():
             held = sum(self.router.topics.subscriptions.count(conn) for conn in sessions)
             assert held <= FEW.subscriptions_per_node, node_id
@@ -235,14 +235,14 @@ class Play:
         left = (
             hub.sessions,
             hub.sessions.by_node,
-            hub.sessions.held,
+            hub.sessions.backlog,
             hub.sessions._out_bytes,
-            hub.topics.readers.channels,
-            hub.topics.reservations._held,
+            hub.topics.lagging.topics,
+            hub.topics.reservations._reservations,
         )
         assert not any(left), left
         assert (len(hub.calls), len(hub.topics.subscriptions), len(hub.topics._pauses)) == (0, 0, 0)
-        assert hub.topics.ring_bytes == sum(channel.accounted for channel in hub.topics.channels.values())
+        assert hub.topics.ring_bytes == sum(channel.accounted_bytes for channel in hub.topics.by_name.values())
         assert not any(len(group) for group in self.endpoint.groups)
 
 
@@ -260,9 +260,9 @@ def router_on(endpoint: Any, config: HubConfig, clock: ManualClock) -> HubRouter
         endpoint,
         endpoint,
         _metrics(),
-        Realm.of(None, endpoint.node_id, chance),
+        Cluster.load(None, endpoint.node_id, chance),
         clock=clock,
-        chance=chance,
+        rng=chance,
         sign=lambda _message: bytes(64),
         ticket=lambda secret: Ticket(NODES[0], secret=secret),
     )

@@ -10,10 +10,10 @@ import orjson
 
 from broker.config import HubConfig, KeepConfig, LimitsConfig, NamesConfig
 from broker.protocol.codec import Message, decode, encode
-from broker.protocol.groups.messages import Join, Report
+from broker.protocol.groups.messages import GroupJoin, MemberReport
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.shortcuts import SHORTCUT
-from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPICS
+from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPIC_PREFIXES
 from tests.fuzz.hub import FEW, OPEN, RINGS, SCOPED, Play, Watch
 from tests.fuzz.peers import ANY, EPOCHS, NODES, NUMBERS, Peers
 from tests.fuzz.script import Script
@@ -125,7 +125,7 @@ class WatchMembers(Watch):
                     self.heard(conn, decode(text.encode()))
         elif type == "hub.introduce":
             self.peers.introductions[conn] = detail["ref"]
-        elif type.startswith(HUB_TOPICS):
+        elif type.startswith(HUB_TOPIC_PREFIXES):
             assert meta is not None
             assert meta["author"] == self.endpoint.node_id, "a forged author"
             assert not self.scoped or self.node_of[conn] == NODES[0], "it has no scope for the hub's topics"
@@ -146,16 +146,16 @@ class Lasting(Play):
         offers = [{"id": "get", "kind": "query"}] if node_id == NODES[1] else []
         self.says(conn, encode("hub.register", {"operations": offers, "capabilities": [BEGIN, DIRECT, SHORTCUT]}))
         if self.script.flag():
-            join = Join(MEMBERS[0], NAMES[0], PATTERNS[0]).frame()
-            self.says(conn, join, *Report(MEMBERS[0], 1, only=True).frames(FEW.max_frame_bytes))
+            join = GroupJoin(MEMBERS[0], NAMES[0], PATTERNS[0]).frame()
+            self.says(conn, join, *MemberReport(MEMBERS[0], 1, only=True).frames(FEW.max_frame_bytes))
 
     def settle(self) -> None:
         super().settle()
         self.clock.advance(self.script.one((0.002, 0.002, 0.0)))  # the time of a commit
         super().settle()
-        for served in self.router.names._all.values():
-            progress = served.name.progress
-            assert progress.waiting == sum(one.settled.lacks(0, one.end) for one in progress.tracks.values())
+        for served in self.router.groups._groups.values():
+            progress = served.group.progress
+            assert progress.waiting == sum(one.settled.count_missing(0, one.end) for one in progress.tracks.values())
 
     def _ends(self) -> None:
         super()._ends()
@@ -163,8 +163,15 @@ class Lasting(Play):
             self.clock.advance(1.0)
             self.settle()
         hub = self.router
-        assert not any(served.name.dealer.seats or served.name.dealer._open for served in hub.names._all.values())
-        left = hub.names._peers, hub.shortcuts._callers, hub.watch._watchers, hub.topics.kept.records("presence")
+        assert not any(
+            served.group.dispatcher.members or served.group.dispatcher._open for served in hub.groups._groups.values()
+        )
+        left = (
+            hub.groups._connections,
+            hub.shortcuts._callers,
+            hub.watch._watchers,
+            hub.topics.store.records("presence"),
+        )
         assert not any(left), left
 
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from broker.protocol.calls.table import HUB
 from tests.fuzz.script import Drawn, Script, act
-from tests.protocol.calls.talk import ANN, BOB, CARL, NOW_MS
+from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS
 from tests.protocol.calls.test_caller_through_a_hub import Streams
 from tests.protocol.calls.test_calls_model import VERBS, Everything
-from tests.protocol.calls.test_outcomes_model import Calling
+from tests.protocol.calls.test_result_cache_model import Calling
 from tests.protocol.topics.test_ring_model import BLOCK, CUT, DROP
 from tests.protocol.topics.test_ring_model import Against as RingMachine
 from tests.protocol.topics.test_sequence_model import Against as SequenceMachine

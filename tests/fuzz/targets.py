@@ -17,14 +17,14 @@ from typing import Any, Final, cast, get_args
 from broker import _gossip_ext as ext
 from broker.errors import FrameError, TicketError, TopicError
 from broker.protocol import codec, registration
-from broker.protocol.access.policy import Action, Grant, Scope, check_operation_pattern
-from broker.protocol.calls.choosing import MAX_SCANNED, Offerer, Offers
+from broker.protocol.access.policy import Action, Permissions, Scope, check_operation_pattern
+from broker.protocol.calls.balancing import MAX_SCANNED, LoadBalancer, Provider
 from broker.protocol.codec import FrameReader, decode, encode, encode_again
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics import patterns as routing
 from broker.protocol.topics import positions as place
-from broker.protocol.topics.patterns import References, check_pattern, check_topic, is_reserved, matches
+from broker.protocol.topics.patterns import PatternRefCounts, check_pattern, check_topic, is_reserved, matches
 from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
@@ -32,11 +32,9 @@ from tests.fuzz.hub import hub
 from tests.fuzz.lasting import lasting
 from tests.fuzz.script import Script
 from tests.protocol import test_codec, test_registration, test_ticket
-from tests.protocol.access import test_access
-from tests.protocol.calls import test_answering
-from tests.protocol.calls import test_caller
-from tests.protocol.calls import test_calls_model
-from tests.protocol.topics import test_topic_names
+from tests.protocol.access import test_policy as test_access
+from tests.protocol.calls import test_answering, test_caller, test_calls_model
+from tests.protocol.topics import test_patterns as test_topic_names
 
 __all__ = ["TARGETS", "Target"]
 
@@ -65,7 +63,7 @@ def _read(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
     fields = detail if isinstance(detail, dict) else {}
     if (id := _or_refused(codec.request_id_of, detail, type)) is not None:
         assert 0 < len(id) <= codec.MAX_REQUEST_ID
-    if (origin := _or_refused(place.origin, meta)) is not None:
+    if (origin := _or_refused(place.parse_origin, meta)) is not None:
         place.check_seq(origin.seq, 1)
     for since in (detail, fields.get("since")):
         if isinstance(parsed := _or_refused(place.parse_since, since), dict):
@@ -151,8 +149,8 @@ IDS: Final = ("get", "put", "watch", "a.b", "hub.ls", "x" * 255)
 def offers(data: bytes) -> None:
     """Peers register, again and again: what is on offer is what they said last, and the least busy is picked."""
     script = Script(data)
-    table: Offers[Offerer] = Offers()
-    peers = [Offerer(f"id-{n}", None) for n in range(script.number(1, 40))]
+    table: LoadBalancer[Provider] = LoadBalancer()
+    peers = [Provider(f"id-{n}", None) for n in range(script.number(1, 40))]
     said: dict[int, list[str]] = {}
     for _ in range(100):
         if not script:
@@ -170,10 +168,10 @@ def offers(data: bytes) -> None:
     assert list(table.rows()) == []
 
 
-def _agree(table: Offers[Offerer], peers: list[Offerer], said: dict[int, list[str]]) -> None:
+def _agree(table: LoadBalancer[Provider], peers: list[Provider], said: dict[int, list[str]]) -> None:
     for id in IDS:
         offering = {peers[at].node_id: peers[at] for at, ids in said.items() if id in ids}
-        assert {peer.node_id for peer in table.all(id)} == offering.keys()
+        assert {peer.node_id for peer in table.providers_of(id)} == offering.keys()
         assert (id in table) == bool(offering)
         picked = table.pick(id)
         assert (picked is None) == (not offering)
@@ -182,7 +180,7 @@ def _agree(table: Offers[Offerer], peers: list[Offerer], said: dict[int, list[st
             if len(offering) <= MAX_SCANNED:
                 assert len(picked.legs) == min(len(peer.legs) for peer in offering.values())
     listed = {row.operation.id: {node for node, _ in row.spokes} for row in table.rows()}
-    assert listed == {id: {peer.node_id for peer in table.all(id)} for id in IDS if id in table}
+    assert listed == {id: {peer.node_id for peer in table.providers_of(id)} for id in IDS if id in table}
 
 
 # Topics, patterns, and what they let through
@@ -204,7 +202,7 @@ def subscriptions(data: bytes) -> None:
     topic = _topic(script)
     steps = [(script.flag(), script.number(1, 4), _pattern(script)) for _ in range(min(40, len(data) // 4))]
     body(test_topic_names.test_the_trie_finds_what_matches)(steps, topic)
-    references, model = References(), dict[str, int]()
+    references, model = PatternRefCounts(), dict[str, int]()
     for add, _, pattern in steps:
         count = model.get(pattern, 0)
         assert (references.add if add else references.remove)(pattern) == (count == (0 if add else 1))
@@ -245,7 +243,10 @@ def _named(name: Any) -> None:
     if isinstance(name, str):
         with suppress(ValueError):
             check_operation_pattern(name)
-        nobody, some = Grant((), ()), Grant(("some",), [SCOPE])  # new ones, for they remember what they decided
+        nobody, some = (
+            Permissions((), ()),
+            Permissions(("some",), [SCOPE]),
+        )  # new ones, for they remember what they decided
         for action in get_args(Action):
             assert not nobody.may(action, name)
             assert not some.may(action, name) or name.startswith("a.") or name.split(".")[1] == "b"
@@ -305,7 +306,7 @@ def batches(data: bytes) -> None:
             with suppress(FrameError):
                 if isinstance(message, bytes):
                     type, _, meta = decode(message)
-                    assert (type, place.origin(meta)) == (BATCH_TOPIC, place.Origin(author, epoch, seq))
+                    assert (type, place.parse_origin(meta)) == (BATCH_TOPIC, place.Origin(author, epoch, seq))
     assert not fault or fault.partition(":")[0] in {"malformed", "wrong_topic", "bad_signature"}
 
 

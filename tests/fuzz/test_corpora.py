@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-
-from broker.hub.access.limits import Limits
 from broker.hub.names.names import Names
 from broker.hub.names.presence import Presences
-from broker.hub.topics.readers import Readers
+from broker.hub.topics.readers import LaggingSubscribers
+
+from broker.hub.access.limits import NodeLimits
 from broker.protocol import codec, registration, ticket
 from broker.protocol.access import policy as access
 from broker.protocol.calls import choosing, outcomes
 from broker.protocol.calls import table as calls
-from broker.protocol.calls.caller import Caller
+from broker.protocol.calls.caller import OutgoingCalls
 from broker.protocol.topics import names as routing
 from broker.protocol.topics import positions as place
 from broker.protocol.topics import ring, tracker
@@ -37,24 +37,24 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("offers", "never-balanced"): (choosing, "MAX_SCANNED", 1),
     ("calls", "late-children"): (calls.CallTable, "_remember_aborted", lambda _table, _id: None),
     ("calls", "unbounded"): (calls.CallLimits, "check_room", lambda *_: None),
-    ("streams", "no-credit"): (Caller, "consumed", lambda *_: []),
+    ("streams", "no-credit"): (OutgoingCalls, "consumed", lambda *_: []),
     ("again", "items-not-counted"): (
-        outcomes.Outcomes,
+        outcomes.ResultCache,
         "item",
-        lambda memory, asked, item: memory._keep(asked, asked.life.sent, item),
+        lambda memory, asked, item: memory._keep(asked, asked.connection.sent, item),
     ),
     ("again", "credit-for-more"): (
-        outcomes.Outcomes,
+        outcomes.ResultCache,
         "credited",
-        lambda memory, life, one, n: memory._let_go(life.calls[one], min(n + 1, len(life.calls[one].frames))),
+        lambda memory, life, one, n: memory._evict(life.calls[one], min(n + 1, len(life.calls[one].frames))),
     ),
     ("subscriptions", "left-in-the-trie"): (routing.Subscriptions, "_prune", lambda *_: None),
     ("ring", "pauses-forgotten"): (ring.Ring, "pause", lambda *_: None),
     ("sequence", "losses-forgotten"): (tracker, "add_range", lambda *_: None),
     ("access", "all-match"): (access, "matches", lambda _one, _pattern: True),
     ("tickets", "unchecked"): (ticket, "_fault", lambda *_: None),
-    ("hub", "left-in-the-rings"): (Readers, "gone", lambda *_: None),
-    ("hub", "unlimited"): (Limits, "subscriptions", lambda _limits, _session, patterns: patterns),
+    ("hub", "left-in-the-rings"): (LaggingSubscribers, "gone", lambda *_: None),
+    ("hub", "unlimited"): (NodeLimits, "subscriptions", lambda _limits, _session, patterns: patterns),
     ("lasting", "always-online"): (Presences, "gone", lambda *_: None),
     ("lasting", "never-lost"): (Names, "tick", lambda *_: None),
 }

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 
 from benchmarks import fleet_plot
-from broker.runtime.clock import SystemClock
 from broker.config import HubConfig
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.metrics.store import StoreMetrics
-from broker.hub.store.kept import Kept
-from broker.hub.store.opening import in_memory
+from broker.hub.store.metrics import StoreMetrics
+from broker.hub.store.opening import open_memory_store
+from broker.hub.store.topic_store import TopicStore
+from broker.runtime.clock import SystemClock
 from grafana.boards import BOARDS
 from grafana.draw import FOLDER, dashboard
 from grafana.panel import Board
 from grafana.pictures import FOLDER as PICTURES
-from grafana.pictures import amount, legend, query, rows, step
+from grafana.pictures import format_value, legend, query, rows, step
 from scripts.console_pictures import SHOWN as CONSOLE
 
 ROOT = Path(__file__).parents[2]
@@ -98,7 +98,7 @@ def test_a_picture_has_every_panel_once_and_in_its_place(board: Board) -> None:
     ],
 )
 def test_a_picture_says_amounts_as_grafana_does(value: float, unit: str, text: str) -> None:
-    assert amount(value, unit) == text
+    assert format_value(value, unit) == text
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_a_panel_says_so_where_only_the_testbed_has_what_it_shows(board: Board) 
     """Whoever has a hub has the hub's own figures."""
     for panel in (panel for row in board.rows.values() for panel in row):
         if any("broker_observer_" in query for query in panel.queries.values()):
-            assert "testbed" in panel.nothing, panel.title
+            assert "testbed" in panel.empty_reason, panel.title
 
 
 def test_marks_are_of_all_that_has_been_since_grafana_last_asked() -> None:
@@ -153,7 +153,7 @@ def test_the_counters_of_the_alerts_tests_begin_as_a_hubs_do() -> None:
     """At 0 if a hub tells them from the start; else after it, with their first count. An alert that needs more than
     that fires in its test alone."""
     hub, clock = HubMetrics(), SystemClock()
-    kept = Kept(in_memory(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
+    kept = TopicStore(open_memory_store(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
     hub.registry.register(StoreMetrics(kept, clock))
     hub.topic("t")  # it has had events
     told = [

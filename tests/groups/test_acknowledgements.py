@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from broker import Spoke
-from tests.groups.test_names import handle, idle, publish, row, stage, working
+from tests.groups.test_consumer_groups import handle, idle, publish, row, stage, working
 from tests.rig import FAST, PATIENCE, take, until
 
 

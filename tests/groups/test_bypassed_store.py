@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from broker.errors import CallTimeout, ValidationFailed
-from broker.hub.replication.dealers import Dealers
+from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.protocol.groups.durability import hides_events
 from tests.cli.processes import broker
-from tests.groups.test_names import handle, publish, stage
+from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import verdict
 from tests.rig import PATIENCE, details, until
 
@@ -87,7 +87,7 @@ async def test_broker_name_gives_advice_that_applies(tmp_path, monkeypatch, erro
     def change(*_):
         raise error
 
-    monkeypatch.setattr(Dealers, "change", change)
+    monkeypatch.setattr(CoordinatorProxy, "change", change)
     async with stage(data=tmp_path) as (hub, _):
         ended = await asyncio.to_thread(broker, "name", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
     assert expected in ended.stderr

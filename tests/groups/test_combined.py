@@ -8,8 +8,8 @@ import pytest
 from broker import Spoke, Will, connect
 from broker.errors import TopicError
 from broker.hub.spokes import registrations
-from broker.protocol.wire import LASTING
-from tests.groups.test_names import handle, publish, row, stage
+from broker.protocol.wire import GROUPS_CAPABILITY
+from tests.groups.test_consumer_groups import handle, publish, row, stage
 from tests.rig import FAST, PATIENCE, details, spokes, take
 
 
@@ -46,7 +46,7 @@ async def test_on_a_topic_that_goes_by_gossip(tmp_path):
 
 
 async def test_an_older_hub_has_no_names_and_no_wills(monkeypatch, caplog):
-    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {LASTING}))
+    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
     async with stage() as (hub, _), connect(hub.ticket, options=FAST, will=Will("gone")) as spoke:
         with pytest.raises(TopicError, match="knows no names") as caught:
             await handle(spoke, 0)

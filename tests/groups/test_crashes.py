@@ -4,20 +4,20 @@ import orjson
 import pytest
 
 from broker.protocol.codec import decode, encode
-from broker.protocol.groups.dealing import Rules
-from broker.protocol.groups.member import BATCHING_PAUSE, MAX_ACK_DELAY, Member
-from broker.protocol.groups.messages import Join, Standing, Work
-from broker.protocol.groups.name import Name, restore
-from broker.protocol.groups.progress import Stored
+from broker.protocol.groups.dispatcher import GroupRules
+from broker.protocol.groups.group import ConsumerGroup, restore
+from broker.protocol.groups.member import BATCHING_PAUSE, MAX_ACK_DELAY, GroupMember
+from broker.protocol.groups.messages import GroupJoin, GroupStatus, Work
+from broker.protocol.groups.progress import StoredRun
 
 
 class Group:
     """A consumer group with one worker at a time. Messages arrive immediately."""
 
     def __init__(self, details, *, attempts=5, concurrency=8):
-        self.rules, self.concurrency = Rules(tries=attempts, delay=0.01, grace=1.0), concurrency
+        self.rules, self.concurrency = GroupRules(tries=attempts, delay=0.01, grace=1.0), concurrency
         self.frames = [encode("jobs", detail) for detail in details]
-        self.name = Name("w", ["jobs"], self.rules, 1, in_order=False)
+        self.name = ConsumerGroup("w", ["jobs"], self.rules, 1, in_order=False)
         self.name.progress.grow(self.name.track("jobs"), len(self.frames))
         self.now, self.workers, self.reports = 0.0, 0, 0
         self.records, self.dead = {}, []
@@ -25,13 +25,13 @@ class Group:
 
     def start_worker(self):
         self.workers += 1
-        self.member = Member(Join(f"m{self.workers}", "w", ["jobs"], at_once=self.concurrency))
-        self.seat = self.name.dealer.join(self.member.join().member, self.concurrency, self.now)
+        self.member = GroupMember(GroupJoin(f"m{self.workers}", "w", ["jobs"], at_once=self.concurrency))
+        self.seat = self.name.dispatcher.join(self.member.join().member, self.concurrency, self.now)
 
     def crash(self, *, restart_hub=False):
-        self.name.dealer.away(self.seat, self.now)
+        self.name.dispatcher.on_disconnected(self.seat, self.now)
         self.now += self.rules.grace
-        self.name.dealer.expire(self.now)
+        self.name.dispatcher.expire(self.now)
         self.commit()
         if restart_hub:
             ((self.name, _),) = restore(self.records, self.rules, self.now, self.now)
@@ -39,31 +39,31 @@ class Group:
         self.start_worker()
 
     def commit(self):
-        self.dead += [decode(dead.frame).detail for dead in self.name.dealer.dead]
-        self.name.dealer.dead.clear()
-        self.records |= orjson.loads(orjson.dumps(dict(self.name.changes(self.now, self.now))))
+        self.dead += [decode(dead.frame).detail for dead in self.name.dispatcher.dead_letters]
+        self.name.dispatcher.dead_letters.clear()
+        self.records |= orjson.loads(orjson.dumps(dict(self.name.take_changes(self.now, self.now))))
         self.records = {key: value for key, value in self.records.items() if value is not None}
 
     def exchange(self):
         """Deliver what is due in both directions, and return the jobs that the worker runs then."""
-        dealer, progress = self.name.dealer, self.name.progress
-        if (report := self.member.report(self.now)) is not None:
+        dealer, progress = self.name.dispatcher, self.name.progress
+        if (report := self.member.take_report(self.now)) is not None:
             self.reports += 1
-            dealer.report(self.seat, report, self.now)
-            self.member.answered(Standing(self.seat.id, report.ref))
-        if (wanted := progress.wanted(hungry=True)) is not None:
-            run = Stored(wanted.place, 0.0, 0.0, self.frames[wanted.place :])
-            progress.took(wanted, [run], len(self.frames), attended=True)
-        for events in dealer.deal(self.now, self.now).values():
-            self.member.work(Work(self.seat.id, self.seat.heard, events), 4096, self.now)
+            dealer.on_report(self.seat, report, self.now)
+            self.member.on_status(GroupStatus(self.seat.id, report.ref))
+        if (wanted := progress.next_read(wants_more=True)) is not None:
+            run = StoredRun(wanted.start, 0.0, 0.0, self.frames[wanted.start :])
+            progress.on_read(wanted, [run], len(self.frames), has_members=True)
+        for events in dealer.dispatch(self.now, self.now).values():
+            self.member.on_work(Work(self.seat.id, self.seat.last_report, events), 4096, self.now)
         self.commit()
-        while self.member.begin(self.now):
+        while self.member.start_next(self.now):
             pass
         return list(self.member.running.values())
 
     def finish(self, job, seconds):
         self.now += seconds
-        self.member.done(job, self.now)
+        self.member.ack(job, self.now)
 
 
 @pytest.mark.parametrize("restart_hub", [False, True])

@@ -9,7 +9,7 @@ import pytest
 from broker import Retry
 from broker.spoke.groups import subscription
 from tests.groups.test_acknowledgements import BlockingWrite
-from tests.groups.test_names import idle, publish, row, stage, working
+from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.rig import PATIENCE, take, until
 
 HOLDING = "holding their keys"

@@ -4,19 +4,19 @@ import pytest
 
 from broker.errors import TopicError
 from broker.protocol.access.policy import contains
-from broker.protocol.topics.index import NameIndex
-from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions, check_pattern, check_topic, matches
+from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_pattern, check_topic, matches
+from broker.protocol.topics.trie import TopicTrie
 
 
 @pytest.mark.parametrize(
     "pattern", [">", "*.>", "*.dead.w", "hub.presence.*", "hub.dead.*", "hub.dead.>", "hub.dead.w"]
 )
 def test_every_matcher_agrees(pattern):
-    topic, table, topics, patterns = "hub.dead.w", Subscriptions(), NameIndex(), NameIndex()
+    topic, table, topics, patterns = "hub.dead.w", SubscriptionTable(), TopicTrie(), TopicTrie()
     table.add(1, pattern, SubscribeOptions())
     topics.add(topic)
     patterns.add(pattern)
-    found = [table.match(topic), topics.covered_by(pattern), patterns.covering(topic)]
+    found = [table.match(topic), topics.topics_matching(pattern), patterns.patterns_matching(topic)]
     assert {*map(bool, found), matches(pattern, topic), contains([pattern], topic)} == {pattern.startswith("hub.dead")}
 
 

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from broker.runtime.clock import SystemClock
 from broker.protocol import pauses
 from broker.protocol.reconnect import RECONNECT_TIME
-from tests.groups.test_names import idle, publish, row, stage, working
+from broker.runtime.clock import SystemClock
+from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.groups.test_restarts import device, is_connected, stored
 from tests.rig import cut, details, not_reading, take, until
 

@@ -8,20 +8,21 @@ import orjson
 import pytest
 
 from broker.protocol.codec import decode, encode
-from broker.protocol.groups import dealing, progress
-from broker.protocol.groups.dealing import Rules
-from broker.protocol.groups.member import Member
-from broker.protocol.groups.messages import Failure, Join, Report, Standing, Work, work_frames
-from broker.protocol.groups.name import Name, restore
-from broker.protocol.groups.progress import Places, Stored
+from broker.protocol.groups import dispatcher as dealing
+from broker.protocol.groups import progress
+from broker.protocol.groups.dispatcher import GroupRules
+from broker.protocol.groups.group import ConsumerGroup, restore
+from broker.protocol.groups.member import GroupMember
+from broker.protocol.groups.messages import Failure, GroupJoin, GroupStatus, MemberReport, Work, work_frames
+from broker.protocol.groups.progress import IndexRanges, StoredRun
 
-RULES = Rules(tries=3, delay=0.1, silence=6.0, grace=2.0)
+RULES = GroupRules(tries=3, delay=0.1, silence=6.0, grace=2.0)
 TOPICS = ("a", "b")
 
 
 class Worker:
     def __init__(self, id, at_once, in_order):
-        self.id, self.member = id, Member(Join(id, "w", list(TOPICS), None, in_order, at_once))
+        self.id, self.member = id, GroupMember(GroupJoin(id, "w", list(TOPICS), None, in_order, at_once))
         self.up, self.down = deque(), deque()
         self.frozen_until = 0.0
         self.late = set()
@@ -39,7 +40,7 @@ class World:
         self.records, self.dead, self.answers, self.reading = {}, [], [], None
         self.begun, self.handled, self.stored = Counter(), set(), set()
         self.workers, self.joined, self.born = [], set(), 0
-        self.name = Name("w", TOPICS, RULES, 7, in_order=self.in_order)
+        self.name = ConsumerGroup("w", TOPICS, RULES, 7, in_order=self.in_order)
         self.commit()
 
     # The hub.
@@ -56,8 +57,10 @@ class World:
                 self.poison.add((topic, place))
             if expires:
                 self.mortal.add((topic, place))
-        self.log[topic].append(run := Stored(begin, self.now, expires, frames))
-        self.name.progress.grow(self.name.track(topic), self.end(topic), [run], attended=bool(self.name.dealer.seats))
+        self.log[topic].append(run := StoredRun(begin, self.now, expires, frames))
+        self.name.progress.grow(
+            self.name.track(topic), self.end(topic), [run], has_members=bool(self.name.dispatcher.members)
+        )
 
     def end(self, topic):
         return sum(len(run.frames) for run in self.log[topic])
@@ -67,30 +70,32 @@ class World:
         if self.removes:
             self.first[topic] = self.chance.randint(self.first[topic], self.end(topic))
             self.mortal |= {(topic, place) for place in range(self.first[topic])}
-            self.name.removed(topic, self.first[topic], "age")
+            self.name.on_events_removed(topic, self.first[topic], "age")
 
     def read(self):
         if self.reading is None:
             return
         wanted, self.reading = self.reading, None
-        place = max(wanted.place, self.first[wanted.track.topic])
+        place = max(wanted.start, self.first[wanted.track.topic])
         runs = [
-            run._replace(place=max(place, run.place), frames=run.frames[max(0, place - run.place) :])
+            run._replace(start=max(place, run.start), frames=run.frames[max(0, place - run.start) :])
             for run in self.log[wanted.track.topic]
-            if run.place + len(run.frames) > place
+            if run.start + len(run.frames) > place
         ][:3]
-        until = runs[-1].place + len(runs[-1].frames) if runs else wanted.end
-        self.name.progress.took(wanted, runs, until, attended=bool(self.name.dealer.seats))
+        until = runs[-1].start + len(runs[-1].frames) if runs else wanted.end
+        self.name.progress.on_read(wanted, runs, until, has_members=bool(self.name.dispatcher.members))
 
     def commit(self):
-        self.dead += [(decode(dead.frame).type, decode(dead.frame).detail[0]) for dead in self.name.dealer.dead]
-        self.name.dealer.dead.clear()
-        self.records |= orjson.loads(orjson.dumps(dict(self.name.changes(self.now, self.now))))
+        self.dead += [
+            (decode(dead.frame).type, decode(dead.frame).detail[0]) for dead in self.name.dispatcher.dead_letters
+        ]
+        self.name.dispatcher.dead_letters.clear()
+        self.records |= orjson.loads(orjson.dumps(dict(self.name.take_changes(self.now, self.now))))
         self.records = {key: value for key, value in self.records.items() if value is not None}
         for worker, report in self.answers:
             self.stored |= {(topic, place) for topic, _, place in report.done}
             if worker in self.joined and not report.more:
-                worker.down.append(Standing(worker.id, report.ref, silence=RULES.silence).frame())
+                worker.down.append(GroupStatus(worker.id, report.ref, silence=RULES.silence).frame())
         self.answers = []
 
     def restart(self):
@@ -99,34 +104,34 @@ class World:
         ((self.name, members),) = restore(self.records, RULES, self.now, self.now)
         for topic in TOPICS:
             self.name.progress.grow(self.name.track(topic), self.end(topic))
-            self.name.removed(topic, self.first[topic], "age")
-        self.name.dealer.expect(members, self.now)
+            self.name.on_events_removed(topic, self.first[topic], "age")
+        self.name.dispatcher.expect(members, self.now)
         self.answers, self.reading = [], None
 
     def hear(self, worker):
         if not worker.up:
             return
         type, detail, _ = decode(worker.up.popleft())
-        dealer = self.name.dealer
+        dealer = self.name.dispatcher
         if type == "topic.join":
-            dealer.join(worker.id, Join.read(detail).at_once, self.now)
+            dealer.join(worker.id, GroupJoin.read(detail).at_once, self.now)
             self.joined.add(worker)
         elif worker in self.joined:
-            dealer.report(dealer.seats[worker.id], report := Report.read(detail), self.now)
+            dealer.on_report(dealer.members[worker.id], report := MemberReport.read(detail), self.now)
             self.answers.append((worker, report))
         else:
-            worker.down.append(Standing(worker.id, code="REJOIN").frame())
+            worker.down.append(GroupStatus(worker.id, code="REJOIN").frame())
 
     def settle(self):
-        dealer, by_id = self.name.dealer, {worker.id: worker for worker in self.workers}
+        dealer, by_id = self.name.dispatcher, {worker.id: worker for worker in self.workers}
         for seat in dealer.expire(self.now):
             if worker := by_id.get(seat.id):
                 self.joined.discard(worker)
                 worker.late |= set(worker.member.running)
-        for seat, events in dealer.deal(self.now, self.now).items():
+        for seat, events in dealer.dispatch(self.now, self.now).items():
             assert not self.stored & {(one.id[0], one.id[2]) for one in events}, "dealt after it was stored as handled"
-            by_id[seat.id].down.extend(work_frames(seat.id, seat.heard, events, 1024))
-        self.reading = self.reading or self.name.progress.wanted(hungry=dealer.hungry)
+            by_id[seat.id].down.extend(work_frames(seat.id, seat.last_report, events, 1024))
+        self.reading = self.reading or self.name.progress.next_read(wants_more=dealer.wants_more)
 
     # Members.
 
@@ -139,10 +144,10 @@ class World:
 
     def cut(self, worker):
         if worker in self.joined:
-            self.name.dealer.away(self.name.dealer.seats[worker.id], self.now)
+            self.name.dispatcher.on_disconnected(self.name.dispatcher.members[worker.id], self.now)
         self.joined.discard(worker)
         self.answers = [answer for answer in self.answers if answer[0] is not worker]
-        worker.member.disconnected()
+        worker.member.on_disconnected()
         worker.up, worker.down = deque(), deque()
 
     def kill(self, worker):
@@ -161,26 +166,26 @@ class World:
         for _ in range(chance.randint(0, len(worker.down))):
             type, detail, _ = decode(worker.down.popleft())
             if type == "topic.work":
-                member.work(Work.read(detail), 4096, self.now)
+                member.on_work(Work.read(detail), 4096, self.now)
             elif detail["code"]:
                 worker.up.append(member.join().frame())
             else:
-                member.answered(Standing.read(detail))
+                member.answered(GroupStatus.read(detail))
         for job in [job for job in member.running.values() if chance.random() < 0.6]:
             if (job.id[0], job.id[2]) in self.poison or chance.random() < failing:
-                member.failed(job, "no")
+                member.fail(job, "no")
             else:
                 self.handled.add((job.id[0], job.id[2]))
-                member.done(job, self.now)
-        while job := member.begin(self.now):
+                member.ack(job, self.now)
+        while job := member.start_next(self.now):
             self.check(job)
-        if report := member.report(self.now):
+        if report := member.take_report(self.now):
             worker.up.extend(report.frames(150))
 
     def check(self, job):
         topic, _, place = job.id
         assert (job.event.type, job.event.detail[0]) == (topic, place)
-        assert job.again or not self.begun[topic, place], "it comes again and does not say so"
+        assert job.redelivered or not self.begun[topic, place], "it comes again and does not say so"
         self.begun[topic, place] += 1
         rivals = [
             other
@@ -225,7 +230,7 @@ class World:
 def test_each_event_ends_handled_dead_or_lost(seed, monkeypatch):
     if seed % 2:
         monkeypatch.setattr(dealing, "MAX_OPEN_BYTES", 2_000)
-        monkeypatch.setattr(progress, "READ_AHEAD", 1_000)
+        monkeypatch.setattr(progress, "READ_AHEAD_BYTES", 1_000)
     world = World(seed)
     world.run()
     done = world.name.progress
@@ -240,14 +245,14 @@ def test_each_event_ends_handled_dead_or_lost(seed, monkeypatch):
 def test_places_are_a_set():
     chance = random.Random(1)
     for _ in range(300):
-        places, plain = Places(), set()
+        places, plain = IndexRanges(), set()
         for _ in range(8):
             begin, low, high = (chance.randrange(30) for _ in range(3))
             places.add(begin, end := begin + chance.randrange(5))
             plain |= set(range(begin, end))
             assert places.edges == [n for n in range(40) if (n in plain) != (n - 1 in plain)]
-            assert places.lacks(low, high) == len(set(range(low, high)) - plain)
-            assert places.skip(low) == min(set(range(low, 40)) - plain)
+            assert places.count_missing(low, high) == len(set(range(low, high)) - plain)
+            assert places.first_missing(low) == min(set(range(low, 40)) - plain)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -259,13 +264,13 @@ def test_a_member_that_reports_nonsense_leaves_nothing_stuck(seed):
         return [(chance.choice(TOPICS), 7, chance.randrange(world.end("a") + 2)) for _ in range(chance.randrange(3))]
 
     def babble():
-        dealer = world.name.dealer
+        dealer = world.name.dispatcher
         if world.now < 15:
             failed = [Failure(id, chance.randrange(3), "", chance.choice([None, 0])) for id in some()]
             holds = [(id, chance.choice([None, "x", "q"])) for id in some()]
             flags = {flag: chance.random() < 0.3 for flag in ("only", "leaves", "more")}
-            report = Report("", 1, some()[1:], failed, holds, drains=True, **flags)
-            dealer.report(dealer.join("babbler", 3, world.now), report, world.now)
+            report = MemberReport("", 1, some()[1:], failed, holds, drains=True, **flags)
+            dealer.on_report(dealer.join("babbler", 3, world.now), report, world.now)
         read()
 
     world.read, world.check = babble, lambda job: None

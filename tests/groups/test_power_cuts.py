@@ -6,9 +6,9 @@ import pytest
 
 from broker import connect
 from tests.faults.hub_process import hub_process
-from tests.groups.test_names import publish, row, stage
-from tests.rig import FAST, PATIENCE, details, take
+from tests.groups.test_consumer_groups import publish, row, stage
 from tests.hub.store.disk import cut_power, failing_disk
+from tests.rig import FAST, PATIENCE, details, take
 
 JOBS = range(40)
 """The odd ones fail, for good."""
@@ -52,5 +52,5 @@ async def test_an_outcome_is_whole_or_not_there_and_a_confirmed_one_is_there(tmp
         working = asyncio.create_task(work(events, confirmed.append))
         await asyncio.wait_for(hub.wait(), PATIENCE)
         working.cancel()
-        spoke._link.leave("it would take seconds to notice")
+        spoke._link.disconnect("it would take seconds to notice")
     assert await settled_in(data) - len(confirmed) in (0, 1)

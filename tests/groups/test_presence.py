@@ -8,7 +8,7 @@ import pytest
 from broker import Will, connect
 from broker import _gossip_ext as ext
 from broker.errors import EventTooLarge, NotJson, TopicError
-from tests.hub.cluster.test_realm import two_hubs
+from tests.hub.cluster.test_cluster import two_hubs
 from tests.rig import FAST, a_hub, a_peer, cut, details, take, until
 
 
@@ -71,7 +71,7 @@ async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypat
     await sensor.__aexit__(None, None, None)
     for _ in range(2):
         async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke:
-            await until(lambda: not hub.router.topics.kept.records("presence"))
+            await until(lambda: not hub.router.topics.store.records("presence"))
             async with spoke.subscribe("state", since="start") as events:
                 assert await all_of(events, 1) == ["gone"]
 
@@ -123,5 +123,5 @@ async def test_presence_is_bounded_and_ends_no_topic_of_users(monkeypatch):
                 await spoke.flush()
                 async with mortal(hub) as second:
                     await second.hears("hub.error", code="LIMIT")
-                assert set(hub.router.topics.channels) == {"users", f"hub.presence.{spoke.node_id}"}
-        assert hub.router.topics.channels["users"].published == 3
+                assert set(hub.router.topics.by_name) == {"users", f"hub.presence.{spoke.node_id}"}
+        assert hub.router.topics.by_name["users"].published == 3

@@ -172,7 +172,7 @@ async def test_a_hub_that_is_killed_at_an_outcome_has_it_once(hub, die):
         assert await asyncio.to_thread(dying.end) == -signal.SIGKILL
         assert not stored.done()
         await asyncio.to_thread(hub, tries=1)
-        spoke._link.leave("it would take seconds to notice")
+        spoke._link.disconnect("it would take seconds to notice")
         await stored
         await publish("jobs", "second")
         (event,) = await take(events, 1)

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from broker.errors import TopicError
-from broker.hub.groups import names
-from tests.groups.test_names import handle, publish, stage
+from broker.hub.groups import manager as names
+from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import command
 from tests.rig import PATIENCE, details, take
 

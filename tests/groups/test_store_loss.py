@@ -8,7 +8,7 @@ import pytest
 from broker import Spoke
 from broker.cli.app import main
 from tests.cli.processes import broker
-from tests.groups.test_names import handle, publish, stage
+from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.rig import FAST, PATIENCE, details, take, until
 
 

@@ -5,7 +5,7 @@ import shutil
 
 from broker import Spoke
 from broker.cli.app import main
-from tests.groups.test_names import handle, publish, row, stage
+from tests.groups.test_consumer_groups import handle, publish, row, stage
 from tests.rig import FAST, PATIENCE, details, take, until
 
 

@@ -138,7 +138,7 @@ async def test_each_bad_message_ends_its_connection_with_its_code_and_no_other()
                 assert peer.ended is not None
                 assert peer.ended[1], what
                 assert Numbers(hub)("protocol_errors_total", code=code.name.lower()) == before + 1, what
-        assert "after.the.fault" not in hub.router.topics.channels
+        assert "after.the.fault" not in hub.router.topics.by_name
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import gc
 import tracemalloc
 from contextlib import AsyncExitStack
 
-from tests.hub.gossip.gossips import a_gossiper
+from tests.hub.gossip.rig import a_gossip_peer
 from tests.rig import a_hub, a_peer
 
 FIRST, MORE = 10, 40
@@ -27,10 +27,10 @@ async def test_a_session_that_does_nothing_costs_a_bounded_number_of_bytes() -> 
         tracemalloc.start(8)  # frames: what a dataclass makes has none of the hub's files in its last one
         stack.callback(tracemalloc.stop)
         for number in range(FIRST):  # what is made once is no session's
-            await stack.enter_async_context(a_gossiper(hub, f"first {number}"))
+            await stack.enter_async_context(a_gossip_peer(hub, f"first {number}"))
         before = held_by_the_hub()
         for number in range(MORE):
-            await stack.enter_async_context(a_gossiper(hub, f"spoke {number}"))
+            await stack.enter_async_context(a_gossip_peer(hub, f"spoke {number}"))
         async with a_peer(hub.ticket):  # the hub is done with what the others have said
             each = (held_by_the_hub() - before) / MORE
         assert each < MOST, f"{each:.0f} bytes"

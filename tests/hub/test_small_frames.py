@@ -10,8 +10,8 @@ import orjson
 
 from broker import Hub
 from broker.config import HubConfig
-from tests.hub.gossip.gossips import GossipPeer, a_gossiper
-from tests.hub.cluster.test_realm import realm_ticket
+from tests.hub.cluster.test_cluster import realm_ticket
+from tests.hub.gossip.rig import GossipPeer, a_gossip_peer
 from tests.rig import Numbers, Peer, a_hub, a_peer, until
 
 KIB = 1024
@@ -27,9 +27,9 @@ A_FRAME_OF_THEM = 4 * KIB // 67
 async def test_a_hundred_gossipers_are_told_of_each_other() -> None:
     """Each list is 6.7 KB. They are there before it is told, and get it and their next acknowledgements."""
     async with a_hub(**SMALL) as hub, AsyncExitStack() as stack:
-        peers = [await stack.enter_async_context(a_gossiper(hub, str(number))) for number in range(MANY)]
+        peers = [await stack.enter_async_context(a_gossip_peer(hub, str(number))) for number in range(MANY)]
         for peer in peers:
-            peer.meet()
+            peer.request_peer_list()
         everybody = {peer.node_id for peer in peers} | {hub.node_id}
         await until(lambda: all(peer.peers >= everybody - {peer.node_id} for peer in peers))
         assert all(len(orjson.dumps(one)) <= 4 * KIB for peer in peers for one in peer.received)
@@ -55,7 +55,7 @@ async def test_a_frame_that_is_too_large_takes_no_other_along() -> None:
         (conn,) = hub.router.sessions
         hub.router.sessions.send(conn, "hub.peers", {"add": ["x" * 5_000]})
         hub.router.sessions.send(conn, "topic.ack", {"topic": "a", "epoch": "e", "seq": 1})
-        hub.router.settle()
+        hub.router.flush_all()
         error = await peer.hears("hub.error", code="LIMIT")
         assert "hub.peers has 50" in error["message"]
         await peer.hears("topic.ack", seq=1)
@@ -64,7 +64,7 @@ async def test_a_frame_that_is_too_large_takes_no_other_along() -> None:
 
 def authors_told(hub: Hub) -> int:
     swarm = hub.router.swarms.by_topic.get("a")
-    return len((swarm and swarm.authors) or ())
+    return len((swarm and swarm.publishers) or ())
 
 
 async def test_a_topic_with_more_authors_than_half_a_frame_takes_goes_by_stream() -> None:
@@ -83,9 +83,9 @@ async def test_who_published_before_there_was_a_swarm_counts_too() -> None:
         authors: list[Peer] = [await stack.enter_async_context(a_peer(hub.ticket)) for _ in range(2 * KIB // 67 + 1)]
         for author in authors:
             author.say("a", 1)
-        await until(lambda: "a" in hub.router.topics.channels)
-        await until(lambda: hub.router.topics.channels["a"].published == len(authors))
-        x: GossipPeer = await stack.enter_async_context(a_gossiper(hub, "x"))
+        await until(lambda: "a" in hub.router.topics.by_name)
+        await until(lambda: hub.router.topics.by_name["a"].published == len(authors))
+        x: GossipPeer = await stack.enter_async_context(a_gossip_peer(hub, "x"))
         x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         await x.hears("hub.error", code="NO_SWARM")
         assert "a" not in hub.router.swarms.by_topic
@@ -96,13 +96,13 @@ async def test_hubs_with_small_frames_agree_on_all_that_was_decided(tmp_path: Pa
     fast: dict[str, Any] = {"open": True, "http": "off", **SMALL}
     config = HubConfig.model_validate({"data": tmp_path / "one", **fast})
     async with Hub(config) as one:
-        realm = one.router.swarms.realm
+        realm = one.router.swarms.cluster
         kept = {f"topic.of.some.length.{number}": number % 3 + 1 for number in range(200)}
-        realm._base, realm._kept = 7, dict(kept)
+        realm._base, realm._overrides = 7, dict(kept)
         joining = HubConfig.model_validate({"data": tmp_path / "two", "join": realm_ticket(one), **fast})
         async with Hub(joining) as two:
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
-            other = two.router.swarms.realm
+            other = two.router.swarms.cluster
             await until(lambda: {topic: other.generation(topic) for topic in kept} == kept)
             assert other.generation("another") == 7
             assert {topic: realm.generation(topic) for topic in kept} == kept

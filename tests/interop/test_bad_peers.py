@@ -25,8 +25,8 @@ from broker.targets import (
     create_hub_iroh_event_target,
     create_spoke_iroh_event_target,
 )
-from tests.targets.links import Ear
 from tests.interop import foreign
+from tests.targets.links import Ear
 
 SHORT = 0.3
 """Seconds that the listeners here give a peer."""

@@ -10,9 +10,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import pytest
 
 from broker.targets import Event, IrohEndpoint
+from tests.interop import foreign
 from tests.targets.contract import RemoteEventTargetContract
 from tests.targets.links import Ear, RemoteLink, RemoteMaker, dispatch, join
-from tests.interop import foreign
 
 
 @asynccontextmanager

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.lab_chaos import _havoc
+from broker.cli.lab_chaos import _run_havoc
 from broker.errors import UsageError
-from broker.lab.container import ContainerFaults, Process, hub_process, stopped
-from broker.lab.rounds import Rounds, announced, turn
+from broker.lab.container import ContainerFaults, HubProcess, hub_process, paused_pids
+from broker.lab.rounds import Rounds, register_scrape_target, take_turn
 from broker.lab.scenario import Scenario, scenarios
 from tests.rig import until
 
@@ -25,21 +25,21 @@ def test_what_can_be_done_from_a_container_is_what_touches_its_hub(hub: str) -> 
     faults = ContainerFaults(hub, 1, "127.0.0.1:1")
     for name, scenario in scenarios().items():
         if name in HERE:
-            faults.check(scenario.at(hub))
+            faults.check(scenario.for_hub(hub))
         else:
             with pytest.raises(UsageError, match=f"cannot be done from the container of {hub}"):
-                faults.check(scenario.at(hub))
+                faults.check(scenario.for_hub(hub))
 
 
 def test_a_scenario_at_another_hub_changes_the_two() -> None:
     known = scenarios()
-    cut = known["cut-hub"].at("hub2")
+    cut = known["cut-hub"].for_hub("hub2")
     assert (cut.steps[0].cut, cut.steps[1].see) == (
         "hub2",
         (known["cut-hub"].steps[1].see or "").replace("hub2", "hub1"),
     )
-    assert cut.at("hub2") == known["cut-hub"]
-    assert all(one.at("hub1") == one for one in known.values())
+    assert cut.for_hub("hub2") == known["cut-hub"]
+    assert all(one.for_hub("hub1") == one for one in known.values())
 
 
 def _process(proc: Path, pid: int, parent: int, state: str, *command: str) -> None:
@@ -57,25 +57,25 @@ def test_the_hub_is_found_among_the_processes(tmp_path: Path) -> None:
     _process(tmp_path, 8, 7, "Z", "python3", "-m", "broker", "hub", "--open")
     assert hub_process(tmp_path) is None, "one that was killed and not yet looked after is none"
     _process(tmp_path, 9, 7, "T", "python3", "-m", "broker", "hub", "--open")
-    assert hub_process(tmp_path) == Process(9, 7)
+    assert hub_process(tmp_path) == HubProcess(9, 7)
 
 
 def test_what_somebody_who_was_killed_has_stopped_goes_on(tmp_path: Path) -> None:
     """Also the process that begins the hub anew, when there is no hub to know it by."""
     _process(tmp_path, 7, 1, "T", "bash", "-c", "while python3 -m broker", "broker", "hub", "--open")
     _process(tmp_path, 8, 1, "T", "vi", "notes")
-    assert (hub_process(tmp_path), stopped(tmp_path)) == (None, [7])
+    assert (hub_process(tmp_path), paused_pids(tmp_path)) == (None, [7])
     _process(tmp_path, 9, 7, "T", "python3", "-m", "broker", "hub", "--open")
-    assert sorted(stopped(tmp_path)) == [7, 9]
+    assert sorted(paused_pids(tmp_path)) == [7, 9]
 
 
 async def test_a_hub_is_mended_before_it_is_anybodys_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most spokes have left a hub that is broken, so its turn would never come."""
     mended: list[str] = []
-    monkeypatch.setattr(ContainerFaults, "put_back", lambda faults: mended.append(faults.hub))
+    monkeypatch.setattr(ContainerFaults, "restore", lambda faults: mended.append(faults.hub))
     rounds = Rounds("hub1", scenarios().values(), 1, "127.0.0.1:1")
-    monkeypatch.setattr(rounds, "mine", lambda: pytest.fail("asked") if not mended else False)
-    havoc = asyncio.create_task(_havoc(rounds, 0, 0.0, "127.0.0.1:0", None, True))
+    monkeypatch.setattr(rounds, "is_busiest_hub", lambda: pytest.fail("asked") if not mended else False)
+    havoc = asyncio.create_task(_run_havoc(rounds, 0, 0.0, "127.0.0.1:0", None, True))
     await until(lambda: mended)
     havoc.cancel()
     await asyncio.gather(havoc, return_exceptions=True)
@@ -100,7 +100,7 @@ def test_a_scenario_that_cannot_be_done_here_is_refused() -> None:
 
 
 def test_prometheus_is_told_while_it_runs(tmp_path: Path) -> None:
-    with announced(tmp_path, "hub1", "9465"):
+    with register_scrape_target(tmp_path, "hub1", "9465"):
         (file,) = tmp_path.glob("*.json")
         assert json.loads(file.read_text()) == [
             {"targets": ["hub1:9465"], "labels": {"job": "chaos", "node": "chaos-hub1"}}
@@ -114,7 +114,7 @@ async def test_one_at_a_time(tmp_path: Path) -> None:
 
     async def take() -> None:
         nonlocal most
-        async with turn(tmp_path):
+        async with take_turn(tmp_path):
             inside.append(1)
             most = max(most, len(inside))
             for _ in range(5):

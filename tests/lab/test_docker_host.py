@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.lab.network import do
+from broker.lab.network import run_command
 from broker.protocol.ticket import Ticket
 from tests.faults.gossiping import START, Place, a_network, until
 
@@ -22,17 +22,17 @@ def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
         def bridge(number: int) -> None:
             # ip has no batch here, so each is a process; the low numbers sort before the machine's own address.
             here = network.command("docker", "ip")
-            do(*here, "link", "add", f"br-{number}", "type", "bridge")
-            do(*here, "address", "add", f"10.1.{number}.1/24", "dev", f"br-{number}")
-            do(*here, "link", "set", f"br-{number}", "up")
+            run_command(*here, "link", "add", f"br-{number}", "type", "bridge")
+            run_command(*here, "address", "add", f"10.1.{number}.1/24", "dev", f"br-{number}")
+            run_command(*here, "link", "set", f"br-{number}", "up")
 
         for number in range(BRIDGES):
             bridge(number)
-        do(*network.command("docker", "ip", "link", "add", "lan1", "type", "veth", "peer", "name", "lan1b"))
-        do(*network.command("docker", "ip", "address", "add", "192.168.77.5/24", "dev", "lan1"))
+        run_command(*network.command("docker", "ip", "link", "add", "lan1", "type", "veth", "peer", "name", "lan1b"))
+        run_command(*network.command("docker", "ip", "address", "add", "192.168.77.5/24", "dev", "lan1"))
         for end in ("lan1", "lan1b"):
-            do(*network.command("docker", "ip", "link", "set", end, "up"))
-        do(*network.command("docker", "ip", "route", "add", "default", "via", f"{network.subnet}.1"))
+            run_command(*network.command("docker", "ip", "link", "set", end, "up"))
+        run_command(*network.command("docker", "ip", "route", "add", "default", "via", f"{network.subnet}.1"))
         file = tmp_path / "hub.ticket"
         hub = place.start(
             "docker", "hub", "--open", "--http", "off", "--bind", "0.0.0.0:0", "--json", "--ticket-file", file
@@ -46,7 +46,9 @@ def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
         server = place.start("other", "serve", f"@{file}", "--exec", "one=echo 1", "--json", "--log-level", "info")
         until(lambda: server.lines() or not server.running, START, lambda: server.errors)
         bridge(BRIDGES)
-        do(*network.command("docker", "ip", "address", "add", "192.168.77.4/24", "dev", "lan1"))  # this one is told
+        run_command(
+            *network.command("docker", "ip", "address", "add", "192.168.77.4/24", "dev", "lan1")
+        )  # this one is told
         until(lambda: "192.168.77.4:" in " ".join(Ticket.decode(file.read_text()).addrs), START)
         call = place.start("other", "call", f"@{file}", "one")
         assert call.status(START) == 0, call.errors

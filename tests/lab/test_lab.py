@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from broker.errors import UsageError
-from broker.lab import cluster
-from broker.lab.cluster import Cluster, Member
+from broker.lab import process_lab as cluster
 from broker.lab.faults import LabFaults
 from broker.lab.internet import Internet, Lan
 from broker.lab.network import Network
+from broker.lab.process_lab import LabProcess, ProcessLab
 from broker.lab.scenario import scenarios
 from tests.cli.processes import broker, environment, rows
 from tests.cli.test_lab import until
@@ -31,7 +31,7 @@ LAB_PATIENCE = 90.0
 
 
 def lab(*args: object) -> subprocess.CompletedProcess[str]:
-    return broker("lab", *args, patience=LAB_PATIENCE)
+    return broker("lab", *args, timeout=LAB_PATIENCE)
 
 
 @pytest.fixture
@@ -120,8 +120,8 @@ def test_no_lab_no_scenario_no_plain_links(directory: Path) -> None:
 
 
 def test_a_hub_that_gives_no_invite_in_time_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "INVITE_WITHIN", 0.01)
-    built = Cluster(tmp_path, network=None)
+    monkeypatch.setattr(cluster, "INVITE_TIMEOUT", 0.01)
+    built = ProcessLab(tmp_path, network=None)
     with pytest.raises(UsageError, match=r"did not write .*tickets/hub1 within 0\.01 s"):
         built.invite("hub2")
     built.ticket("hub1").parent.mkdir()
@@ -137,12 +137,12 @@ def test_a_lab_behind_nat_is_found_again_as_it_was(tmp_path: Path) -> None:
     for router, host in (("home", "hub1"), ("away", "spoke1")):
         internet.lans[router] = lan = Lan(internet, router)
         lan.hosts[host] = 2
-    built = Cluster(tmp_path, network=internet)
-    built.trusting = ("--relay-ca", "ca.pem")
+    built = ProcessLab(tmp_path, network=internet)
+    built.relay_ca_flags = ("--relay-ca", "ca.pem")
     built.save()
-    found = Cluster.load(tmp_path)
+    found = ProcessLab.load(tmp_path)
     assert found.internet is not None
-    assert found.trusting == built.trusting
+    assert found.relay_ca_flags == built.relay_ca_flags
     assert found.internet.state() == internet.state()
     assert found.internet.address("spoke1") == "192.168.3.2"
     assert found.internet.routers(["spoke1", "relay"]) == ["away"]
@@ -154,8 +154,8 @@ def test_scenarios_say_which_lab_they_are_for(tmp_path: Path) -> None:
         (Internet("bl000", "10.99.9"), "direct-cut", "kill-both-hubs", "without routers, this one is --nat"),
         (Network("bl000", "10.99.9"), "cut-hub", "direct-cut", "behind NAT: `broker lab up --nat` makes one"),
     ):
-        built = Cluster(tmp_path, network=network)
-        built.members["prometheus"] = Member("prometheus", "prometheus", "127.0.0.1:1", [])
+        built = ProcessLab(tmp_path, network=network)
+        built.members["prometheus"] = LabProcess("prometheus", "prometheus", "127.0.0.1:1", [])
         faults = LabFaults(built, 1)
         faults.check(known[fits])
         with pytest.raises(UsageError, match=why):

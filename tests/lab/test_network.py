@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.lab.network import Network, check_rights
+from broker.lab.network import Network, check_privileges
 
 pytestmark = pytest.mark.system
 
@@ -33,7 +33,7 @@ print(back)
 
 @pytest.fixture
 def network() -> Iterator[Network]:
-    check_rights()
+    check_privileges()
     network = Network(f"t{os.getpid() % 4096:03x}", "10.94.3")
     try:
         network.up()
@@ -61,16 +61,16 @@ def test_links_break_and_mend(network: Network) -> None:
         assert _answers(network, "a", "b") == 4
         network.cut(["a"], ["b"])
         assert _answers(network, "a", "b") == 0
-        network.mend()
+        network.heal()
         network.cut(["b"], ["a"], one_way=True)
         assert _answers(network, "a", "b") == 0, "what b sends does not arrive at a"
-        network.mend()
-        network.lose(["b"], 50)
+        network.heal()
+        network.add_loss(["b"], 50)
         assert 2 < _answers(network, "a", "b", 40) < 38
-        network.mend()
-        network.slow(["b"], 64)
+        network.heal()
+        network.limit_rate(["b"], 64)
         assert _answers(network, "a", "b") == 4
-        network.mend()
+        network.heal()
         assert _answers(network, "a", "b") == 4
     finally:
         echo.kill()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.errors import UsageError
-from broker.lab.scenario import LINKS, scenarios
+from broker.lab.scenario import LINK_ACTIONS, scenarios
 
 
 def _read(tmp_path: Path, text: str) -> None:
@@ -24,7 +24,7 @@ def test_there_are_enough_and_each_sees_something() -> None:
     for one in known.values():
         if any(step.action in ("cut", "lose", "slow") for step in one.steps):
             assert one.steps[-1].action == "mend", one.name
-    assert set(LINKS) <= {step.action for one in known.values() for step in one.steps}
+    assert set(LINK_ACTIONS) <= {step.action for one in known.values() for step in one.steps}
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 from prometheus_client.registry import Collector
 
-from broker.monitoring.exposition import MAX_TRACE_ID, CounterTable, HistogramTable, TracedHistogram, encode
 from broker.hub.metrics.metrics import HubMetrics
+from broker.monitoring.exposition import MAX_TRACE_ID, CounterTable, HistogramTable, TracedHistogram, encode
 
 BOUNDS = (0.001, 0.1, 1.0)
 EXEMPLAR = re.compile(rb'# \{trace_id="(?:[^"\\]|\\.)*"\} \S+')
@@ -82,7 +82,7 @@ def test_all_of_a_hub_reads_as_what_the_library_writes() -> None:
     metrics = HubMetrics("1.2")
     metrics.topic("orders").published += 7
     metrics.call_ended("stock.get", "OK", 0.0003, "r-1")
-    metrics.loop_lagged(0.02)
+    metrics.record_loop_lag(0.02)
     stop = CollectorRegistry(auto_describe=False)
     stop.register(Families(*metrics.collect()))
     for openmetrics in (False, True):

@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 
 from broker.errors import BindError
+from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring import http
 from broker.monitoring.http import serve_http
-from broker.hub.metrics.metrics import HubMetrics
 from tests.rig import PATIENCE
 
 
@@ -54,7 +54,7 @@ async def test_health_and_readiness(server: Server) -> None:
 
 
 async def test_metrics_in_both_formats(server: Server) -> None:
-    server.metrics.connected()
+    server.metrics.record_connect()
     status, kind, body = await server.get("/metrics")
     assert (status, kind.partition(";")[0]) == (200, "text/plain")
     assert "\nbroker_connects_total 1.0\n" in body
@@ -88,7 +88,7 @@ async def test_connections_that_say_nothing_end(server: Server, monkeypatch: pyt
 
 async def test_of_too_many_connections_the_oldest_ends(server: Server) -> None:
     host, port = server.address.split(":")
-    silent = [await asyncio.open_connection(host, int(port)) for _ in range(http.MOST_CONNECTIONS + 1)]
+    silent = [await asyncio.open_connection(host, int(port)) for _ in range(http.MAX_CONNECTIONS + 1)]
     async with asyncio.timeout(PATIENCE):
         assert await silent[0][0].read() == b""
     assert (await server.get("/healthz"))[0] == 200

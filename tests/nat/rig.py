@@ -15,17 +15,17 @@ from typing import Any
 
 from broker.lab.authority import Authority
 from broker.lab.internet import Internet, Lan, Nat, sweep
-from broker.lab.network import check_rights
+from broker.lab.network import check_privileges
 from tests.faults.gossiping import START, Place, Program, published, until
 
-__all__ = ["Traffic", "Wan", "a_wan"]
+__all__ = ["NatNetwork", "NatTraffic", "nat_network"]
 
 RATE = 100
 """Calls, and events, a second."""
 RELAY = 3340
 
 
-class Wan(Place):
+class NatNetwork(Place):
     """Programs on an internet. ``hub`` is behind its NAT; ``near`` (caller and author) and ``far`` (who answers and
     reads) are behind one each."""
 
@@ -53,7 +53,7 @@ class Wan(Place):
         cert, key = self.folder / f"{name}.pem", self.folder / f"{name}.key"
         relay = self.start(name, "relay", "--bind", bind, "--tls-cert", cert, "--tls-key", key, "--http", "off",
                            "--open", "--json")  # fmt: skip
-        _ready(relay)
+        _wait_until_ready(relay)
         self.relays[name] = relay
 
     def start_hub(self) -> None:
@@ -65,17 +65,17 @@ class Wan(Place):
             "hub", "hub", "--open", "--data", self.folder / "hub-data", "--bind", "0.0.0.0:0", "--http", "off",
             "--json", "--ticket-file", ticket, *relays, **self._ca,
         )  # fmt: skip
-        _ready(hub)
+        _wait_until_ready(hub)
         self.hub_program = hub
 
     def spoke(self, host: str, command: str, *args: object, input: str = "") -> Program:
         ticket = f"@{self.folder / 'hub.ticket'}"
         return self.start(host, *command.split(), ticket, *args, input=input, **self._ca)
 
-    def traffic(self) -> Traffic:
+    def traffic(self) -> NatTraffic:
         """It flows when this returns, until `Traffic.ends`."""
         number = next(self._numbers)
-        return Traffic(self, f"nat.events{number}", Feed(self.folder / f"{number}.fifo"))
+        return NatTraffic(self, f"nat.events{number}", Feed(self.folder / f"{number}.fifo"))
 
 
 class Feed(threading.Thread):
@@ -85,40 +85,40 @@ class Feed(threading.Thread):
         super().__init__(daemon=True)
         os.mkfifo(fifo)
         self.fifo, self.count = fifo, 0
-        self._stop_it = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         # A broken pipe: the author has ended, which is told elsewhere.
         with contextlib.suppress(BrokenPipeError), self.fifo.open("w", buffering=1) as pipe:
-            while not self._stop_it.wait(1 / RATE):
+            while not self._stopping.wait(1 / RATE):
                 self.count += 1
                 pipe.write(f"{self.count}\n")
 
     def stop(self) -> int:
         """How many there were."""
-        self._stop_it.set()
+        self._stopping.set()
         self.join(START)
         return self.count
 
 
-class Traffic:
+class NatTraffic:
     """Calls from ``near`` to ``far`` and events the same way, through the hub."""
 
-    def __init__(self, wan: Wan, topic: str, feed: Feed) -> None:
+    def __init__(self, wan: NatNetwork, topic: str, feed: Feed) -> None:
         self._feed = feed
         server = wan.spoke("far", "serve", "broker.lab.probe:app", "--json")
         self._reader = wan.spoke("far", "sub", topic, "--check", "--json", "--since", "start", "--log-level", "info")
-        _ready(server)
+        _wait_until_ready(server)
         self._reader.says("subscribed to")
         self.caller = wan.spoke("near", "lab probe", "--watch", 0, "--rate", RATE)
         self._author = wan.spoke("near", "pub", topic, "--file", feed.fifo, "--json", "--timeout", 60)
         feed.start()
-        until(lambda: self._answered() and self._reader.lines(), START, self._words)
+        until(lambda: self._answered() and self._reader.lines(), START, self._diagnostics)
 
     def _answered(self) -> bool:
         return any(row["event"] == "answer" for row in self.caller.rows())
 
-    def _words(self) -> object:
+    def _diagnostics(self) -> object:
         return self.caller.rows(), self.caller.errors, self._reader.errors, self._author.errors
 
     @property
@@ -137,17 +137,17 @@ class Traffic:
         """Events that have come to the reader."""
         return self._reader.lines()
 
-    def flows(self, within: float, events: int = RATE // 2) -> None:
+    def wait_for_events(self, within: float, events: int = RATE // 2) -> None:
         """Events come again, so many."""
         before = self.received()
-        until(lambda: self.received() >= before + events, within, self._words)
+        until(lambda: self.received() >= before + events, within, self._diagnostics)
 
-    def ends(self, within: float = 60.0) -> dict[str, Any]:
+    def finish(self, within: float = 60.0) -> dict[str, Any]:
         """All events are acknowledged, and none is lost: the verdict is complete or repaired. What the caller says of
         its calls."""
         count = self._feed.stop()
         author, epoch = published(self._author, count, within)[0]
-        until(lambda: self.received() >= count, within, self._words)
+        until(lambda: self.received() >= count, within, self._diagnostics)
         self._reader.send(signal.SIGINT)
         self._reader.status(within)
         rows = self._reader.rows()
@@ -163,20 +163,22 @@ class Traffic:
         return {**calls, "said": [row for row in self.caller.rows() if row["event"] != "calls"]}
 
 
-def _ready(program: Program) -> None:
+def _wait_until_ready(program: Program) -> None:
     until(lambda: program.lines() or not program.running, START, lambda: program.errors)
     assert program.lines(), program.errors
 
 
 @contextmanager
-def a_wan(folder: Path, *, hub: Nat = "port-keeping", spokes: Nat = "port-keeping", relays: int = 1) -> Iterator[Wan]:
+def nat_network(
+    folder: Path, *, hub: Nat = "port-keeping", spokes: Nat = "port-keeping", relays: int = 1
+) -> Iterator[NatNetwork]:
     """With relays and hub running; nothing is left of it."""
-    check_rights()
+    check_privileges()
     sweep()
     internet = Internet()
     try:
         internet.up()
-        with Wan(folder, internet, hub, spokes, relays) as wan:
+        with NatNetwork(folder, internet, hub, spokes, relays) as wan:
             wan.start_hub()
             yield wan
     finally:

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from broker.lab.internet import NEW_PORTS, Internet, Nat, sweep
-from broker.lab.network import check_rights
+from broker.lab.internet import REBIND_PORTS, Internet, Nat, sweep
+from broker.lab.network import check_privileges
 
 pytestmark = pytest.mark.system
 
@@ -73,7 +73,7 @@ class Peer:
 
 @pytest.fixture
 def internet() -> Iterator[Internet]:
-    check_rights()
+    check_privileges()
     internet = Internet()
     try:
         internet.up()
@@ -153,14 +153,14 @@ def test_what_a_router_forgets_goes_on_from_a_new_port(internet: Internet, peers
     lan.rebind()
     second = a.seen()
     assert (second[0], second[1] != 4433) == (first[0], True)
-    assert lan.redial() != first[0]
+    assert lan.change_public_address() != first[0]
     assert a.seen()[0] == internet.address("r1") != first[0]
     before = internet.address("a")
-    assert lan.move("a") == internet.address("a") != before
+    assert lan.change_host_address("a") == internet.address("a") != before
     assert a.seen() is not None
-    lan.refuse(internet.address("server"))
+    lan.block_udp(internet.address("server"))
     assert a.seen() is None
-    lan.mend()
+    lan.heal()
     assert a.seen() is not None
 
 
@@ -174,7 +174,7 @@ def test_the_new_ports_are_none_that_a_host_has_drawn(internet: Internet) -> Non
         check=True,
     )
     first, last = (int(port) for port in drawn.stdout.split())
-    new = range(*(int(port) for port in NEW_PORTS.split("-")))
+    new = range(*(int(port) for port in REBIND_PORTS.split("-")))
     assert new[-1] < first or last < new[0]
 
 

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from broker.lab.authority import LIFE, issued_once
+from broker.lab.authority import VALIDITY, issue_or_reuse
 from broker.lab.internet import sweep
-from broker.lab.nat import Pair, Run, expected, parse_pair
+from broker.lab.nat import NatRun, Pair, expected_path, parse_pair
 from tests.cli.processes import COMMAND, ROOT, Running, broker, environment, rows
 from tests.faults.gossiping import until
 
 KEYS = {"hub_nat", "spoke_nat", "path", "first_byte_ms", "direct_ms", "calls_per_s"}
 
 
-def _run(path: str, failed: int = 0) -> Run:
-    return Run(path, 20.0, 30.0 if path == "direct" else None, 100, failed, 50.0, 1.0)
+def _run(path: str, failed: int = 0) -> NatRun:
+    return NatRun(path, 20.0, 30.0 if path == "direct" else None, 100, failed, 50.0, 1.0)
 
 
 def test_a_pair_passes_when_each_run_ends_on_the_path_that_it_should_and_no_call_fails() -> None:
@@ -48,7 +48,7 @@ def test_what_a_caller_says_becomes_a_run() -> None:
         {"event": "path", "path": "direct", "ms": 20.0}, {"event": "path", "path": "relay", "ms": 30.0},
         {"event": "path", "path": "direct", "ms": 40.0}, calls,
     ]  # fmt: skip
-    assert Run.of(said) == Run("direct", 12.0, 20.0, 9, 3, 4.5, 0.4)
+    assert NatRun.from_rows(said) == NatRun("direct", 12.0, 20.0, 9, 3, 4.5, 0.4)
 
 
 @pytest.mark.parametrize("text", ["symmetric", "symmetric/", "port-keeping/sieve"])
@@ -83,7 +83,7 @@ def test_the_table_is_as_it_must_be(tmp_path: Path) -> None:
     assert [(row["hub_nat"], row["spoke_nat"]) for row in table] == pairs
     for row in table:
         assert row.keys() >= KEYS
-        wanted = expected(row["hub_nat"], row["spoke_nat"])
+        wanted = expected_path(row["hub_nat"], row["spoke_nat"])
         assert (row["path"], row["failed"], row["direct_ms"] is None) == (wanted, 0, wanted == "relay")
         assert row["calls_per_s"] > 0
         assert row["direct_ms"] is None or row["direct_ms"] < 1_000
@@ -116,13 +116,13 @@ def test_no_network_but_a_containers_own_becomes_a_router() -> None:
 
 def test_a_certificate_stays_until_it_is_for_another_host_or_old(tmp_path: Path) -> None:
     def made(host: str) -> tuple[bytes, bytes]:
-        issued = issued_once(tmp_path, "relay", [host])
+        issued = issue_or_reuse(tmp_path, "relay", [host])
         return issued.cert.read_bytes(), (tmp_path / "ca.pem").read_bytes()
 
     first = made("192.0.2.1")
     assert made("192.0.2.1") == first
     second = made("192.0.2.2")
     assert not set(second) & set(first)
-    old = (tmp_path / "relay.pem").stat().st_mtime - LIFE.total_seconds() / 2
+    old = (tmp_path / "relay.pem").stat().st_mtime - VALIDITY.total_seconds() / 2
     os.utime(tmp_path / "relay.pem", (old, old))
     assert not set(made("192.0.2.2")) & set(second)

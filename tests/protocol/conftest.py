@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.protocol.calls.talk import ANN, BOB, Talk
+from tests.protocol.calls.rig import ANN, BOB, TableRig
 
 
 @pytest.fixture
-def talk() -> Talk:
+def talk() -> TableRig:
     """Ann asks, Bob answers."""
-    talk = Talk()
+    talk = TableRig()
     talk.join(ANN)
     talk.join(BOB, "get", "put", "watch")
     return talk

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.chunks import MORE, Gathered, chunks
+from broker.protocol.chunks import MORE, ChunkAssembler, split_message
 from broker.protocol.codec import decode, encode
 
 SHORT = st.text(max_size=20)
@@ -25,9 +25,9 @@ CUT = ("list", "other", "map")
 
 @given(DETAILS, st.integers(256, 2_048))
 def test_each_part_fits_and_together_they_are_the_whole(detail: dict[str, Any], most: int) -> None:
-    frames = chunks("x", detail, most, cut=CUT, first=MORE)
+    frames = split_message("x", detail, most, cut=CUT, first=MORE)
     assert all(len(frame) <= most for frame in frames)
-    gathered = Gathered(1_000)
+    gathered = ChunkAssembler(1_000)
     *some, last = [gathered.add(decode(frame).detail) for frame in frames]
     assert not any(some)
     assert last == detail
@@ -35,23 +35,23 @@ def test_each_part_fits_and_together_they_are_the_whole(detail: dict[str, Any], 
 
 @given(DETAILS)
 def test_what_fits_stays_as_it_is(detail: dict[str, Any]) -> None:
-    assert chunks("x", detail, 1 << 20, cut=CUT, first=MORE) == [encode("x", detail)]
+    assert split_message("x", detail, 1 << 20, cut=CUT, first=MORE) == [encode("x", detail)]
 
 
 @given(DETAILS)
 def test_what_no_cut_makes_small_enough_is_one_entry_a_part(detail: dict[str, Any]) -> None:
-    frames = chunks("x", detail, 1, cut=CUT)
+    frames = split_message("x", detail, 1, cut=CUT)
     assert all(sum(len(decode(frame).detail[key]) for key in CUT) <= 1 for frame in frames)
 
 
 def test_only_the_first_part_begins_anew() -> None:
-    frames = chunks("x", {"list": ["a" * 20] * 50, "full": True}, 300, cut=("list",), rest={"full": False})
+    frames = split_message("x", {"list": ["a" * 20] * 50, "full": True}, 300, cut=("list",), rest={"full": False})
     assert [decode(frame).detail["full"] for frame in frames] == [True, *[False] * (len(frames) - 1)]
     assert len(frames) > 2
 
 
 def test_what_is_held_is_bounded() -> None:
-    gathered = Gathered(10)
+    gathered = ChunkAssembler(10)
     assert gathered.add({"list": [1] * 6, **MORE}) is None
     with pytest.raises(ValueError, match="more than 10"):
         gathered.add({"list": [1] * 6, **MORE})

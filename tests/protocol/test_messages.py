@@ -14,30 +14,37 @@ NODE, EPOCH = "a" * 64, "0" * 16
 RANGE = {"topic": "t", "author": NODE, "epoch": EPOCH, "from": 1, "to": 4}
 RIGHT = {
     m.HubError: {"code": "LIMIT", "message": "no room", "about": "t", "action": "publish"},
-    m.Subscribe: {"topics": ["t"], "policy": "block", "patience": 1, "since": 3, "again": True, "tag": "1"},
-    m.Unsubscribe: {"topics": ["t"]},
-    m.Pause: {"topics": ["t"]},
-    m.Resume: {"topics": ["t"], "tag": "1"},
-    m.Begin: {"at": [["t", NODE, EPOCH, 1, 0]], "mark": ["x", 1], "tag": "1", "asked": False, "more": True},
-    m.Head: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},
-    m.Progress: {"topic": "t", "epoch": EPOCH, "seq": 4, "first": 2, "acked": 3, "gossip": 1},
-    m.Ack: {"topic": "t", "epoch": EPOCH, "seq": 4, "window": 0},
-    m.Question: RANGE,
-    m.Lost: RANGE,
+    m.SubscribeMessage: {"topics": ["t"], "policy": "block", "patience": 1, "since": 3, "again": True, "tag": "1"},
+    m.UnsubscribeMessage: {"topics": ["t"]},
+    m.PauseMessage: {"topics": ["t"]},
+    m.ResumeMessage: {"topics": ["t"], "tag": "1"},
+    m.BeginMessage: {"at": [["t", NODE, EPOCH, 1, 0]], "mark": ["x", 1], "tag": "1", "asked": False, "more": True},
+    m.HeadMessage: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},
+    m.ProgressMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "first": 2, "acked": 3, "gossip": 1},
+    m.AckMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "window": 0},
+    m.RepairMessage: RANGE,
+    m.LostMessage: RANGE,
     m.PeerList: {"add": [NODE], "remove": [], "full": True},
-    m.Invitation: {"topic": "t", "generation": 1, "id": NODE, "bootstrap": [], "hubs": [NODE], "authors": []}
+    m.InvitationMessage: {"topic": "t", "generation": 1, "id": NODE, "bootstrap": [], "hubs": [NODE], "authors": []}
     | {"mode": "hub", "reserve": True},
-    m.SwarmState: {"topic": "t", "generation": 0, "joined": False, "neighbours": 0, "want": True, "lagged": False}
+    m.SwarmStateMessage: {
+        "topic": "t",
+        "generation": 0,
+        "joined": False,
+        "neighbours": 0,
+        "want": True,
+        "lagged": False,
+    }
     | {"linked": True, "pin": False},
     m.SignedBatch: {"topic": "t", "data": "AA==", "more": False},
 }
 WRONG = {
-    m.Subscribe: {"topics": [[], "t", [1], {"t": 1}], "tag": [1, "x" * 65]},
-    m.Begin: {"at": [7, [["t", NODE, EPOCH, 1]], [["t", NODE, EPOCH, 1, "2"]]], "mark": ["x", [1, 1]]},
-    m.Progress: {"epoch": ["", EPOCH + "\n", "é" * 16], "seq": [-1, True, 1.0, "1", 2**53]},
-    m.Question: {"from": [0, 5], "to": [2**53], "author": [1], "epoch": ["e" * 200]},
+    m.SubscribeMessage: {"topics": [[], "t", [1], {"t": 1}], "tag": [1, "x" * 65]},
+    m.BeginMessage: {"at": [7, [["t", NODE, EPOCH, 1]], [["t", NODE, EPOCH, 1, "2"]]], "mark": ["x", [1, 1]]},
+    m.ProgressMessage: {"epoch": ["", EPOCH + "\n", "é" * 16], "seq": [-1, True, 1.0, "1", 2**53]},
+    m.RepairMessage: {"from": [0, 5], "to": [2**53], "author": [1], "epoch": ["e" * 200]},
     m.PeerList: {"add": [[1], ["A" * 64]], "remove": ["x"]},
-    m.Invitation: {
+    m.InvitationMessage: {
         "topic": [None],
         "generation": ["1"],
         "id": ["short", "Z" * 64, 7],
@@ -82,13 +89,13 @@ def test_a_detail_is_an_object(detail):
 
 def test_too_many_patterns_are_over_a_limit():
     with pytest.raises(FrameError) as error:
-        m.Pause.read({"topics": ["t"] * (m.MAX_PATTERNS_A_MESSAGE + 1)})
+        m.PauseMessage.read({"topics": ["t"] * (m.MAX_PATTERNS_PER_MESSAGE + 1)})
     assert error.value.close_code == 40
 
 
 def test_nonsense_in_a_lenient_field_is_as_if_it_were_left_out():
-    said = m.Progress.read({**RIGHT[m.Progress], "first": 0, "acked": "all", "gossip": None, "author": 1})
-    assert said == m.Progress("t", EPOCH, 4)
+    said = m.ProgressMessage.read({**RIGHT[m.ProgressMessage], "first": 0, "acked": "all", "gossip": None, "author": 1})
+    assert said == m.ProgressMessage("t", EPOCH, 4)
 
 
 @given(st.sampled_from([(shape, key) for shape in RIGHT for key in RIGHT[shape]]), JSON)

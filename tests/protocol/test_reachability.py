@@ -8,7 +8,17 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.reachability import GONE, REBUILD_FIRST, Effect, Insert, Probe, Rebuild, Remove, Renew, Watch
+from broker.protocol.reachability import (
+    INITIAL_REBUILD_INTERVAL,
+    STUCK_WINDOW,
+    Effect,
+    ProbeRelay,
+    RebuildEndpoint,
+    ReconnectRelay,
+    RelayMonitor,
+    RemoveRelay,
+    RestoreRelay,
+)
 
 A, B = "https://a.example", "https://b.example"
 TURN = 0.25
@@ -26,7 +36,7 @@ TOLD = 0.5
 class Relays:
     """Relays as they are, and a hub's endpoint that is at home on the first one that is in its choice and there."""
 
-    watch: Watch
+    watch: RelayMonitor
     urls: tuple[str, ...]
     state: dict[str, str] = field(default_factory=dict)
     """``up``, ``down``, ``silent`` (takes what is sent, and no more), ``stuck`` (the hub's own connection is dead),
@@ -45,12 +55,12 @@ class Relays:
         if self._ends is not None and self.now >= self._ends[0]:
             _, kind, message = self._ends
             self._ends = None
-            self._carry_out(self.watch.probed(self.now, kind, message))
+            self._carry_out(self.watch.on_probe_result(self.now, kind, message))
         alive = [url for url in self.urls if url not in self.out and self.state.get(url, "up") != "down"]
         if self.home in self.out or self.home is None:
             self.home = alive[0] if alive else self.home
         trouble = "not admitted" if self.state.get(self.home or "") == "closed" else None
-        self._carry_out(self.watch.look(self.now, self.home, trouble))
+        self._carry_out(self.watch.poll(self.now, self.home, trouble))
 
     def run(self, seconds: float) -> None:
         until = self.now + seconds
@@ -59,10 +69,10 @@ class Relays:
 
     def dies(self, url: str, *, told: bool = True) -> None:
         """A relay, and it takes the endpoint along at once."""
-        self.state[url], self.stuck = "down", self.now + GONE
+        self.state[url], self.stuck = "down", self.now + STUCK_WINDOW
         if told:
             self.run(TOLD)
-            self.watch.lost(self.now, [url])
+            self.watch.on_relays_lost(self.now, [url])
 
     def until_reachable(self) -> None:
         """Until the endpoint takes again what relays bring."""
@@ -80,16 +90,16 @@ class Relays:
     def _carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
-                case Remove(url):
+                case RemoveRelay(url):
                     self.out.add(url)
-                case Insert(url):
+                case RestoreRelay(url):
                     self.out.discard(url)
-                case Renew(url) if self.state.get(url) == "stuck":
+                case ReconnectRelay(url) if self.state.get(url) == "stuck":
                     self.state[url] = "up"
-                case Rebuild():
+                case RebuildEndpoint():
                     self.stuck = self.now + CONNECTS
                     self.rebuilt.append(self.now)
-                case Probe(url, limit):
+                case ProbeRelay(url, limit):
                     assert self._ends is None, "two probes at once"
                     self._ends = self._probe(url, limit)
             self.done.append(effect)
@@ -110,7 +120,7 @@ class Relays:
 
 
 def started(*urls: str) -> Relays:
-    relays = Relays(Watch(urls, 0.0), urls)
+    relays = Relays(RelayMonitor(urls, 0.0), urls)
     relays.run(5)
     return relays
 
@@ -119,7 +129,7 @@ def test_a_relay_that_brings_probes_through_is_reachable_and_left_alone() -> Non
     relays = started(A, B)
     relays.run(600)
     assert relays.watch.reachable is True
-    assert {type(effect) for effect in relays.done} == {Probe}
+    assert {type(effect) for effect in relays.done} == {ProbeRelay}
     assert relays.watch.relays()[A] == (True, "")
 
 
@@ -127,7 +137,7 @@ def test_a_hub_moves_on_from_a_relay_that_is_silent_within_ten_seconds() -> None
     for state in ("down", "silent"):
         relays = started(A, B)
         relays.state[A] = state
-        assert relays.after(Remove(A), NOTICED) <= NOTICED - 1
+        assert relays.after(RemoveRelay(A), NOTICED) <= NOTICED - 1
         relays.run(3)
         assert relays.home == B
         assert relays.watch.reachable is True
@@ -137,7 +147,7 @@ def test_a_hub_moves_on_from_a_relay_that_is_silent_within_ten_seconds() -> None
 def test_a_connection_that_is_dead_is_made_anew_and_the_relay_kept() -> None:
     relays = started(A, B)
     relays.state[A] = "stuck"
-    relays.after(Renew(A), NOTICED)
+    relays.after(ReconnectRelay(A), NOTICED)
     relays.run(30)
     assert relays.watch.reachable is True
     assert (relays.home, relays.watch.moves, relays.watch.renewals) == (A, 0, 1)
@@ -151,7 +161,7 @@ def test_the_only_relay_is_asked_again_until_it_is_back_and_then_at_once() -> No
     assert relays.watch.relays()[A] == (False, "refused")
     assert relays.out == set(), "the only relay is never left"
     relays.state[A] = "stuck"  # there again, and the endpoint still waits for its next try
-    relays.after(Renew(A), NOTICED)
+    relays.after(ReconnectRelay(A), NOTICED)
     relays.run(5)
     assert relays.watch.reachable is True
 
@@ -170,11 +180,11 @@ def test_of_two_relays_that_have_failed_the_one_that_comes_back_is_found() -> No
 def test_a_relay_that_failed_comes_back_into_the_choice_later_each_time() -> None:
     relays = started(A, B)
     relays.state[A] = "down"
-    relays.after(Remove(A), NOTICED)
-    first = relays.after(Insert(A), 40)
+    relays.after(RemoveRelay(A), NOTICED)
+    first = relays.after(RestoreRelay(A), 40)
     relays.state[A], relays.home = "silent", A  # alive enough to be chosen
-    relays.after(Remove(A), 20)
-    assert relays.after(Insert(A), 80) >= 2 * first - 1
+    relays.after(RemoveRelay(A), 20)
+    assert relays.after(RestoreRelay(A), 80) >= 2 * first - 1
 
 
 def test_a_relay_that_lets_no_probe_in_is_not_known_to_be_anything() -> None:
@@ -188,19 +198,19 @@ def test_a_relay_that_lets_no_probe_in_is_not_known_to_be_anything() -> None:
 def test_a_hub_that_is_not_admitted_goes_to_the_other_relay() -> None:
     relays = started(A, B)
     relays.state[A] = "closed"
-    relays.after(Remove(A), 15)
+    relays.after(RemoveRelay(A), 15)
     assert relays.watch.relays()[A] == (False, "not admitted")
 
 
 def test_a_probe_whose_end_is_never_told_does_not_end_the_watch() -> None:
-    watch = Watch((A,), 0.0)
-    assert watch.look(1.0, A) == [Probe(A, 4.0)]
-    assert watch.look(5.0, A) == []
-    watch.look(30.0, A)
+    watch = RelayMonitor((A,), 0.0)
+    assert watch.poll(1.0, A) == [ProbeRelay(A, 4.0)]
+    assert watch.poll(5.0, A) == []
+    watch.poll(30.0, A)
     assert watch.reachable is False
-    assert watch.look(31.0, A) == [Probe(A, 4.0)]
-    assert watch.probed(31.5, "ok", "") == []
-    assert watch.probed(31.5, "ok", "") == [], "an answer that nobody waits for"
+    assert watch.poll(31.0, A) == [ProbeRelay(A, 4.0)]
+    assert watch.on_probe_result(31.5, "ok", "") == []
+    assert watch.on_probe_result(31.5, "ok", "") == [], "an answer that nobody waits for"
 
 
 def test_a_relay_that_dies_and_takes_the_endpoint_along_costs_ten_seconds_at_most() -> None:
@@ -233,8 +243,8 @@ def test_an_endpoint_is_made_anew_when_a_new_connection_did_not_help() -> None:
     for urls in ((A,), (A, B)):
         relays = started(*urls)
         relays.stuck = relays.now + 600
-        relays.after(Renew(A), NOTICED)
-        relays.after(Rebuild(), NOTICED)
+        relays.after(ReconnectRelay(A), NOTICED)
+        relays.after(RebuildEndpoint(), NOTICED)
         relays.run(10)
         assert (relays.watch.reachable, relays.watch.moves) == (True, 0)
 
@@ -243,7 +253,7 @@ def test_relays_that_are_away_are_no_reason_to_make_the_endpoint_anew() -> None:
     for state in ("down", "silent", "closed", "deaf"):
         relays = started(A, B)
         relays.state |= {A: state, B: state}
-        relays.watch.lost(relays.now, [A, B, "https://never.heard.of"])
+        relays.watch.on_relays_lost(relays.now, [A, B, "https://never.heard.of"])
         relays.run(600)
         assert relays.rebuilt == []
 
@@ -252,7 +262,7 @@ def test_one_probe_that_is_lost_is_no_reason_unless_another_relay_is_gone() -> N
     relays = started(A, B)
     relays.dies(B)
     relays.stuck = 0.0
-    relays.run(GONE + 1)  # long ago
+    relays.run(STUCK_WINDOW + 1)  # long ago
     relays.stuck = relays.now + 3
     relays.run(30)
     assert (relays.rebuilt, relays.watch.renewals, relays.watch.reachable) == ([], 0, True)
@@ -265,7 +275,7 @@ def test_a_relay_that_swallows_everything_makes_the_endpoint_anew_less_and_less_
         relays.run(3_600)
         between = [later - sooner for sooner, later in pairwise(relays.rebuilt)]
         assert len(between) >= 3
-        assert between[0] >= REBUILD_FIRST
+        assert between[0] >= INITIAL_REBUILD_INTERVAL
         assert all(later >= sooner for sooner, later in pairwise(between[:3]))
         assert len(between) <= 10
 
@@ -288,4 +298,4 @@ def test_whatever_relays_do_a_hub_is_reachable_soon_after_one_is_well(
     # An endpoint that was stuck just after it had been made anew is left to itself.
     relays.run(40 + max(0.0, relays.stuck - relays.now))
     assert relays.watch.reachable is True
-    assert all(later - sooner >= REBUILD_FIRST for sooner, later in pairwise(relays.rebuilt))
+    assert all(later - sooner >= INITIAL_REBUILD_INTERVAL for sooner, later in pairwise(relays.rebuilt))

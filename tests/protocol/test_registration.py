@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import FrameError
-from broker.protocol.calls.choosing import MAX_SCANNED, Offerer, Offers
+from broker.protocol.calls.balancing import MAX_SCANNED, LoadBalancer, Provider
 from broker.protocol.registration import (
-    GossipPlace,
+    GossipAddress,
     Kind,
     Operation,
     Registration,
@@ -44,7 +44,7 @@ registrations = st.builds(
     max_frame_bytes=st.none() | st.integers(1, 2**40),
     gossip=st.none()
     | st.builds(
-        GossipPlace,
+        GossipAddress,
         addrs=st.lists(st.text(min_size=1, max_size=9), max_size=3).map(tuple),
         relays=st.lists(st.text(min_size=1, max_size=9), max_size=3).map(tuple),
         max=st.integers(1, 65_536),
@@ -194,21 +194,21 @@ def test_schemas_take_no_more_room_than_in_their_frame() -> None:
 # Offers
 
 
-def peer(name: str) -> Offerer:
-    return Offerer(f"id-{name}", name)
+def peer(name: str) -> Provider:
+    return Provider(f"id-{name}", name)
 
 
-def offers(operation: str, *peers: Offerer, kind: Kind = "query") -> Offers[Offerer]:
-    all: Offers[Offerer] = Offers()
+def offers(operation: str, *peers: Provider, kind: Kind = "query") -> LoadBalancer[Provider]:
+    all: LoadBalancer[Provider] = LoadBalancer()
     for one in peers:
         all.replace(one, [Operation(operation, kind)])
     return all
 
 
 def test_what_nobody_offers_is_not_picked() -> None:
-    none: Offers[Offerer] = Offers()
+    none: LoadBalancer[Provider] = LoadBalancer()
     assert none.pick("a") is None
-    assert none.all("a") == []
+    assert none.providers_of("a") == []
     assert "a" not in none
 
 
@@ -263,6 +263,6 @@ def test_a_later_list_replaces_the_earlier() -> None:
 
 def test_who_can_be_in_a_swarm_says_so_and_where() -> None:
     place = {"addrs": ["127.0.0.1:1"], "max": 1_024}
-    assert parse({"capabilities": ["gossip/1"], "gossip": place}).gossips
-    assert not parse({"capabilities": ["gossip/1"]}).gossips
-    assert not parse({"gossip": place}).gossips
+    assert parse({"capabilities": ["gossip/1"], "gossip": place}).supports_gossip
+    assert not parse({"capabilities": ["gossip/1"]}).supports_gossip
+    assert not parse({"gossip": place}).supports_gossip

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.stall import TURN, Stall
+from broker.protocol.stall import POLL_INTERVAL, StallDetector
 
 PATIENCE = 6.0
 
@@ -18,7 +18,7 @@ PATIENCE = 6.0
 class Paths:
     """A direct path and one by relay, that bring a packet every third of the patience while they are alive."""
 
-    stall: Stall = field(default_factory=lambda: Stall(PATIENCE))
+    stall: StallDetector = field(default_factory=lambda: StallDetector(PATIENCE))
     alive: set[str] = field(default_factory=lambda: {"0", "1"})
     relays: frozenset[str] = frozenset({"0"})
     now: float = 100.0
@@ -27,7 +27,7 @@ class Paths:
     answers: bool = False
     room: bool = True
 
-    def run(self, seconds: float, *, turn: float = TURN) -> list[str]:
+    def run(self, seconds: float, *, turn: float = POLL_INTERVAL) -> list[str]:
         """What it does meanwhile."""
         began, before = self.now, len(self.done)
         while self.now < began + seconds:
@@ -35,12 +35,12 @@ class Paths:
                 self.counts[path] += int((self.now + turn) / (PATIENCE / 3)) > int(self.now / (PATIENCE / 3))
             self.now += turn
             paths = [(path, path in self.relays, count) for path, count in self.counts.items()]
-            if (effect := self.stall.look(self.now, paths)) is not None:
+            if (effect := self.stall.poll(self.now, paths)) is not None:
                 self.done.append((self.now, effect))
                 if effect == "ask":
-                    self.stall.asked(self.room)
+                    self.stall.on_probe_sent(self.room)
                     if self.room and self.answers:
-                        self.stall.answered()
+                        self.stall.on_probe_answered()
         return [effect for _, effect in self.done[before:]]
 
 
@@ -56,8 +56,8 @@ def test_who_gets_no_answer_while_a_relay_is_silent_leaves_within_its_patience_a
     silent = paths.now
     assert paths.run(10)[:2] == ["ask", "leave"]
     (asked, _), (left, _) = paths.done[:2]
-    assert PATIENCE / 2 - PATIENCE / 3 <= asked - silent <= PATIENCE / 2 + TURN
-    assert left - asked == pytest.approx(PATIENCE / 2, abs=TURN)
+    assert PATIENCE / 2 - PATIENCE / 3 <= asked - silent <= PATIENCE / 2 + POLL_INTERVAL
+    assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL)
 
 
 def test_who_is_answered_stays_and_asks_again_only_after_its_patience() -> None:
@@ -77,7 +77,7 @@ def after_the_question() -> Paths:
     paths = Paths()
     paths.run(10)
     paths.alive.discard("0")
-    while paths.run(TURN) != ["ask"]:
+    while paths.run(POLL_INTERVAL) != ["ask"]:
         pass
     return paths
 
@@ -91,7 +91,7 @@ def test_a_question_that_had_no_room_is_asked_again_and_is_not_unanswered() -> N
     before = len(paths.done)
     assert paths.run(PATIENCE)[:2] == ["ask", "leave"]
     (asked, _), (left, _) = paths.done[before : before + 2]
-    assert left - asked == pytest.approx(PATIENCE / 2, abs=TURN), "as long as if there had been room at once"
+    assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL), "as long as if there had been room at once"
 
 
 def test_where_there_is_no_room_for_all_of_the_patience_nothing_comes_through_either() -> None:
@@ -100,7 +100,7 @@ def test_where_there_is_no_room_for_all_of_the_patience_nothing_comes_through_ei
     paths.alive.discard("0")
     paths.run(20)
     first, left = paths.done[0], next(done for done in paths.done if done[1] == "leave")
-    assert left[0] - first[0] == pytest.approx(PATIENCE, abs=TURN)
+    assert left[0] - first[0] == pytest.approx(PATIENCE, abs=POLL_INTERVAL)
 
 
 def test_a_relay_that_speaks_again_takes_the_question_back() -> None:

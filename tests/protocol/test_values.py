@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from broker.protocol import values
 from broker.protocol.codec import encode
-from broker.protocol.values import dumps, fit, loads
+from broker.protocol.values import convert_to, dumps, loads
 from tests.protocol.test_codec import json, nested
 
 
@@ -69,17 +69,17 @@ def test_models_and_dataclasses_are_written_and_read_back() -> None:
     parcel = Parcel(Order(id=7, Price=Decimal("2.50"), tags={"new"}), datetime(2026, 1, 2, tzinfo=UTC))
     written = orjson.loads(dumps(parcel))
     assert written["order"] == {"id": 7, "Price": "2.50", "tags": ["new"]}
-    assert fit(Parcel, written) == parcel
-    assert fit(list[Order], [{"id": 1, "price": "3"}]) == [Order(id=1, Price=Decimal(3))]
+    assert convert_to(Parcel, written) == parcel
+    assert convert_to(list[Order], [{"id": 1, "price": "3"}]) == [Order(id=1, Price=Decimal(3))]
 
 
 def test_a_strict_type_takes_what_json_has_for_it() -> None:
-    assert fit(Strict, {"day": "2026-01-02"}) == Strict(day=date(2026, 1, 2))
+    assert convert_to(Strict, {"day": "2026-01-02"}) == Strict(day=date(2026, 1, 2))
 
 
 def test_what_is_no_such_thing_is_said_in_one_line() -> None:
     with pytest.raises(ValueError, match=r"^\{'id': 'x'\} is no Order: id: [^\n]*$"):
-        fit(Order, {"id": "x"})
+        convert_to(Order, {"id": "x"})
 
 
 @pytest.mark.parametrize("number", [str(2**64), str(-(2**63) - 1), "9" * 300])
@@ -119,7 +119,7 @@ class Sample:
 @pytest.mark.parametrize("row", [{"at": datetime(2026, 1, 1, tzinfo=UTC)}, Reading(value=1), Sample(1), Decimal(1)])
 def test_a_none_beside_other_types_does_not_start_the_search_for_a_fault(row, monkeypatch):
     """That search builds a path for every value, and costs thirty times the encoding."""
-    monkeypatch.setattr(values, "_fault", lambda _: pytest.fail("searched"))
+    monkeypatch.setattr(values, "_find_unserializable", lambda _: pytest.fail("searched"))
     assert orjson.loads(dumps({"rows": [row], "next": None}))["next"] is None
 
 

@@ -72,7 +72,7 @@ class RedisServer:
         self.client.config_set("maxmemory", 0)
 
 
-class Line:
+class LossyProxy:
     """Once ``cut_at`` is set, the next command that has those bytes is done, and its answer never comes."""
 
     cut_at = None

@@ -9,13 +9,13 @@ import pytest
 
 from broker.protocol.codec import encode
 from broker.redis import Server
-from broker.targets.redis_bridge import Bridge
 from broker.redis.stream import KEY
 from broker.targets import Event, create_redis_event_target
+from broker.targets.redis_bridge import Bridge
 from tests.cli.processes import broker
-from tests.targets.links import Ear
-from tests.redis.servers import PASSWORD, Line
+from tests.redis.servers import PASSWORD, LossyProxy
 from tests.rig import a_hub, details, spokes, take, until
+from tests.targets.links import Ear
 
 pytestmark = pytest.mark.system
 
@@ -165,7 +165,7 @@ async def test_redis_killed_full_slow_and_emptied(scene, server):
 
 
 async def test_a_batch_whose_answer_was_lost_goes_out_once(scene, server):
-    async with (line := Line()).to(server) as url, scene.inside(url, 100):
+    async with (line := LossyProxy()).to(server) as url, scene.inside(url, 100):
         line.cut_at = b"once"
         await scene.publish(["once"])
         await scene.out("once")
@@ -174,7 +174,7 @@ async def test_a_batch_whose_answer_was_lost_goes_out_once(scene, server):
 
 
 async def test_who_still_believes_in_a_lease_that_has_passed_on_writes_nothing(scene, server, monkeypatch, caplog):
-    monkeypatch.setattr("broker.redis.lease.TERM", 600)
+    monkeypatch.setattr("broker.redis.lease.TERM_SECONDS", 600)
     async with scene.inside(server.url, 100):
         server.client.set("broker:bridge:b:lease", "another")
         await scene.publish([1])

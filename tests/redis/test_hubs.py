@@ -8,7 +8,7 @@ import pytest
 
 from broker import Hub, HubConfig, connect, keys
 from broker.errors import CallTimeout, ConfigError, ValidationFailed
-from broker.hub.store.redis import DEALER
+from broker.hub.store.redis import COORDINATOR_KEY
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.rig import FAST, PATIENCE, details, take, until
 
@@ -101,7 +101,7 @@ async def test_redis_restarted_empty_what_it_had_is_named_lost(hubs, server):
             await handle(work, 4)
         server.kill()
         server.start(empty=True)
-        await until(lambda: "has lost all" in hub.errors and server.client.get(DEALER))
+        await until(lambda: "has lost all" in hub.errors and server.client.get(COORDINATOR_KEY))
         await publish(spoke, range(10, 15))
     hub.end(signal.SIGKILL)
     hub = await hubs.start("a")
@@ -165,7 +165,7 @@ async def test_members_at_two_hubs_share_a_name_and_go_on_without_its_dealer(hub
         await publish(far, range(60, 70))
         await begun.done()
         handled += [begun.detail, *await handle(far_work, 49)]
-        assert (sorted(handled), server.client.get(DEALER).decode()) == (list(range(70)), b.ready["node_id"])
+        assert (sorted(handled), server.client.get(COORDINATOR_KEY).decode()) == (list(range(70)), b.ready["node_id"])
         assert await far_work.settle(PATIENCE) == "complete"
     if blow == signal.SIGSTOP:
         a.process.send_signal(signal.SIGCONT)

@@ -7,11 +7,11 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from broker.hub.store.redis import DEALER
-from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
-from tests.redis.test_sharing import hub_on, leave, realm  # noqa: F401 - fixtures
-from tests.rig import PATIENCE, spokes, until
+from broker.hub.store.redis import COORDINATOR_KEY
 from tests.hub.store.contract import ANN
+from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
+from tests.redis.test_replication import hub_on, leave, realm  # noqa: F401 - fixtures
+from tests.rig import PATIENCE, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -52,7 +52,7 @@ async def test_the_data_directory_knows_and_later_hubs_hear_of_it(hubs, hub_on, 
         async with hub_on(name) as hub, spokes(hub.ticket, "s") as [spoke]:
             assert await words(spoke) == ["unknown", "unknown", "complete"]
     async with hub_on("b") as hub:
-        await until(hub.router.dealers.change({"name": "w", "rewind": "now"}).done)
+        await until(hub.router.coordinator.change({"name": "w", "rewind": "now"}).done)
     async with hub_on("b") as hub, spokes(hub.ticket, "s") as [spoke]:
         assert await words(spoke) == ["complete", "unknown", "complete"]
 
@@ -69,7 +69,7 @@ async def test_a_hub_that_survives_knows(hubs, server, empty):
         leave(server, b.ready["node_id"], [(ANN, 1)], topic="jobs")
         restore()
         a.process.send_signal(signal.SIGCONT)
-        await until(lambda: server.client.get(DEALER))
+        await until(lambda: server.client.get(COORDINATOR_KEY))
         assert await words(spoke) == ["unknown", "unknown", "complete"]
         assert await live.settle(PATIENCE) == "unknown"
 

@@ -4,11 +4,11 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from broker.hub.store import Batch, State, StoreError, StoreLost, Topic
-from broker.hub.store.redis import DEALER, LEASE, TERM, RedisStore
+from broker.hub.store import StoreError, StoreLost, StoreState, TopicRow, WriteBatch
+from broker.hub.store.redis import COORDINATOR_KEY, LEASE_KEY, TERM_RECORD, RedisStore
 from tests.cli.processes import eventually
-from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
 
@@ -60,12 +60,12 @@ class TestRedis(Contract):
         assert (store.read("t", 0, ALL), PASSWORD in str(caught.value)) == (RUNS, False)
 
     def test_full_it_takes_only_what_makes_room(self, store, server):
-        store.write(Batch(topics={"t": Topic(0, 6, 120)}, runs=RUNS[:3]))
+        store.write(WriteBatch(topics={"t": TopicRow(0, 6, 120)}, runs=RUNS[:3]))
         with server.full():
             with pytest.raises(StoreError, match="maxmemory"):
-                store.write(Batch(topics={"t": Topic(0, 10, 200)}, runs=RUNS[3:]))
+                store.write(WriteBatch(topics={"t": TopicRow(0, 10, 200)}, runs=RUNS[3:]))
             assert store.read("t", 0, ALL) == RUNS[:3]
-            store.write(Batch(cuts={"t": 5}, topics={"t": Topic(5, 10, 100)}, runs=RUNS[3:]))
+            store.write(WriteBatch(cuts={"t": 5}, topics={"t": TopicRow(5, 10, 100)}, runs=RUNS[3:]))
         assert store.read("t", 0, ALL) == RUNS[2:]
 
     def test_gone_back_it_says_so_once_and_brings_nothing_removed_to_life(self, opened, tmp_path):
@@ -79,23 +79,23 @@ class TestRedis(Contract):
             with pytest.raises(StoreLost):
                 store.write(batch := batch_of(run(1, 51, 1)))
             store.write(batch)
-            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, State(batch.topics))
+            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, StoreState(batch.topics))
 
     def test_nothing_is_confirmed_that_a_replica_lacks(self, store, server, tmp_path, monkeypatch):
         with RedisServer(tmp_path / "replica", *DURABLE, f"replicaof 127.0.0.1 {server.port}") as replica:
             eventually(lambda: server.client.info().get("slave0", {}).get("state") == "online")
-            monkeypatch.setattr("broker.hub.store.redis.REPLICATED", 0.1)
+            monkeypatch.setattr("broker.hub.store.redis.REPLICATION_TIMEOUT", 0.1)
             with replica.frozen(), pytest.raises(StoreError, match="1 replicas"):
                 store.write(batch_of(*RUNS))
 
     def test_names_are_written_only_under_their_lease(self, store, server):
-        server.client.set(LEASE, "h 1")
+        server.client.set(LEASE_KEY, "h 1")
         store.token = "h 1"
-        store.write(Batch(records={TERM: b'"h 1"', ("name", "w"): b"1"}))
-        server.client.set(LEASE, "other 2")
+        store.write(WriteBatch(records={TERM_RECORD: b'"h 1"', ("name", "w"): b"1"}))
+        server.client.set(LEASE_KEY, "other 2")
         with pytest.raises(StoreError, match="lease"):
             store.write(late := batch_of(*RUNS, records={("name", "w"): b"2"}))
         store.token = ""
         store.write(late)
-        assert (store.load().records, server.client.get(DEALER)) == ({("name", "w"): b"1"}, b"h")
+        assert (store.load().records, server.client.get(COORDINATOR_KEY)) == ({("name", "w"): b"1"}, b"h")
         assert store.read("t", 0, ALL) == RUNS

@@ -10,8 +10,8 @@ from broker.protocol.codec import encode
 from broker.redis import Missed, RedisFails, Server, channels
 from broker.redis.stream import KEY
 from broker.targets import CLOSE, DRAIN, ERROR, Event, create_redis_event_target
+from tests.redis.servers import PASSWORD, LossyProxy, RedisServer
 from tests.targets.links import Ear, dispatch
-from tests.redis.servers import PASSWORD, Line, RedisServer
 
 pytestmark = pytest.mark.system
 either_way = pytest.mark.parametrize("history", [0, 1000], ids=["pubsub", "stream"])
@@ -112,7 +112,7 @@ async def test_slow_it_has_a_deadline_and_doubles_nothing(server, monkeypatch, h
     async with create_redis_event_target(server.url, history=history) as target:
         ear, errors = await ears(target)
         with server.frozen(), monkeypatch.context() as patch:
-            patch.setattr("broker.redis.server.ANSWER", 0.2)
+            patch.setattr("broker.redis.server.REPLY_TIMEOUT", 0.2)
             target.dispatch_event(Event("t", 1))
             await errors.hears()
         await dispatch(target, Event("t", 2))
@@ -122,7 +122,7 @@ async def test_slow_it_has_a_deadline_and_doubles_nothing(server, monkeypatch, h
 
 
 async def test_a_silent_subscription_is_found_out(server, monkeypatch):
-    monkeypatch.setattr(channels, "QUIET", 0.5)
+    monkeypatch.setattr(channels, "PING_INTERVAL", 0.5)
     async with create_redis_event_target(server.url) as target:
         _, errors = await ears(target)
         with server.frozen():
@@ -131,7 +131,7 @@ async def test_a_silent_subscription_is_found_out(server, monkeypatch):
 
 
 async def test_a_batch_whose_answer_was_lost_is_in_the_stream_once(server):
-    async with (line := Line()).to(server) as url, create_redis_event_target(url, history=100) as target:
+    async with (line := LossyProxy()).to(server) as url, create_redis_event_target(url, history=100) as target:
         ear, errors = await ears(target)
         line.cut_at = b"once"
         target.dispatch_event(Event("t", "once"))
@@ -174,7 +174,7 @@ async def test_a_command_can_be_cancelled_at_every_turn_of_the_loop(server):
     """Also while a client with a socket timeout connects, or closing a target would wait for ever."""
     for turns in range(100):
         async with Redis.from_url(server.url, socket_timeout=20) as client:
-            asking = asyncio.create_task(Server(client).ask(("PING",)))
+            asking = asyncio.create_task(Server(client).execute(("PING",)))
             for _ in range(turns):
                 await asyncio.sleep(0)
                 server.client.ping()  # so Redis has answered by the next turn

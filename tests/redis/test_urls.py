@@ -7,7 +7,7 @@ import pytest
 
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, load
 from broker.errors import UsageError
-from broker.redis import Server, shown
+from broker.redis import Server, redact_url
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from broker.redis import Server, shown
     ],
 )
 def test_a_url_is_shown_without_its_login(url, public):
-    assert shown(url) == public
+    assert redact_url(url) == public
     assert Server(url).name == f"Redis at {public}"
 
 

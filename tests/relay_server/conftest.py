@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.relay_server.stage import Stage
+from tests.relay_server.rig import RelayRig
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Stage:
-    return Stage(tmp_path / "pki")
+def stage(tmp_path: Path) -> RelayRig:
+    return RelayRig(tmp_path / "pki")

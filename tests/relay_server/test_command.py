@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.cli.processes import Running, broker
-from tests.relay_server.stage import Stage
+from tests.relay_server.rig import RelayRig
 
 
 @pytest.fixture
-def files(stage: Stage) -> tuple[str, ...]:
+def files(stage: RelayRig) -> tuple[str, ...]:
     return ("--tls-cert", str(stage.issued.cert), "--tls-key", str(stage.issued.key))
 
 
-def test_a_hub_and_spokes_by_way_of_the_command_alone(stage: Stage, files: tuple[str, ...], tmp_path: Path) -> None:
+def test_a_hub_and_spokes_by_way_of_the_command_alone(stage: RelayRig, files: tuple[str, ...], tmp_path: Path) -> None:
     ticket, ca = tmp_path / "ticket", ("--relay-ca", str(stage.ca))
     relay = ("relay", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--open", *files, "--json")
     with Running(*relay, errors=tmp_path / "relay.err") as server:
@@ -71,7 +71,7 @@ CERT, KEY = ("--tls-cert", "relay.pem"), ("--tls-key", "relay.key")
         (("--config", "nonsense"), ("nonsense", "not valid TOML")),
     ],
 )
-def test_mistakes_are_named(stage: Stage, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
+def test_mistakes_are_named(stage: RelayRig, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
     here = stage.ca.parent
     stage.authority.issue("other", ["127.0.0.1"])
     (here / "nonsense").write_text("not PEM at all")
@@ -95,7 +95,7 @@ def test_a_port_that_is_taken_by_anybody_is_named(files: tuple[str, ...]) -> Non
             assert "another program uses that port" in ended.stderr
 
 
-def test_every_flag_has_a_key_and_a_variable(stage: Stage, tmp_path: Path) -> None:
+def test_every_flag_has_a_key_and_a_variable(stage: RelayRig, tmp_path: Path) -> None:
     config = tmp_path / "relay.toml"
     config.write_text(f'bind = "127.0.0.1:0"\nhttp = "off"\ntls_cert = "{stage.issued.cert}"\nname = "relay.example"\n')
     relay, key = ("relay", "--config", config, "--json"), str(stage.issued.key)

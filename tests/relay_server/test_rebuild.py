@@ -17,7 +17,7 @@ from broker.errors import Closed
 from broker.relay_server import RelayServer
 from tests.ext.pair import Node, connect, hub, node, wait_until
 from tests.ext.swarms import ID, TOPIC
-from tests.relay_server.stage import Stage
+from tests.relay_server.rig import RelayRig
 from tests.rig import Pkarr, until
 
 pytestmark = pytest.mark.timeout(120)
@@ -28,7 +28,7 @@ T = TypeVar("T")
 GOING_AWAY, REFUSED, BANNED = 1, 32, 33
 
 
-def with_relay(stage: Stage, relay: RelayServer) -> dict[str, Any]:
+def with_relay(stage: RelayRig, relay: RelayServer) -> dict[str, Any]:
     return {"relay_urls": [relay.url], "relay_ca": stage.authority.file.read_bytes()}
 
 
@@ -37,7 +37,7 @@ def connected(one: Node) -> bool:
 
 
 @contextmanager
-def at_home(stage: Stage, relay: RelayServer, **options: Any) -> Iterator[Node]:
+def at_home(stage: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
     """A hub that is connected to the relay."""
     with hub(**with_relay(stage, relay), **options) as made:
         wait_until(lambda: connected(made))
@@ -45,7 +45,7 @@ def at_home(stage: Stage, relay: RelayServer, **options: Any) -> Iterator[Node]:
 
 
 @contextmanager
-def apart(stage: Stage, relay: RelayServer, **options: Any) -> Iterator[Node]:
+def apart(stage: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
     """A node that no direct path leads to."""
     with node(bind="[::1]:0", **with_relay(stage, relay), **options) as made:
         yield made
@@ -103,7 +103,7 @@ def speaks(spoke: Node, near: int, to: Node, far: int) -> None:
     assert spoke.frames(near, 1) == [b"and back"]
 
 
-async def test_what_is_direct_stays_and_what_is_new_by_relay_comes_to_another_socket(stage: Stage) -> None:
+async def test_what_is_direct_stays_and_what_is_new_by_relay_comes_to_another_socket(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with at_home(stage, relay) as h, node() as near, node() as newcomer, apart(stage, relay) as far:
             stays = connect(near, h)
@@ -122,7 +122,7 @@ async def test_what_is_direct_stays_and_what_is_new_by_relay_comes_to_another_so
             assert told(h.endpoint.probed)[0] == "ok"
 
 
-async def test_bound_to_all_addresses_it_is_dialled_at_its_port_and_where_relays_see_the_other(stage: Stage) -> None:
+async def test_bound_to_all_addresses_it_is_dialled_at_its_port_and_where_relays_see_the_other(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with at_home(stage, relay, bind="0.0.0.0:0") as h:  # the relay sees loopback, which is no interface's here
             interfaces = {address for address in h.endpoint.addrs() if not address.startswith("127.")}
@@ -136,7 +136,7 @@ async def test_bound_to_all_addresses_it_is_dialled_at_its_port_and_where_relays
                     newcomer.wait(ext.OPENED)
 
 
-async def test_who_goes_by_relay_is_told_and_comes_back(stage: Stage) -> None:
+async def test_who_goes_by_relay_is_told_and_comes_back(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with at_home(stage, relay) as h, apart(stage, relay) as far:
             gone, _ = by_relay(far, h, relay)
@@ -148,7 +148,7 @@ async def test_who_goes_by_relay_is_told_and_comes_back(stage: Stage) -> None:
             assert h.endpoint.counters()["relay_cut"] == 1
 
 
-async def test_a_second_time_replaces_the_other_socket_and_no_count_goes_back(stage: Stage) -> None:
+async def test_a_second_time_replaces_the_other_socket_and_no_count_goes_back(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with (
             at_home(stage, relay) as h,
@@ -185,7 +185,7 @@ async def test_a_second_time_replaces_the_other_socket_and_no_count_goes_back(st
             by_relay(far, h, relay)
 
 
-async def test_closing_leaves_no_port_and_no_task(stage: Stage) -> None:
+async def test_closing_leaves_no_port_and_no_task(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         before = ext.runtime_stats()["alive_tasks"]
         for times in (1, 2):
@@ -202,7 +202,7 @@ async def test_closing_leaves_no_port_and_no_task(stage: Stage) -> None:
             wait_until(lambda: ext.runtime_stats()["alive_tasks"] <= before)
 
 
-async def test_closing_at_once_leaves_nothing_either(stage: Stage) -> None:
+async def test_closing_at_once_leaves_nothing_either(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with at_home(stage, relay) as h:
             h.endpoint.rebuild()
@@ -211,7 +211,7 @@ async def test_closing_at_once_leaves_nothing_either(stage: Stage) -> None:
         assert all(map(free, bound))
 
 
-async def test_admission_is_one_for_both(stage: Stage) -> None:
+async def test_admission_is_one_for_both(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with (
             at_home(stage, relay, open=False) as h,
@@ -234,7 +234,7 @@ async def test_admission_is_one_for_both(stage: Stage) -> None:
             assert (near.wait(ext.CLOSED)[2], far.wait(ext.CLOSED)[2]) == (BANNED, BANNED)
 
 
-async def test_gossip_goes_by_the_socket_that_has_the_relays_in_both_directions(stage: Stage) -> None:
+async def test_gossip_goes_by_the_socket_that_has_the_relays_in_both_directions(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         options = {"gossip_message_bytes": 4096, "accept": True, "open": True}
         for dials in ("hub", "peer"):
@@ -252,7 +252,7 @@ async def test_gossip_goes_by_the_socket_that_has_the_relays_in_both_directions(
                 wait_until(lambda: all(swarm.neighbours() for swarm in swarms))  # noqa: B023 - as above
 
 
-async def test_the_first_socket_does_not_come_back_to_a_relay_that_comes_back(stage: Stage) -> None:
+async def test_the_first_socket_does_not_come_back_to_a_relay_that_comes_back(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         address = relay.relay.address()
         with at_home(stage, relay) as h, apart(stage, relay) as far:
@@ -268,7 +268,7 @@ async def test_the_first_socket_does_not_come_back_to_a_relay_that_comes_back(st
                 assert again.relay.counters()["connections"] == 2
 
 
-async def test_a_lookup_service_is_told_where_the_socket_that_has_the_relays_is(stage: Stage) -> None:
+async def test_a_lookup_service_is_told_where_the_socket_that_has_the_relays_is(stage: RelayRig) -> None:
     async with stage.relay() as relay, Pkarr.on_loopback() as (pkarr, url):
         with at_home(stage, relay, lookup=url) as h:
 
@@ -284,7 +284,7 @@ async def test_a_lookup_service_is_told_where_the_socket_that_has_the_relays_is(
             assert not said(first)
 
 
-async def test_what_goes_wrong_is_told_and_changes_nothing(stage: Stage) -> None:
+async def test_what_goes_wrong_is_told_and_changes_nothing(stage: RelayRig) -> None:
     async with stage.relay() as relay:
         with at_home(stage, relay) as h, apart(stage, relay) as far:
             by_relay(far, h, relay)
@@ -310,7 +310,7 @@ def test_an_endpoint_without_relays_has_none_to_be_made_anew_for() -> None:
         assert h.endpoint.lost_relays() == []
 
 
-async def test_an_endpoint_with_several_relays_says_which_one_is_gone(stage: Stage) -> None:
+async def test_an_endpoint_with_several_relays_says_which_one_is_gone(stage: RelayRig) -> None:
     async with stage.relay() as one, stage.relay() as other:
         options = with_relay(stage, one) | {"relay_urls": [one.url, other.url]}
         with hub(**options) as h:

@@ -15,7 +15,7 @@ from broker import Hub, Spoke
 from broker.config.values import relay_url
 from broker.errors import CallError
 from broker.hub.relay_watch import RelayWatch
-from tests.relay_server.stage import Stage, by_relay, valve
+from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket
 from tests.rig import POLL, Numbers, serving, spokes, until
 
 pytestmark = pytest.mark.timeout(240)
@@ -31,7 +31,7 @@ def watch_of(hub: Hub) -> RelayWatch:
 
 
 def states(hub: Hub) -> dict[str, Any]:
-    return {row["url"]: row for row in watch_of(hub).told()["relays"]}
+    return {row["url"]: row for row in watch_of(hub).readiness_details()["relays"]}
 
 
 def home(hub: Hub) -> str | None:
@@ -58,18 +58,18 @@ async def ready(hub: Hub) -> tuple[int, dict[str, Any]]:
         return response.status, await response.json()
 
 
-async def test_a_hub_that_only_relays_reach_says_when_none_does_and_when_one_does_again(stage: Stage) -> None:
+async def test_a_hub_that_only_relays_reach_says_when_none_does_and_when_one_does_again(stage: RelayRig) -> None:
     async with AsyncExitStack() as stack:
         relay = await stack.enter_async_context(stage.relay())
         address = relay.relay.address()
         hub = await stack.enter_async_context(stage.hub(relay.url, http="127.0.0.1:0"))
         far = await stack.enter_async_context(
-            serving(by_relay(hub), "far", options=stage.apart, echo=lambda text: text)
+            serving(relay_only_ticket(hub), "far", options=stage.relay_only_options, echo=lambda text: text)
         )
         await reachable(hub)
         assert (await ready(hub))[0] == 200
         await asyncio.to_thread(relay.relay.close)
-        await until(lambda: watch_of(hub).not_ready() is not None, NOTICED)
+        await until(lambda: watch_of(hub).not_ready_reason() is not None, NOTICED)
         status, body = await ready(hub)
         assert status == 503
         assert body["reason"].startswith(f"not reachable through its relays: {relay.url}: ")
@@ -79,34 +79,34 @@ async def test_a_hub_that_only_relays_reach_says_when_none_does_and_when_one_doe
         await stack.enter_async_context(stage.relay(bind=address))
         await reachable(hub)
         await far.wait_connected(ANSWER)
-        async with spokes(by_relay(hub), "asks", options=stage.apart) as (asks,):
+        async with spokes(relay_only_ticket(hub), "asks", options=stage.relay_only_options) as (asks,):
             assert await asks.call("echo", {"text": "back"}, timeout=ANSWER) == "back"
         assert (await ready(hub))[0] == 200
 
 
 @asynccontextmanager
-async def two(stage: Stage) -> AsyncIterator[tuple[Any, Any, Hub]]:
+async def two(stage: RelayRig) -> AsyncIterator[tuple[Any, Any, Hub]]:
     """Two relays, the second one behind the first in the ticket, and a hub at home on one of them."""
     async with (
         stage.relay() as first,
         stage.relay() as second,
-        valve(first) as one,
-        valve(second) as other,
+        pausable_proxy(first) as one,
+        pausable_proxy(second) as other,
         stage.hub(one.url, other.url) as hub,
     ):
         await reachable(hub)
         yield (one, other, hub) if home(hub) == one.url else (other, one, hub)
 
 
-async def test_of_two_relays_one_that_falls_silent_is_left(stage: Stage) -> None:
+async def test_of_two_relays_one_that_falls_silent_is_left(stage: RelayRig) -> None:
     async with two(stage) as (at_home, other, hub):
-        at_home.shut()
+        at_home.pause()
         await until(lambda: home(hub) == other.url and states(hub)[other.url]["reachable"], NOTICED)
         assert states(hub)[at_home.url]["reachable"] is False
         assert Numbers(hub)("relay_moves_total") == 1
 
 
-async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(stage: Stage) -> None:
+async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(stage: RelayRig) -> None:
     """What those spokes' paths by the dead relay send fills iroh's queue for it, and that holds up what is for the
     other relay, for over 75 s (docs/decisions/0008). So the hub makes its endpoint for relays anew, and they notice
     nothing of it."""
@@ -115,14 +115,14 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         stage.relay() as first,
         stage.relay() as second,
         stage.hub(first.url, second.url, http="127.0.0.1:0") as hub,
-        spokes(by_relay(hub), *names, options=stage.options) as near,
+        spokes(relay_only_ticket(hub), *names, options=stage.options) as near,
     ):
         await reachable(hub)
         await until(lambda: all((stats := spoke.stats()) and stats.path == "direct" for spoke in near))
         dies, lives = (first, second) if home(hub) == relay_url(first.url) else (second, first)
         await asyncio.to_thread(dies.relay.close)
         await until(lambda: Numbers(hub)("relay_rebuilds_total") == 1, NOTICED)
-        async with spokes(by_relay(hub), "comes", options=stage.apart) as (comes,):
+        async with spokes(relay_only_ticket(hub), "comes", options=stage.relay_only_options) as (comes,):
             assert await comes.call("hub.topics", timeout=ANSWER) == []
         await until(lambda: states(hub)[relay_url(lives.url)]["reachable"])
         status, body = await ready(hub)
@@ -136,33 +136,33 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         assert Numbers(hub)("relay_rebuilds_total") == 1
 
 
-async def test_spokes_are_reached_when_of_two_relays_one_falls_silent(stage: Stage) -> None:
+async def test_spokes_are_reached_when_of_two_relays_one_falls_silent(stage: RelayRig) -> None:
     async with (
         two(stage) as (at_home, other, hub),
-        serving(by_relay(hub), "far", options=stage.apart, echo=lambda text: text),
+        serving(relay_only_ticket(hub), "far", options=stage.relay_only_options, echo=lambda text: text),
     ):
-        at_home.shut()
+        at_home.pause()
         await until(lambda: states(hub)[other.url]["reachable"], NOTICED)
-        async with spokes(by_relay(hub), "asks", options=stage.apart) as (asks,):
+        async with spokes(relay_only_ticket(hub), "asks", options=stage.relay_only_options) as (asks,):
             await answered(asks)
 
 
-async def test_of_two_relays_one_is_enough_for_ever(stage: Stage) -> None:
+async def test_of_two_relays_one_is_enough_for_ever(stage: RelayRig) -> None:
     async with stage.relay() as gone, stage.relay() as stays, stage.hub(gone.url, stays.url) as hub:
         await reachable(hub)
         ended = gone if home(hub) == gone.url else stays
         lasting = stays if ended is gone else gone
-        async with serving(by_relay(hub), "far", options=stage.apart, echo=lambda text: text):
+        async with serving(relay_only_ticket(hub), "far", options=stage.relay_only_options, echo=lambda text: text):
             await asyncio.to_thread(ended.relay.close)
             await until(lambda: states(hub)[lasting.url]["reachable"], NOTICED)
-            async with spokes(by_relay(hub), "asks", options=stage.apart) as (asks,):
+            async with spokes(relay_only_ticket(hub), "asks", options=stage.relay_only_options) as (asks,):
                 await answered(asks)
             assert home(hub) == lasting.url
 
 
-async def test_who_goes_by_a_relay_that_dies_is_at_once_on_another(stage: Stage) -> None:
+async def test_who_goes_by_a_relay_that_dies_is_at_once_on_another(stage: RelayRig) -> None:
     """Long before any connection is dead of silence: neither the hub nor the spokes wait for that here."""
-    patient = replace(stage.apart, idle_timeout=NOTICED)
+    patient = replace(stage.relay_only_options, idle_timeout=NOTICED)
     async with (
         stage.relay() as first,
         stage.relay() as second,
@@ -171,8 +171,8 @@ async def test_who_goes_by_a_relay_that_dies_is_at_once_on_another(stage: Stage)
         await reachable(hub)
         dies = first if home(hub) == relay_url(first.url) else second
         async with (
-            serving(by_relay(hub), "far", options=patient, echo=lambda text: text) as far,
-            spokes(by_relay(hub), "asks", options=patient) as (asks,),
+            serving(relay_only_ticket(hub), "far", options=patient, echo=lambda text: text) as far,
+            spokes(relay_only_ticket(hub), "asks", options=patient) as (asks,),
         ):
             await asyncio.to_thread(dies.relay.close)
             await until(lambda: far._link.connects > 1 and asks._link.connects > 1, ANSWER)
@@ -180,42 +180,44 @@ async def test_who_goes_by_a_relay_that_dies_is_at_once_on_another(stage: Stage)
             assert Numbers(hub)("relay_cut_connections_total") == 2
 
 
-async def test_the_only_relay_that_falls_silent_is_seen_and_used_again_when_it_speaks(stage: Stage) -> None:
-    async with stage.relay() as relay, valve(relay) as only, stage.hub(only.url) as hub:
+async def test_the_only_relay_that_falls_silent_is_seen_and_used_again_when_it_speaks(stage: RelayRig) -> None:
+    async with stage.relay() as relay, pausable_proxy(relay) as only, stage.hub(only.url) as hub:
         await reachable(hub)
-        only.shut()
-        await until(lambda: watch_of(hub).not_ready() is not None, NOTICED)
-        only.open()
+        only.pause()
+        await until(lambda: watch_of(hub).not_ready_reason() is not None, NOTICED)
+        only.resume()
         await reachable(hub)
-        async with spokes(by_relay(hub), "far", options=stage.apart) as (far,):
+        async with spokes(relay_only_ticket(hub), "far", options=stage.relay_only_options) as (far,):
             assert await far.call("hub.topics", timeout=ANSWER) == []
 
 
 async def test_a_relay_with_a_wrong_certificate_is_said_in_the_log_and_by_readyz(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    stage: RelayRig, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with stage.relay() as relay, stage.hub(relay.url, relay_ca=None, http="127.0.0.1:0") as hub:
-        await until(lambda: watch_of(hub).not_ready() not in (None, "its relays have not been reached yet"), NOTICED)
+        await until(
+            lambda: watch_of(hub).not_ready_reason() not in (None, "its relays have not been reached yet"), NOTICED
+        )
         status, body = await ready(hub)
         assert status == 503
         assert "its certificate is signed by nobody who is believed here" in body["reason"]
         assert "not reachable through the relay" in caplog.text
 
 
-async def test_a_hub_that_the_relay_does_not_admit_says_so(stage: Stage) -> None:
+async def test_a_hub_that_the_relay_does_not_admit_says_so(stage: RelayRig) -> None:
     async with stage.relay(open=False) as relay, stage.hub(relay.url) as hub:
-        await until(lambda: "not on the relay's list" in (watch_of(hub).not_ready() or ""))
+        await until(lambda: "not on the relay's list" in (watch_of(hub).not_ready_reason() or ""))
         relay.relay.admit(open=False, allow=[hub.node_id])
         await reachable(hub)
-        assert watch_of(hub).not_ready() is None
+        assert watch_of(hub).not_ready_reason() is None
         assert Numbers(hub)("relay_probes_total", outcome="ok") > 0
 
 
-async def test_a_spoke_whose_relay_comes_back_is_back_soon(stage: Stage) -> None:
-    async with stage.relay() as relay, valve(relay) as only, stage.hub(only.url) as hub:
+async def test_a_spoke_whose_relay_comes_back_is_back_soon(stage: RelayRig) -> None:
+    async with stage.relay() as relay, pausable_proxy(relay) as only, stage.hub(only.url) as hub:
         await reachable(hub)
-        async with spokes(by_relay(hub), "far", options=stage.apart) as (far,):
-            only.shut()
+        async with spokes(relay_only_ticket(hub), "far", options=stage.relay_only_options) as (far,):
+            only.pause()
             await until(lambda: not far.connected)
-            only.open()
+            only.resume()
             await far.wait_connected(ANSWER)

@@ -1,4 +1,4 @@
-"""A spoke's calls, made and answered: Caller and Answering put together as spoke/calls/calls.py and answers.py do.
+"""A spoke's calls, made and answered: Caller and Answering put together as spoke/calls/client.py and answers.py do.
 
 What mirrors what: `start`, `receive`, `lost`, `give_up`, `_apply` and `_tick` of `Calls` are those of Calls there, and
 `_step` is the program that reads a stream. Of `Answers`, `receive`, `lost`, `_apply`, `_start` and the three ends of a
@@ -25,9 +25,9 @@ OPERATIONS = {"echo": "query", "count": "subscription", "relay": "query"}
 
 @dataclass(eq=False)
 class Stream:
-    items: deque[caller.Item] = field(default_factory=deque)
+    items: deque[caller.StreamItem] = field(default_factory=deque)
     window: int = 0
-    over: caller.Finished | None = None
+    over: caller.StreamFinished | None = None
     reading: bool = False
 
 
@@ -42,7 +42,7 @@ class Calls:
     ) -> None:
         self._process, self._node_id, self._asks = process, node_id, asks
         self._send, self._control = send, control
-        self._caller = caller.Caller()
+        self._caller = caller.OutgoingCalls()
         self._streams: dict[str, Stream] = {}
         self._count = 0
         self._then: dict[str, Callable[[Any], None]] = {}
@@ -66,13 +66,13 @@ class Calls:
         process = self._process
         id = f"{process.name}-{self._count}"
         limit = caller.DEFAULT_TIMEOUT if timeout is None and kind != "stream" else timeout
-        deadline = None if limit is None else process.world.now + (limit + caller.GRACE) * 1.01 + 0.01
+        deadline = None if limit is None else process.world.now + (limit + caller.DEADLINE_GRACE) * 1.01 + 0.01
         items = input.get("items", 0)
         self._asks.began(Ask(id, process.name, self._node_id, kind, operation, items, deadline))
         input = {**input, "call": id}
         roll, stream = kind == "roll", kind == "stream"
         if kind != "call":
-            self._streams[id] = Stream(window=window if stream else caller.MAX_ROLL_CALL)
+            self._streams[id] = Stream(window=window if stream else caller.MAX_ROLL_CALL_ANSWERS)
         self._pause[id] = pause
         if then is not None:
             self._then[id] = then
@@ -86,34 +86,34 @@ class Calls:
         except ExecutionFailed:
             pass
         if not sent:
-            self._caller.give_up(id, "not sent")
+            self._caller.abort(id, "not sent")
             self._end(id, "not sent")
         self._alarm.by(self._caller.next_deadline())
         return id
 
     def give_up(self, id: str) -> None:
         if id in self._caller:
-            self._apply(self._caller.give_up(id))
+            self._apply(self._caller.abort(id))
             self._end(id, "given up")
 
     def receive(self, type: str, detail: Any) -> None:
-        self._apply(self._caller.on(type, detail, self._process.now))
+        self._apply(self._caller.on_message(type, detail, self._process.now))
 
     def lost(self) -> None:
-        self._apply(self._caller.lost())
+        self._apply(self._caller.on_connection_lost())
 
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
         for effect in effects:
             match effect:
-                case caller.Resolved(id, output):
+                case caller.CallResolved(id, output):
                     self._end(id, "answered", output)
-                case caller.Item(id):
+                case caller.StreamItem(id):
                     self._streams[id].items.append(effect)
                     self._read(id)
-                case caller.Finished(id):
+                case caller.StreamFinished(id):
                     self._streams[id].over = effect
                     self._read(id)
-                case caller.Failed(id, code):
+                case caller.CallFailed(id, code):
                     self._end(id, code)
                 case caller.Send(type, detail):
                     self._control(type, detail)
@@ -134,7 +134,7 @@ class Calls:
             item = stream.items.popleft()
             if item.error is None:
                 self._asks.item(id, item.output)
-            self._apply(self._caller.consumed(id))
+            self._apply(self._caller.on_consumed(id))
             self._read(id)
         elif stream.over is not None:
             self._end(id, "finished")
@@ -171,7 +171,7 @@ class Answers:
     ) -> None:
         self._process, self._asks, self._calls = process, asks, calls
         self._send, self._control = send, control
-        self._answering = answering.Answering()
+        self._answering = answering.IncomingCalls()
         self._items: dict[str, int] = {}
         """Streams that run: the next item."""
         self._inputs: dict[str, Any] = {}
@@ -179,17 +179,17 @@ class Answers:
         self.ended: dict[str, int] = {}
 
     def receive(self, type: str, detail: Any) -> None:
-        self._apply(self._answering.on(type, detail, self._process.now))
+        self._apply(self._answering.on_message(type, detail, self._process.now))
 
     def lost(self) -> None:
-        self._apply(self._answering.lost())
+        self._apply(self._answering.on_connection_lost())
 
     def _apply(self, effects: Iterable[answering.Effect]) -> None:
         for effect in effects:
             match effect:
-                case answering.Start():
+                case answering.StartCall():
                     self._start(effect)
-                case answering.Cancel(id):
+                case answering.CancelCall(id):
                     self._over(id)
                     if (child := self._children.pop(id, None)) is not None:
                         self._calls.give_up(child)
@@ -209,7 +209,7 @@ class Answers:
             raise Failure(f"{self._process.name}: the call {id} it answers ends twice")
         self._items.pop(id, None)
 
-    def _start(self, start: answering.Start) -> None:
+    def _start(self, start: answering.StartCall) -> None:
         id, input = start.request_id, start.input
         if id in self._inputs:
             raise Failure(f"{self._process.name}: the call {id} was started twice")
@@ -260,7 +260,7 @@ class Answers:
             if at >= input["items"]:
                 self._send_last(id, self._answering.finish(id))
                 return
-            effects = self._answering.item(id, {"call": input["call"], "item": at})
+            effects = self._answering.send_item(id, {"call": input["call"], "item": at})
             if effects is None:
                 return
             self._items[id] = at + 1

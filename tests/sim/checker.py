@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences, Since, Verdict
-from broker.protocol.topics.tracker import WAITS
+from broker.protocol.topics.tracker import REPAIR_WAITS
 from tests.sim.whole import Answer, Whole
 from tests.sim.world import Failure, World
 
@@ -137,7 +137,7 @@ class Reading:
 
     def forgotten(self) -> int:
         """Arrivals for which there was no room behind a hole: the only ones of which no counter tells."""
-        return sum(tracker.forgotten for tracker in self.sequences._trackers.values())
+        return sum(tracker.overflowed for tracker in self.sequences._trackers.values())
 
 
 class Checker:
@@ -259,7 +259,7 @@ class Checker:
     def expired(self, one: Reading, knows: Iterable[tuple[Key, int]]) -> None:
         """Some holes were given up since nobody answered. ``knows``: how far the hub knows that it asked. Of what no
         hub had when it was last asked for there was no answer but the same, lost."""
-        asked = self.world.now - WAITS[-1] * LATE
+        asked = self.world.now - REPAIR_WAITS[-1] * LATE
         knows = set(knows)
         for key, lost in lost_numbers(one.sequences.verdicts()).items():
             said = one.told_lost.get(key, set()) | one.dropped.get(key, set()) | one.expired.get(key, set())

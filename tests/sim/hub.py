@@ -22,16 +22,16 @@ from broker.config import (
     ScopeConfig,
     TopicsConfig,
 )
+from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.cluster.realm import Realm
-from broker.hub.topics.channel import Channel
-from broker.hub.topics.marks import Marks
-from broker.hub.wiring import HubRouter, Machines
+from broker.hub.topics.state import TopicState
+from broker.hub.topics.watermarks import Watermarks
+from broker.hub.wiring import Factories, HubRouter
 from broker.keys import HubState
-from broker.protocol.calls.table import CallTable, Effect, Ended
+from broker.protocol.calls.table import CallEnded, CallTable, Effect
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
-from broker.protocol.topics.authors import AuthorLimits
-from broker.protocol.topics.positions import MARKS
+from broker.protocol.topics.positions import WATERMARKS_KEY
+from broker.protocol.topics.sequence_table import SequenceTableLimits
 from broker.protocol.wire import CloseCode
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker
@@ -93,7 +93,7 @@ class SimHub(Process):
         kept: SimHub | None,
         *,
         checker: Checker,
-        authors: AuthorLimits,
+        authors: SequenceTableLimits,
         dial: Callable[[SimHub, int, str], None],
         realm: Mapping[str, Any] | None = None,
         disk: Disk | None = None,
@@ -108,7 +108,7 @@ class SimHub(Process):
         self.endpoint = SimEndpoint(self, node_id, gossip)
         self.endpoint.dials = lambda token, whom: dial(self, token, whom)
         self.place = Ticket(node_id, tuple(self.endpoint.addrs()))
-        self.realm: Realm
+        self.realm: Cluster
         self.router: HubRouter
         self.run(self._begin, config, kept, realm)
 
@@ -117,9 +117,13 @@ class SimHub(Process):
         if kept is not None:
             self.realm = _restored(kept.realm)
         else:
-            self.realm = Realm.given(None, self.node_id, realm) if realm else Realm.of(None, self.node_id, self.chance)
+            self.realm = (
+                Cluster.from_message(None, self.node_id, realm)
+                if realm
+                else Cluster.load(None, self.node_id, self.chance)
+            )
         recorded = recorders(self.world, self._checker)
-        machines = Machines(
+        machines = Factories(
             partial(RecordedCalls, self._asks),
             partial(recorded["Ring"], authors=self._authors),
             recorded["Sequences"],
@@ -133,20 +137,22 @@ class SimHub(Process):
             HubMetrics(),
             self.realm,
             clock=self.clock,
-            chance=self.chance,
+            rng=self.chance,
             sign=lambda _message: bytes(64),
             ticket=lambda _secret: self.place,
             admissions=None if kept is None else kept.admission._state,
-            machines=machines,
+            factories=machines,
             store=self.disk and self.disk.opened_by(self),
-            last=HubState(port=7, mark=kept.last_mark, life=kept.router.topics.marks.life) if kept else HubState(),
+            saved_state=HubState(port=7, mark=kept.last_mark, life=kept.router.topics.watermarks.incarnation)
+            if kept
+            else HubState(),
         )
         self.admission = router.admission
         if kept is not None:
-            router.topics.reservations.expect(config.topics.patience)
-        self._checker.whole.begins(self.name, router.topics.marks.life)
+            router.topics.reservations.expect_reconnects(config.topics.patience)
+        self._checker.whole.begins(self.name, router.topics.watermarks.incarnation)
         if self.disk is not None:
-            self._checker.whole.of_hub[self.name].restored(self.disk.ever, router.topics.kept.keep_of)
+            self._checker.whole.of_hub[self.name].restored(self.disk.ever, router.topics.store.policy_for)
         self.endpoint.of_swarms = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
         router.links.start()
@@ -182,7 +188,7 @@ class SimHub(Process):
         if self.endpoint.wires.pop(wire.id, None) is None:
             return
         self.run(self.router.closed, wire.id, code, "simulated", code is not None)
-        if self.router.calls.in_flight(wire.id) or self.router.calls.asked(wire.id):
+        if self.router.calls.in_flight(wire.id) or self.router.calls.outgoing_legs(wire.id):
             raise Failure(f"{self.name} keeps calls of a connection that has ended")
         self.run(self.router.batch_done, 1)
 
@@ -190,25 +196,25 @@ class SimHub(Process):
 
     def say_mark(self) -> None:
         """It is to stop: Hub._say_mark."""
-        self.run(self.router.settle)
-        self.run(self.router.topics.marks.tell, swarms=True)
+        self.run(self.router.flush_all)
+        self.run(self.router.topics.watermarks.broadcast, swarms=True)
 
     def stop(self) -> None:
         """Hub._keep_mark, and the end of its connections."""
-        self.last_mark = self.run(self.router.topics.marks.last)
+        self.last_mark = self.run(self.router.topics.watermarks.checkpoint)
         for conn in list(self.endpoint.wires):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
         self.alive = False
 
     def ban(self, node_id: str) -> None:
         self.run(self.admission.ban, node_id)
-        self.run(self.router.settle)
+        self.run(self.router.flush_all)
 
     def admits(self, place: Ticket) -> dict[str, Any]:
         """Another hub comes into the realm by way of this one. What it is told."""
         self.run(self.router.links._learn, place)
-        self.run(self.router.settle)
-        return self.realm.told(self.place, secret=True)
+        self.run(self.router.flush_all)
+        return self.realm.to_message(self.place, secret=True)
 
     # -- the judge
 
@@ -222,11 +228,13 @@ class SimHub(Process):
             return f"{self.name}: is without the hubs {away}"
         if over := [conn for conn, wire in self.endpoint.wires.items() if wire.over]:
             return f"{self.name}: has not heard that {over} ended"
-        if router.topics.kept.waiting:
-            return f"{self.name}: {router.topics.kept.waiting} bytes wait for its store"
-        for topic, channel in router.topics.channels.items():
-            if channel.ring.readers or channel.pending or channel.unacked:
-                return f"{self.name}: {topic} has {channel.ring.readers} readers, {channel.unacked} unacknowledged"
+        if router.topics.store.waiting_bytes:
+            return f"{self.name}: {router.topics.store.waiting_bytes} bytes wait for its store"
+        for topic, channel in router.topics.by_name.items():
+            if channel.ring.lagging_count or channel.pending or channel.unacked:
+                return (
+                    f"{self.name}: {topic} has {channel.ring.lagging_count} readers, {channel.unacked} unacknowledged"
+                )
             if (swarm := router.swarms.by_topic.get(topic)) is not None and swarm.sequences.next_due() is not None:
                 return f"{self.name}: {topic} has holes"
         return None
@@ -235,7 +243,9 @@ class SimHub(Process):
     def forgot(self) -> bool:
         """Whether it does not know any more of all that ever came."""
         topics = self.router.topics
-        return bool(topics.marks._ended) or any(one.ring.authors.forgotten for one in topics.channels.values())
+        return bool(topics.watermarks._evicted) or any(
+            one.ring.sequences.evicted_count for one in topics.by_name.values()
+        )
 
     def counted(self, taken: int) -> None:
         """What its metrics claim is what was seen to come in and to go out."""
@@ -248,37 +258,43 @@ class SimHub(Process):
         if delivered != self.endpoint.handed:
             raise Failure(f"{self.name} counts {delivered} delivered, and handed over {self.endpoint.handed}")
         # A reader behind what a store has removed is named all of that, and counted what it missed.
-        removed = self.disk is not None and any(self.router.topics.kept.rules.values())
+        removed = self.disk is not None and any(self.router.topics.store.rules.values())
         if lost < self.endpoint.handed_lost and not removed:
             raise Failure(f"{self.name} counts {lost} lost, and named {self.endpoint.handed_lost}")
         if not totals.repairs_served <= self.repairs:
             raise Failure(f"{self.name} counts {totals.repairs_served} repairs, and was asked {self.repairs} times")
 
     def check(self) -> None:
-        for channel in self.router.topics.channels.values():
+        for channel in self.router.topics.by_name.values():
             cast(RecordedRing, channel.ring).check()
 
 
-class RecordedMarks(Marks):
+class RecordedMarks(Watermarks):
     """The judge is told what each mark stands for, and with which one a subscribe is answered."""
 
     def __init__(self, hub: SimHub, checker: Checker, *args: Any) -> None:
         super().__init__(*args)
         self._hub, self._checker = hub, checker
 
-    def now(self) -> int:
-        number = super().now()
+    def advance(self) -> int:
+        number = super().advance()
         if (life := self._checker.whole.of_hub.get(self._hub.name)) is not None:  # else it is being restored
             life.marked(number, waiting=any(channel.pending for channel in self._fan_out.dirty))
         return number
 
-    def answer(self, peer: int, channels: Sequence[Channel], since: Any, tag: str | None, **more: Any) -> None:
-        super().answer(peer, channels, since, tag, **more)
+    def queue_subscribe_reply(
+        self, peer: int, channels: Sequence[TopicState], since: Any, tag: str | None, **more: Any
+    ) -> None:
+        super().queue_subscribe_reply(peer, channels, since, tag, **more)
         spoke = self._hub.endpoint.wires[peer].spoke.name
         name = (tag or "").partition(":")[0]
-        if isinstance(since, dict) and since.get(MARKS) == {} and (one := self._checker.by_tag.get((spoke, name))):
+        if (
+            isinstance(since, dict)
+            and since.get(WATERMARKS_KEY) == {}
+            and (one := self._checker.by_tag.get((spoke, name)))
+        ):
             one.torn = True
-        self._checker.answered(spoke, name, self.life, self.number, peer)
+        self._checker.answered(spoke, name, self.incarnation, self.number, peer)
 
 
 class RecordedCalls(CallTable):
@@ -289,40 +305,40 @@ class RecordedCalls(CallTable):
         self._asks = asks
 
     def _counted(self, effects: list[Effect]) -> list[Effect]:
-        self._asks.hub_ended += sum(isinstance(effect, Ended) for effect in effects)
+        self._asks.hub_ended += sum(isinstance(effect, CallEnded) for effect in effects)
         return effects
 
-    def requested(self, *args: Any, **more: Any) -> list[Effect]:
+    def on_requested(self, *args: Any, **more: Any) -> list[Effect]:
         self._asks.hub_began += 1
-        return self._counted(super().requested(*args, **more))
+        return self._counted(super().on_requested(*args, **more))
 
-    def responded(self, *args: Any) -> list[Effect]:
-        return self._counted(super().responded(*args))
+    def on_responded(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_responded(*args))
 
-    def completed(self, *args: Any) -> list[Effect]:
-        return self._counted(super().completed(*args))
+    def on_completed(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_completed(*args))
 
-    def aborted(self, *args: Any) -> list[Effect]:
-        return self._counted(super().aborted(*args))
+    def on_aborted(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_aborted(*args))
 
-    def error(self, *args: Any) -> list[Effect]:
-        return self._counted(super().error(*args))
+    def on_error(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_error(*args))
 
-    def credit(self, *args: Any) -> list[Effect]:
-        return self._counted(super().credit(*args))
+    def on_credit(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_credit(*args))
 
-    def gone(self, *args: Any) -> list[Effect]:
-        return self._counted(super().gone(*args))
+    def on_disconnected(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_disconnected(*args))
 
     def tick(self, *args: Any) -> list[Effect]:
         return self._counted(super().tick(*args))
 
-    def undeliverable(self, *args: Any, **more: Any) -> list[Effect]:
-        return self._counted(super().undeliverable(*args, **more))
+    def on_undeliverable(self, *args: Any, **more: Any) -> list[Effect]:
+        return self._counted(super().on_undeliverable(*args, **more))
 
 
-def _restored(realm: Realm) -> Realm:
+def _restored(realm: Cluster) -> Cluster:
     """The same realm from its data directory."""
     again = copy(realm)
-    again._kept, again.others, again._restored = dict(realm._kept), dict(realm.others), realm._base
+    again._overrides, again.others, again._restored = dict(realm._overrides), dict(realm.others), realm._base
     return again

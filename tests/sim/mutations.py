@@ -11,14 +11,14 @@ from typing import Any
 import orjson
 import pytest
 
-from broker.hub.gossip.forwards import Heads
+from broker.hub.gossip.forwarding import HeadTimers
 from broker.hub.gossip.messages import SwarmMessages
-from broker.protocol.calls.answering import Answering
-from broker.protocol.calls.caller import Caller
+from broker.protocol.calls.answering import IncomingCalls
+from broker.protocol.calls.caller import OutgoingCalls
 from broker.protocol.calls.table import CallTable
 from broker.protocol.gossip.heartbeat import HeadSchedule
-from broker.protocol.topics.cursor import Head, Outcome, Span
-from broker.protocol.topics.publication import Publication, Resume
+from broker.protocol.topics.cursor import AppendOutcome, RepairResult, SequenceHead
+from broker.protocol.topics.publication import Publication, ResumeResult
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.tracker import Tracker
@@ -31,29 +31,29 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 def the_ring_forgets_a_number(patch: pytest.MonkeyPatch) -> None:
     append = Ring.append
 
-    def forgetful(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> Outcome:
+    def forgetful(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         if seq % 7 == 3 and seq > self.newest(author, epoch):
-            (self.authors.current.get((author, epoch)) or self.authors.admit(author, epoch, seq)).newest = seq
-            return Outcome.DUPLICATE
+            (self.sequences.current.get((author, epoch)) or self.sequences.admit(author, epoch, seq)).newest = seq
+            return AppendOutcome.DUPLICATE
         return append(self, author, epoch, seq, frame)
 
     patch.setattr(Ring, "append", forgetful)
 
 
 def the_tracker_does_not_hold_back(patch: pytest.MonkeyPatch) -> None:
-    take = Tracker.take
+    take = Tracker.on_event
 
     def eager(self: Tracker, seq: int, item: Any, now: float) -> list[Any]:
         out = take(self, seq, item, now)
         return out or ([self.held[seq]] if seq in self.held else [])
 
-    patch.setattr(Tracker, "take", eager)
+    patch.setattr(Tracker, "on_event", eager)
 
 
 def acknowledged_before_the_ring_has_it(patch: pytest.MonkeyPatch) -> None:
     newly = Ring.newly_ackable
 
-    def early(self: Ring) -> list[Head]:
+    def early(self: Ring) -> list[SequenceHead]:
         return [head for one in newly(self) for head in (one._replace(seq=one.seq + 1), one)]
 
     patch.setattr(Ring, "newly_ackable", early)
@@ -62,40 +62,40 @@ def acknowledged_before_the_ring_has_it(patch: pytest.MonkeyPatch) -> None:
 def duplicates_by_content(patch: pytest.MonkeyPatch) -> None:
     append = Ring.append
 
-    def by_content(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> Outcome:
+    def by_content(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         if len(self):
             last = self.next_index - 1
             if orjson.loads(self._entries.frame(last))["detail"] == orjson.loads(frame)["detail"]:
-                source, _ = self._entries.of(last)
+                source, _ = self._entries.origin_at(last)
                 source.newest = seq
-                return Outcome.DUPLICATE
+                return AppendOutcome.DUPLICATE
         return append(self, author, epoch, seq, frame)
 
     patch.setattr(Ring, "append", by_content)
 
 
 def a_lost_range_is_not_told(patch: pytest.MonkeyPatch) -> None:
-    find = Ring.range
+    find = Ring.read_range
 
-    def silent(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> Span:
-        return Span(find(self, author, epoch, a, b, max_events).frames, [])
+    def silent(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
+        return RepairResult(find(self, author, epoch, a, b, max_events).frames, [])
 
-    patch.setattr(Ring, "range", silent)
+    patch.setattr(Ring, "read_range", silent)
 
 
 def what_is_still_there_is_named_lost(patch: pytest.MonkeyPatch) -> None:
-    find = Ring.range
+    find = Ring.read_range
 
-    def lazy(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> Span:
+    def lazy(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
         frames, missing = find(self, author, epoch, a, b, max_events)
-        return Span(frames[:-1], [*missing, (b, b)]) if frames else Span(frames, missing)
+        return RepairResult(frames[:-1], [*missing, (b, b)]) if frames else RepairResult(frames, missing)
 
-    patch.setattr(Ring, "range", lazy)
+    patch.setattr(Ring, "read_range", lazy)
 
 
 def heads_are_not_heard(patch: pytest.MonkeyPatch) -> None:
     """A verdict would be complete though the last events are missing. What comes after a hole still shows it."""
-    head = Sequences.head
+    head = Sequences.on_head
 
     def deaf(
         self: Sequences[Any], topic: str, author: str, epoch: str, seq: int, now: float, *, baseline: bool = False
@@ -103,7 +103,7 @@ def heads_are_not_heard(patch: pytest.MonkeyPatch) -> None:
         if baseline or (topic, author, epoch) not in self._trackers:
             head(self, topic, author, epoch, seq, now, baseline=baseline)
 
-    patch.setattr(Sequences, "head", deaf)
+    patch.setattr(Sequences, "on_head", deaf)
 
 
 def a_hole_is_no_longer_missing(patch: pytest.MonkeyPatch) -> None:
@@ -114,17 +114,17 @@ def duplicates_are_counted_as_received(patch: pytest.MonkeyPatch) -> None:
     def again(self: Tracker, seq: int) -> None:
         self.received += 1
 
-    patch.setattr(Tracker, "_again", again)
+    patch.setattr(Tracker, "_count_repeat", again)
 
 
 def the_ring_grows_without_bound(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("broker.protocol.topics.ring.GROWTH", 1_000)
+    patch.setattr("broker.protocol.topics.ring.MAX_GROWTH_FACTOR", 1_000)
 
 
 def acknowledged_events_are_sent_again_as_new(patch: pytest.MonkeyPatch) -> None:
     resume = Publication.resume
 
-    def from_the_middle(self: Publication, acked_seq: int) -> Resume:
+    def from_the_middle(self: Publication, acked_seq: int) -> ResumeResult:
         found = resume(self, acked_seq)
         return found._replace(frames=found.frames[len(found.frames) // 2 :])
 
@@ -132,64 +132,64 @@ def acknowledged_events_are_sent_again_as_new(patch: pytest.MonkeyPatch) -> None
 
 
 def duplicates_are_delivered(patch: pytest.MonkeyPatch) -> None:
-    take = Tracker.take
+    take = Tracker.on_event
 
     def again(self: Tracker, seq: int, item: Any, now: float) -> list[Any]:
         return take(self, seq, item, now) or ([item] if seq < self.next else [])
 
-    patch.setattr(Tracker, "take", again)
+    patch.setattr(Tracker, "on_event", again)
 
 
 def a_call_is_answered_twice(patch: pytest.MonkeyPatch) -> None:
-    def last(self: Caller, call: Any) -> None:
-        if call.many:
+    def last(self: OutgoingCalls, call: Any) -> None:
+        if call.multi_response:
             call.live = False
             del self._calls[call.request_id]
 
-    patch.setattr(Caller, "_end", last)
+    patch.setattr(OutgoingCalls, "_end", last)
 
 
 def who_is_gone_keeps_its_calls(patch: pytest.MonkeyPatch) -> None:
-    gone = CallTable.gone
+    gone = CallTable.on_disconnected
 
     def lazy(self: CallTable, peer: int, now: float) -> Any:
         if (spoke := self._peers.get(peer)) is not None and spoke.legs:
             return []
         return gone(self, peer, now)
 
-    patch.setattr(CallTable, "gone", lazy)
+    patch.setattr(CallTable, "on_disconnected", lazy)
 
 
 def streams_send_without_credit(patch: pytest.MonkeyPatch) -> None:
-    init = Answering.__init__
+    init = IncomingCalls.__init__
 
-    def uncredited(self: Answering, **options: Any) -> None:
+    def uncredited(self: IncomingCalls, **options: Any) -> None:
         init(self, **options)
-        self.credited = False
+        self.peer_gives_credit = False
 
-    patch.setattr(Answering, "__init__", uncredited)
+    patch.setattr(IncomingCalls, "__init__", uncredited)
 
 
 def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
     """Answers are given to another call of the same caller."""
-    on = Caller.on
+    on = OutgoingCalls.on_message
 
-    def crossed(self: Caller, type: str, detail: Any, now: float) -> Any:
+    def crossed(self: OutgoingCalls, type: str, detail: Any, now: float) -> Any:
         others: Iterable[str] = [id for id in self._calls if id != detail.get("requestId")]
         other = next(iter(others), None)
         return on(self, type, {**detail, "requestId": other} if other and type == "call.responded" else detail, now)
 
-    patch.setattr(Caller, "on", crossed)
+    patch.setattr(OutgoingCalls, "on_message", crossed)
 
 
 def nobody_tells_the_end_of_a_sequence(patch: pytest.MonkeyPatch) -> None:
     """A last event that gossip lost is seen by nothing else."""
-    patch.setattr(HeadSchedule, "published", lambda self, now: None)
-    patch.setattr(Heads, "moved", lambda self, key, seq, now, *, gossips: [])
+    patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
+    patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now, *, gossips: [])
 
 
 def what_the_swarm_announces_is_not_heard(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Sequences, "announced", lambda self, topic, author, epoch, seq, now: None)
+    patch.setattr(Sequences, "on_swarm_head", lambda self, topic, author, epoch, seq, now: None)
 
 
 def another_hubs_ring_is_not_asked(patch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from collections import Counter
 from broker.errors import Retry
 from broker.protocol.codec import decode
 from broker.protocol.topics.patterns import matches
-from broker.protocol.wire import DEAD
+from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.spoke.groups.memberships import Memberships
 from tests.sim.network import CALLS
 from tests.sim.world import Failure
@@ -44,7 +44,7 @@ class Work:
         chance, link, publish = self._run.world.chance("names", spoke.name), spoke.link, spoke.publisher.publish
         keys = ({}, {"key": "x"}, {"key": "y"}, {"key": "z"})
         spoke.publisher.publish = lambda *args, **more: publish(*args, **more, more=chance.choice(keys))
-        link.in_order = lambda frame: link.wire.out(spoke).send([frame], CALLS)
+        link.send_control_frame = lambda frame: link.wire.out(spoke).send([frame], CALLS)
         memberships = Memberships(link)
         spoke._parts += (memberships,)
         spoke._receivers |= memberships.controls
@@ -58,11 +58,11 @@ class Work:
     def _employ(self, spoke, one, chance):
         """In place of the tasks that wait for the subscription."""
         self._members.append((spoke, one))
-        moved = one.moved
+        moved = one.on_event
 
         def work():
             moved()
-            while job := one.member.begin(spoke.now):
+            while job := one.member.start_next(spoke.now):
                 self._begins(spoke, one, job)
                 seconds = 40.0 if chance.random() < 0.002 else chance.choice((0.0, 0.001, 0.02))
                 spoke.later(seconds, lambda job=job: end(job))
@@ -74,20 +74,20 @@ class Work:
                 self._checker.count("names handled")
             one.ended(job, Retry(after=0.05) if fails else None)
 
-        one.moved = work
+        one.on_event = work
 
     def _begins(self, spoke, one, job):
         sequence, seq = _which(job.event.type, job.event.meta)
         if seq not in self._checker.stored.get(sequence, ()):
             raise Failure(f"{spoke.name} was dealt {job.id}, which is not stored")
-        if (one.name, job.id) in self._begun and not job.again:
+        if (one.name, job.id) in self._begun and not job.redelivered:
             raise Failure(f"{spoke.name} gets {job.id} again, unmarked")
         self._begun.add((one.name, job.id))
-        self._checker.count("names again", job.again)
+        self._checker.count("names again", job.redelivered)
         if job.key is None:
             return
         line = one.name, job.id[:2], job.key
-        if not job.again and job.id[2] < self._newest.get(line, 0):
+        if not job.redelivered and job.id[2] < self._newest.get(line, 0):
             raise Failure(f"{spoke.name} begins {job.id} after {self._newest[line]} of its key")
         self._newest[line] = max(job.id[2], self._newest.get(line, 0))
         self.check()
@@ -101,15 +101,15 @@ class Work:
             raise Failure(f"{spoke.name} begins {job.id}, and another member is at its key")
 
     def check(self):
-        served = self._run.hubs["h1"].router.names._all
+        served = self._run.hubs["h1"].router.groups._groups
         for spoke, one in self._members:
-            if one.member.running and f"{spoke.node_id} {one.id}" not in served[one.name].name.dealer.seats:
+            if one.member.running and f"{spoke.node_id} {one.id}" not in served[one.name].group.dispatcher.members:
                 self._late |= {(one.id, order) for order in one.member.running}
 
     def _attended(self):
         names = {one.name for spoke, one in self._members if spoke.alive and one.member.connected}
         hub = self._run.hubs["h1"]
-        return {name: row for name, row in hub.run(hub.router.names.rows).items() if name in names}
+        return {name: row for name, row in hub.run(hub.router.groups.rows).items() if name in names}
 
     @property
     def busy(self):
@@ -139,7 +139,7 @@ class Work:
 
     def _letters(self, name):
         disk, place = self._run.hubs["h1"].disk, 0
-        while runs := disk.read(DEAD + name, place, 1):
+        while runs := disk.read(DEAD_LETTER_PREFIX + name, place, 1):
             yield from runs
             place = runs[-1].end
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import orjson
 
-from broker.protocol.topics.cursor import Batch, Outcome, Span
+from broker.protocol.topics.cursor import AppendOutcome, ReadResult, RepairResult
 from broker.protocol.topics.patterns import Peer
-from broker.protocol.topics.publication import Publication, Resume
+from broker.protocol.topics.publication import Publication, ResumeResult
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from tests.sim.checker import Checker, Event, Key, Reading
@@ -44,55 +44,55 @@ class RecordedSequences(Sequences[Any]):
     """What the hub that was asked could have answered for."""
     _inside = False
 
-    def event(self, topic: str, author: str, epoch: str, seq: int, item: Any, now: float, **more: Any) -> list[Any]:
+    def on_event(self, topic: str, author: str, epoch: str, seq: int, item: Any, now: float, **more: Any) -> list[Any]:
         if not self._inside:
             self._came((topic, author, epoch), range(seq, seq + 1))
-        return super().event(topic, author, epoch, seq, item, now, **more)
+        return super().on_event(topic, author, epoch, seq, item, now, **more)
 
-    def run(
+    def on_run(
         self, topic: str, author: str, epoch: str, first_seq: int, items: Sequence[Any], now: float, **more: Any
     ) -> Sequence[Any]:
         self._came((topic, author, epoch), range(first_seq, first_seq + len(items)))
         self._inside = True
         try:
-            return super().run(topic, author, epoch, first_seq, items, now, **more)
+            return super().on_run(topic, author, epoch, first_seq, items, now, **more)
         finally:
             self._inside = False
 
-    def head(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
-        super().head(topic, author, epoch, seq, now, **more)
+    def on_head(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
+        super().on_head(topic, author, epoch, seq, now, **more)
         self._told((topic, author, epoch), seq)
 
-    def listed(
+    def on_start(
         self, topic: str, author: str, epoch: str, first: int, newest: int, now: float, **more: Any
     ) -> list[Any]:
-        ready = super().listed(topic, author, epoch, first, newest, now, **more)
+        ready = super().on_start(topic, author, epoch, first, newest, now, **more)
         self._told((topic, author, epoch), newest)
         return ready
 
-    def announced(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
-        super().announced(topic, author, epoch, seq, now, **more)
+    def on_swarm_head(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
+        super().on_swarm_head(topic, author, epoch, seq, now, **more)
         if self.verdict(topic, author, epoch) is not None:
             self._told((topic, author, epoch), seq)
 
-    def left_out(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
-        super().left_out(topic, author, epoch, seq, now, **more)
+    def on_overflow(self, topic: str, author: str, epoch: str, seq: int, now: float, **more: Any) -> None:
+        super().on_overflow(topic, author, epoch, seq, now, **more)
         self._told((topic, author, epoch), seq)
 
-    def lost(self, topic: str, author: str, epoch: str, a: int, b: int, now: float) -> list[Any]:
+    def on_lost(self, topic: str, author: str, epoch: str, a: int, b: int, now: float) -> list[Any]:
         if self.reading is not None:
             self.judge.told_lost(self.reading, (topic, author, epoch), a, b)
         else:
             self.judge.given_up((topic, author, epoch), range(a, b + 1))
-        return super().lost(topic, author, epoch, a, b, now)
+        return super().on_lost(topic, author, epoch, a, b, now)
 
-    def dropped(self, topic: str, author: str, epoch: str, seq: int) -> None:
+    def on_dropped(self, topic: str, author: str, epoch: str, seq: int) -> None:
         if self.reading is not None:
             self.judge.drops(self.reading, Event(topic, author, epoch, seq, None))
-        super().dropped(topic, author, epoch, seq)
+        super().on_dropped(topic, author, epoch, seq)
 
     def expire(self, now: float) -> list[Any]:
-        before = self.summary().lost if self._open else 0
+        before = self.summary().lost if self._with_gaps else 0
         ready = super().expire(now)
         if self.summary().lost != before:
             if self.reading is not None:
@@ -118,27 +118,27 @@ class RecordedSequences(Sequences[Any]):
 class RecordedPublication(Publication):
     judge: Checker
 
-    def publish(self, detail: Any, *args: Any, **more: Any) -> bytes:
-        seq, frame = self.next_seq, super().publish(detail, *args, **more)
-        self.judge.published((self.topic, self.author, self.epoch), seq, detail)
+    def publish(self, detail: Any, *args: Any, **extra_meta: Any) -> bytes:
+        seq, frame = self.next_seq, super().publish(detail, *args, **extra_meta)
+        self.judge.published((self.topic, self.publisher, self.epoch), seq, detail)
         return frame
 
     def ack(self, seq: int) -> int:
         before = self.acked
         settled = super().ack(seq)
         if settled:
-            self.judge.acknowledged((self.topic, self.author, self.epoch), self.acked, before)
+            self.judge.acknowledged((self.topic, self.publisher, self.epoch), self.acked, before)
         return settled
 
-    def resume(self, acked_seq: int) -> Resume:
+    def resume(self, acked_seq: int) -> ResumeResult:
         found = super().resume(acked_seq)
         self.check()
         return found
 
-    def _make_room(self) -> None:
+    def _evict_gossiped(self) -> None:
         first = self.first
-        super()._make_room()
-        self.judge.let_go((self.topic, self.author, self.epoch), range(max(first, self.acked + 1), self.first))
+        super()._evict_gossiped()
+        self.judge.let_go((self.topic, self.publisher, self.epoch), range(max(first, self.acked + 1), self.first))
 
     def check(self) -> None:
         limits = self._limits
@@ -155,10 +155,10 @@ class RecordedRing(Ring):
         self.log: dict[tuple[str, str, int], int] = {}
         self.topic = ""
 
-    def append(self, author: str, epoch: str, seq: int, frame: bytes) -> Outcome:
+    def append(self, author: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         at = self.next_index
         outcome = super().append(author, epoch, seq, frame)
-        if outcome is Outcome.ACCEPTED:
+        if outcome is AppendOutcome.ACCEPTED:
             self._took(author, epoch, seq, frame, at)
         return outcome
 
@@ -174,13 +174,13 @@ class RecordedRing(Ring):
         self.log[author, epoch, seq] = at
         self.judge.accepted(self.process(), self.topic, author, epoch, seq)
 
-    def range(self, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> Span:
-        found = super().range(author, epoch, a, b, max_events)
+    def read_range(self, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
+        found = super().read_range(author, epoch, a, b, max_events)
         for first, last in found.missing:
             self._is_gone(author, epoch, first, last)
         return found
 
-    def read(self, reader: Peer, max_events: int, max_bytes: int, now: float) -> Batch:
+    def read(self, reader: Peer, max_events: int, max_bytes: int, now: float) -> ReadResult:
         found = super().read(reader, max_events, max_bytes, now)
         for author, epoch, a, b in found.lost:
             self._is_gone(author, epoch, a, b)

@@ -13,7 +13,7 @@ from typing import Any
 
 from broker.config import ScopeConfig
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics.authors import AuthorLimits
+from broker.protocol.topics.sequence_table import SequenceTableLimits
 from tests.sim.asks import Asks
 from tests.sim.checker import Checker, Key, lost_numbers
 from tests.sim.gossip import Gossip
@@ -89,7 +89,7 @@ class Run:
             self.asks,
             self.hubs.get(name),
             checker=self.checker,
-            authors=AuthorLimits(*self.scenario.rings.authors),
+            authors=SequenceTableLimits(*self.scenario.rings.authors),
             dial=self._hub_dials,
             realm=realm,
             disk=(spec := self.scenario.rings.disk) and Disk(spec, self.world.chance("disk", name), self.checker),
@@ -292,7 +292,7 @@ class Run:
     def _answerable(self, spoke: SimSpoke) -> Iterable[tuple[Key, int]]:
         hub = spoke.link.wire.hub if spoke.link.wire is not None else None
         if isinstance(hub, SimHub):
-            for topic, channel in hub.router.topics.channels.items():
+            for topic, channel in hub.router.topics.by_name.items():
                 for author, epoch, seq in channel.ring.heads():
                     yield from (((topic, author, epoch), at) for at in range(1, seq + 1))
 
@@ -303,7 +303,7 @@ class Run:
     def hub_knows(self, key: Key, seq: int) -> bool:
         if len(self.hubs) > 1 and self.spokes[self.names[key[1]]].banned:
             return False  # a hub takes nothing of who is banned, though another had it before the ban
-        channels = (hub.router.topics.channels.get(key[0]) for hub in self.hubs.values() if hub.alive)
+        channels = (hub.router.topics.by_name.get(key[0]) for hub in self.hubs.values() if hub.alive)
         return any(one is not None and one.ring.newest(key[1], key[2]) >= seq for one in channels)
 
     def nothing_forgotten(self) -> bool:
@@ -433,9 +433,9 @@ class Run:
         """Hubs of one realm know equally far of every sequence: they have it up to there, or know what is lost."""
         far: dict[Key, set[int]] = {}
         for hub in self.hubs.values():
-            for topic, channel in hub.router.topics.channels.items():
+            for topic, channel in hub.router.topics.by_name.items():
                 for author, epoch, _, seq in channel.beginnings("start"):
-                    given_up = 0 if channel.intake.name == "stream" else channel.intake.top((author, epoch))
+                    given_up = 0 if channel.ingress.name == "stream" else channel.ingress.top((author, epoch))
                     far.setdefault((topic, author, epoch), set()).add(max(seq, given_up))
         for key, newest in far.items():
             if len(newest) > 1 and not self.spokes[self.names[key[1]]].banned:

@@ -104,7 +104,7 @@ class Rings:
     disk: DiskSpec | None = None
     topics: int = 100_000
     authors: tuple[int, int, int] = (1_024, 4_096, 64)
-    """AuthorLimits of protocol/topics/authors.py."""
+    """AuthorLimits of protocol/topics/sequence_table.py."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

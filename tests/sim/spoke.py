@@ -2,7 +2,7 @@
 
 What is mirrored, since the shell of it needs tasks: of `SimLink`, `send`, `control`, `send_topics` and `up` are those
 of spoke/link/link.py; of `SimSpoke`, `opened`, `arrived`, `ended` and `keep` with `not_reached` are opened, frames,
-closed and _keep there; `_registered`, `_down` and `_complaint` tell the parts as spoke/life.py does.
+closed and _keep there; `_registered`, `_down` and `_complaint` tell the parts as spoke/runtime.py does.
 A released spoke is the present code without the capabilities that came later, in its own registration and the hub's.
 Calls are in calling.py. Left out: being dialled, invites, a backlog of 8 MiB.
 """
@@ -19,20 +19,20 @@ from broker import _gossip_ext as real
 from broker.errors import FrameError
 from broker.events import Event as Handed
 from broker.protocol.codec import decode, encode
-from broker.protocol.gossip.references import References
-from broker.protocol.registration import GossipPlace, Operation, Registration, parse, to_detail
+from broker.protocol.gossip.references import EventReferences
+from broker.protocol.registration import GossipAddress, Operation, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
 from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, PENDING, RESERVED_PREFIXES, SYNC, CloseCode
-from broker.spoke.gossip.repairs import Repairs
-from broker.spoke.gossip.swarms import Swarms
+from broker.spoke.component import ConnectedHub, HubRefusal, merge_controls
+from broker.spoke.gossip.repairs import RepairResponder
+from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.options import SpokeOptions
-from broker.spoke.part import Complaint, Welcome, controls_of
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import Subscriptions
 from tests.sim.asks import Asks
 from tests.sim.calling import OPERATIONS, Answers, Calls
 from tests.sim.checker import Checker, Event, Key, Reading
@@ -64,7 +64,7 @@ class SimLink:
         self._process, self.endpoint = process, endpoint
         self.wire: Wire | None = None
         self.up = False
-        self.references = References(real.event_hash)
+        self.references = EventReferences(real.event_hash)
 
     def control(self, type: str, detail: Any) -> None:
         if self.wire is not None:
@@ -113,7 +113,7 @@ class SimSpoke(Process):
         self._reading = False
         self._attempt = self._turn = 0
         self.hubs = KnownHubs(None)
-        self.hubs.given(ticket)
+        self.hubs.set_ticket(ticket)
         self._to_publish: dict[str, deque[Any]] = {}
         self._retrying = False
         self.subs: list[Subscription] = []
@@ -124,15 +124,15 @@ class SimSpoke(Process):
     def _begin(self, asks: Asks) -> None:
         link, control = cast(Any, self.link), self.link.control
         self._recorders = recorders(self.world, self.checker)
-        self.subscriptions = Subscriptions(control, link.clock, arriving=lambda: self.swarms.arriving())
-        self.swarms = Swarms(link, self.subscriptions, lambda: self.publisher)
+        self.subscriptions = SubscriptionManager(control, link.clock, arriving=lambda: self.swarms.arriving())
+        self.swarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher)
 
         def publication(topic: str, author: str, epoch: str, given: PublicationLimits) -> Any:
             limits = replace(given, unacked_events=self.spec.unacked, retained_events=self.spec.retained)
             return self._recorders["Publication"](topic, author, epoch, limits)
 
         self.publisher = Publisher(link, self.swarms, publication=publication)
-        self.repairs = Repairs(link, self.swarms, self.publisher, open_batch=open_batch)
+        self.repairs = RepairResponder(link, self.swarms, self.publisher, open_batch=open_batch)
         self._parts = (self.subscriptions, self.publisher, self.swarms, self.repairs)
         self.calls = Calls(self, self.node_id, asks, self.link.send, control)
         self.answers = Answers(self, asks, self.calls, self.link.send, control)
@@ -141,8 +141,8 @@ class SimSpoke(Process):
         self._receivers: dict[str, Callable[[Any], None]] = {
             "hub.register": self._registered,
             "hub.error": self._complaint,
-            "hub.realm": self.hubs.realm,
-            **controls_of(self._parts),
+            "hub.realm": self.hubs.on_cluster_update,
+            **merge_controls(self._parts),
             **{type: self._to(self.calls.receive, type) for type in ANSWERS},
             **{type: self._to(self.answers.receive, type) for type in QUESTIONS},
         }
@@ -163,7 +163,7 @@ class SimSpoke(Process):
             patience=spec.patience,
             bound=spec.bound,
             owner=cast(Any, self.subscriptions),
-            gap_patience=self.subscriptions.gap_patience,
+            gap_patience=self.subscriptions.repair_delays,
             sequences=partial(self._recorders["Sequences"], limits=SequenceLimits(trackers=spec.sequences)),
             under_way=self._under_way,
         )
@@ -276,7 +276,7 @@ class SimSpoke(Process):
             operations=operations,
             name=self.name,
             capabilities=self._known((BEGIN, PENDING, GOSSIP, MANAGED_GOSSIP) if gossips else (BEGIN, PENDING)),
-            gossip=GossipPlace(addrs=tuple(self.endpoint.addrs())) if gossips else None,
+            gossip=GossipAddress(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))
 
@@ -299,7 +299,7 @@ class SimSpoke(Process):
                 if receiver is not None:
                     receiver(message.detail)
                 elif not message.type.startswith(RESERVED_PREFIXES):
-                    if not self.link.references.right(message, frame):
+                    if not self.link.references.verify_message(message, frame):
                         raise Failure(f"{self.name} takes {message.type} {message.meta} for another than was named")
                     rest = ([frame], 0) if self.link.references.known else (frames, at)
                     taken = self.subscriptions.on_event(message, *rest)
@@ -310,7 +310,7 @@ class SimSpoke(Process):
 
     def has_room(self, wire: Wire) -> None:
         if wire is self.link.wire:
-            self.run(self.publisher.hub_drained)
+            self.run(self.publisher.on_hub_writable)
 
     def ended(self, wire: Wire, code: int | None) -> None:
         if wire is not self.link.wire:
@@ -331,9 +331,9 @@ class SimSpoke(Process):
             self.link.up = True
             said = parse(detail, from_hub=True)
             said = replace(said, capabilities=self._known(said.capabilities))
-            hub = Welcome(self._hub_id(), said, self.link.max_frame_bytes)
+            hub = ConnectedHub(self._hub_id(), said, self.link.max_frame_bytes)
             for part in self._parts:
-                part.hub_up(hub)
+                part.on_hub_connected(hub)
 
     def _hub_id(self) -> str:
         assert self.link.wire is not None
@@ -341,13 +341,13 @@ class SimSpoke(Process):
 
     def _down(self) -> None:
         for part in reversed(self._parts):
-            part.hub_down()
+            part.on_hub_disconnected()
         self.calls.lost()
         self.answers.lost()
 
     def _complaint(self, detail: Any) -> None:
         for part in self._parts if isinstance(detail.get("about"), str) else ():
-            part.complained(Complaint(detail["code"], detail["message"], detail["about"], detail.get("action")))
+            part.on_refusal(HubRefusal(detail["code"], detail["message"], detail["about"], detail.get("action")))
 
     # -- the judge
 

@@ -4,9 +4,9 @@ What a kill takes is what was not committed: a process's timers end with it. Not
 """
 
 from broker.hub.store import StoreError
-from broker.hub.store.early import EARLY
-from broker.hub.store.kept import Opened
+from broker.hub.store.early import EARLY_RECORDS
 from broker.hub.store.memory import MemoryStore
+from broker.hub.store.topic_store import OpenedStore
 
 __all__ = ["Disk"]
 
@@ -15,18 +15,20 @@ class Disk(MemoryStore):
     """Engine and worker in one. ``spec``: scenario.DiskSpec."""
 
     def __init__(self, spec, chance, checker):
-        super().__init__(lasting=True)
+        super().__init__(persistent=True)
         self._spec, self._chance, self._checker = spec, chance, checker
         self.ever = set()
         """(key, seq) of all that was committed."""
 
     def opened_by(self, process):
         self._process, self._free_at, self._steps = process, 0.0, []
-        return Opened(self, self, self.load())
+        return OpenedStore(self, self, self.load())
 
     def write(self, batch):
         super().write(batch)
-        for *key, seq in (name.split() for (kind, name), value in batch.records.items() if kind == EARLY and value):
+        for *key, seq in (
+            name.split() for (kind, name), value in batch.records.items() if kind == EARLY_RECORDS and value
+        ):
             self._checker.stored.setdefault(tuple(key), set()).add(int(seq))
         self._checker.unlisted.update(key for key, row in batch.sequences.items() if row is None)
         for run in batch.runs:
@@ -35,13 +37,13 @@ class Disk(MemoryStore):
             self._checker.stored.setdefault(key, set()).update(numbers)
             self._checker.count("stored", run.events)
 
-    def read(self, topic, place, most):
+    def read(self, topic, index, max_bytes):
         self._checker.count("store reads")
-        return super().read(topic, place, min(most, 500))
+        return super().read(topic, index, min(max_bytes, 500))
 
-    def find(self, topic, author, epoch, first, most):
+    def find(self, topic, publisher, epoch, first, max_bytes):
         self._checker.count("store finds")
-        return super().find(topic, author, epoch, first, min(most, 500))
+        return super().find(topic, publisher, epoch, first, min(max_bytes, 500))
 
     def submit(self, job, then):
         chance, process = self._chance, self._process

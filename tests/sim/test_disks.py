@@ -2,9 +2,9 @@
 
 import pytest
 
+from broker.hub.topics import watermarks as marks
 from broker.hub.topics.backlog import Backlog
-from broker.hub.topics import marks
-from broker.hub.topics.readers import Readers
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.topics.ring import Ring
 from tests.sim.scenario import WITH_DISKS, draw
 from tests.sim.shrink import failure_of
@@ -13,7 +13,7 @@ from tests.sim.test_sim import sim
 SEEDS = 60
 BUGS = {
     "acknowledged before the commit": (Ring, "_safe", lambda _ring, source: source.newest),
-    "repairs from the ring alone": (Backlog, "_repair", Readers._repair),
+    "repairs from the ring alone": (Backlog, "_repair", LaggingSubscribers._repair),
     "marks are used again after a kill": (marks, "LEAP", 0),
     "what was not kept is no gap": (marks, "keeps_all", lambda _rules, _pattern: True),
 }

@@ -105,7 +105,7 @@ def test_a_new_sequence_begins_at_its_first_number_also_when_there_is_no_room() 
     """A swarm's batch overtook the stream and found a full queue: the sequence began there, and called what came before
     settled. The verdict was ``complete``."""
     sequences: Sequences[str] = Sequences()
-    sequences.left_out("t", "author", "epoch", 11, 0.0, new=True)
+    sequences.on_overflow("t", "author", "epoch", 11, 0.0, new=True)
     verdict = sequences.verdict("t", "author", "epoch")
     assert verdict is not None
     assert (verdict.start, verdict.missing) == (1, ((1, 11),))
@@ -350,10 +350,10 @@ def test_what_found_no_room_says_where_a_sequence_begins() -> None:
     """The hub had forgotten its author, which began again there, while the program had yet to read: what had come, and
     was to come again, was taken for what was never due."""
     sequences: Sequences[str] = Sequences()
-    sequences.told()
+    sequences.expect_starts()
     for seq in (1, 2):
-        sequences.left_out("t", "author", "epoch", seq, 0.0)
-    sequences.listed("t", "author", "epoch", 3, 2, 0.0)
+        sequences.on_overflow("t", "author", "epoch", seq, 0.0)
+    sequences.on_start("t", "author", "epoch", 3, 2, 0.0)
     verdict = sequences.verdict("t", "author", "epoch")
     assert verdict is not None
     assert (verdict.start, verdict.missing) == (1, ((1, 2),))
@@ -363,10 +363,10 @@ def test_what_found_no_room_and_does_not_come_again_is_lost() -> None:
     """Nobody knew how far its program had read it in a former life: it was neither lost nor before the beginning, and
     its hole was due for ever."""
     sequences: Sequences[str] = Sequences({"t": {"another": ("epoch", 1)}})
-    sequences.told()
-    sequences.listed("t", "author", "epoch", 1, 3, 0.0, missed=True)
-    sequences.left_out("t", "author", "epoch", 2, 0.0)
-    sequences.lost("t", "author", "epoch", 1, 3, 1.0)
+    sequences.expect_starts()
+    sequences.on_start("t", "author", "epoch", 1, 3, 0.0, missed=True)
+    sequences.on_overflow("t", "author", "epoch", 2, 0.0)
+    sequences.on_lost("t", "author", "epoch", 1, 3, 1.0)
     verdict = sequences.verdict("t", "author", "epoch")
     assert verdict is not None
     assert (verdict.start, verdict.lost, verdict.missing) == (2, ((2, 3),), ())
@@ -532,16 +532,16 @@ def test_that_a_sequence_begins_anew_does_not_overtake_what_was_sent_of_it() -> 
 def test_a_hole_is_given_up_also_in_a_sequence_that_is_put_away_again_and_again() -> None:
     """It was asked for anew each time that the sequence was heard of, without an end."""
     sequences: Sequences[str] = Sequences(limits=SequenceLimits(trackers=1))
-    sequences.told()
+    sequences.expect_starts()
     for now in range(0, 60, 5):
         for topic in ("other", "t"):
-            sequences.listed(topic, "author", "epoch", 1, 3 * (topic == "t"), now)
+            sequences.on_start(topic, "author", "epoch", 1, 3 * (topic == "t"), now)
         for moment in (now + 1.0, now + 2.0, now + 4.0):
             sequences.expire(moment)
-            sequences.wanted(moment)
+            sequences.due_repairs(moment)
     verdict = sequences.verdict("t", "author", "epoch")
     assert verdict is not None
-    assert verdict.lost == ((1, 3),) or sequences.past.lost == 3
+    assert verdict.lost == ((1, 3),) or sequences.parked_summary.lost == 3
 
 
 def test_what_was_lost_to_a_program_once_is_not_due_to_it_again() -> None:

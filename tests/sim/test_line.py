@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from broker.hub.gossip import valve
-from broker.hub.gossip.swarm import QUEUED
-from broker.protocol.gossip.line import PROOF
-from broker.protocol.gossip.progress import MAX_LAG, WINDOW
+from broker.hub.gossip import throttle as valve
+from broker.hub.gossip.swarm import MAX_QUEUED_BYTES
+from broker.protocol.gossip.progress import MAX_LAG, WINDOW_BYTES
+from broker.protocol.gossip.uplink import LOSS_WINDOW
 from tests.sim.network import Weather
 from tests.sim.runner import Run
 from tests.sim.scenario import Action, Rings, Scenario, SpokeSpec, SubSpec
@@ -40,14 +40,14 @@ def made(*actions, line=500_000, authors=(AUTHOR,), carrier="auto", seed=1):
 def played(run):
     run.run()
     hub = run.hubs["h1"]
-    assert hub.router.valve.bytes == 0
+    assert hub.router.throttle.bytes == 0
     return hub
 
 
 def in_the_ring_at(run, *times):
     found = []
     for at in times:
-        run.world.after(at, lambda: found.append(len(run.hubs["h1"].router.topics.channels["t"].ring)))
+        run.world.after(at, lambda: found.append(len(run.hubs["h1"].router.topics.by_name["t"].ring)))
     played(run)
     return found
 
@@ -97,13 +97,13 @@ def test_what_a_narrow_line_takes_stays_on_streams():
 def test_subscribers_that_hang_are_no_full_line():
     hang = [Action(1.9, "freeze", one.name, (5.0,)) for one in READERS]
     run = made(*hang, replace(FLOOD, args=("t", 2 * EVENTS, 2_000)), line=0)
-    held, after = in_the_ring_at(run, 3.0, 2.2 + PROOF)
+    held, after = in_the_ring_at(run, 3.0, 2.2 + LOSS_WINDOW)
     assert held < after == 2 * EVENTS
     assert not run.hubs["h1"].router.swarms.totals.switches["gossip"]
 
 
 def test_who_does_not_come_to_hear_the_swarm_is_not_waited_for_long():
-    assert in_the_ring_at(made(Action(1.0, "deaf", "s1", (30.0,)), FLOOD), 4.0 + valve.JOIN) == [EVENTS]
+    assert in_the_ring_at(made(Action(1.0, "deaf", "s1", (30.0,)), FLOOD), 4.0 + valve.JOIN_WAIT) == [EVENTS]
 
 
 @pytest.mark.parametrize("gossips", [True, False])
@@ -113,7 +113,7 @@ def test_a_backlog_waits_for_a_member_that_has_not_said_a_word_yet(gossips):
     flood, hangs = replace(FLOOD, at=4.0, args=("t", events, size)), Action(3.9, "freeze", "s1", (6.0,))
     run = made(FLOOD, hangs, flood, authors=(replace(AUTHOR, gossips=gossips),))
     held, after = in_the_ring_at(run, 3.5 + MAX_LAG, 5.5 + MAX_LAG)
-    assert WINDOW <= (held - EVENTS) * size < WINDOW + QUEUED + 4 * size
+    assert WINDOW_BYTES <= (held - EVENTS) * size < WINDOW_BYTES + MAX_QUEUED_BYTES + 4 * size
     assert after == EVENTS + events
     assert run.hubs["h1"].router.swarms.totals.demoted == 1
 
@@ -125,7 +125,7 @@ def test_what_an_author_sent_is_taken_when_it_goes():
 
 
 def test_beyond_the_bound_a_backlog_is_let_in(monkeypatch):
-    monkeypatch.setattr(valve, "MAX_BACKLOG", 50_000)
+    monkeypatch.setattr(valve, "MAX_BACKLOG_BYTES", 50_000)
     run = made(FLOOD)
     assert in_the_ring_at(run, 2.2) == [EVENTS]
     registry = run.hubs["h1"].router.metrics.registry

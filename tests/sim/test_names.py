@@ -2,15 +2,15 @@
 
 import pytest
 
-from broker.protocol.groups.dealing import Dealer
-from broker.protocol.groups.progress import Progress
+from broker.protocol.groups.dispatcher import Dispatcher
+from broker.protocol.groups.progress import GroupProgress
 from tests.sim.scenario import WITH_NAMES, draw
 from tests.sim.shrink import failure_of
 from tests.sim.test_sim import sim
 
 BUGS = {
-    "unmarked": (Dealer, "expect", lambda *_: None),
-    "never handled": (Progress, "fail", lambda self, track, place, _: self.settle(track, place)),
+    "unmarked": (Dispatcher, "expect", lambda *_: None),
+    "never handled": (GroupProgress, "fail", lambda self, track, place, _: self.settle(track, place)),
 }
 
 

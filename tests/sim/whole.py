@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from broker.protocol.topics.positions import MARKS
+from broker.protocol.topics.positions import WATERMARKS_KEY
 from tests.sim.world import Failure, World
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class Whole:
     def _marked(self, one: Reading, life: Life) -> int:
         """Up to where of a hub's log it goes on from. Of what was before, who did not know all begins with a clean
         word."""
-        marks = one.since.get(MARKS, {}) if isinstance(one.since, Mapping) else {}
+        marks = one.since.get(WATERMARKS_KEY, {}) if isinstance(one.since, Mapping) else {}
         return max(
             (life.marks[number].least for name, number in marks.values() if self.lives.get(name) is life), default=0
         )

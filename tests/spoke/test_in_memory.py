@@ -8,7 +8,7 @@ import pytest
 
 from broker import Spoke
 from broker.errors import OperationNotFound
-from broker.spoke.direct.shortcuts import OFTEN
+from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
 from tests.rig import PATIENCE, a_hub, spokes
 
@@ -29,8 +29,8 @@ async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_
         async with asyncio.timeout(PATIENCE), in_memory(app) as client, client.subscribe("bills") as bills:
             await client.publish("orders", number)
             assert ((await anext(bills)).detail, await bills.settle()) == (number, "complete")
-            assert {await client.call("double", {"n": 2}) for _ in range(2 * OFTEN)} == {4}
-            assert (app.endpoint, client.endpoint, client._life.shortcuts._demands) == (None, None, {})
+            assert {await client.call("double", {"n": 2}) for _ in range(2 * TRIGGER_CALLS)} == {4}
+            assert (app.endpoint, client.endpoint, client._runtime.shortcuts._demands) == (None, None, {})
             with pytest.raises(OperationNotFound):
                 await client.call("triple")
     async with a_hub() as hub:

@@ -14,7 +14,7 @@ from broker.errors import BrokerError, Closed
 from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take
-from tests.spoke.gossip.swarming import NO_GOSSIP, TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, swarm_of
 
 COUNT = 25
 DATAGRAMS = 150
@@ -40,7 +40,7 @@ async def test_what_went_into_a_swarm_is_heard() -> None:
     async with swarm_of(1) as (hub, (sub,)), reading(sub) as reader:
         async with connect(hub.ticket, options=FAST) as spoke:
             await publish(spoke, range(COUNT))
-        await reader.has(range(COUNT))
+        await reader.expect(range(COUNT))
 
 
 async def test_datagrams_are_out_before_the_connection_ends() -> None:
@@ -139,7 +139,7 @@ async def test_who_is_told_again_leaves_at_once(tmp_path: Path, caplog: pytest.L
 async def test_a_hub_that_comes_back_in_time_gets_what_was_left() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub", "pub") as (sub, pub), sub.subscribe("notes") as events:
         await sub.call("hub.topics")
-        pub._link.leave("cut by a test")
+        pub._link.disconnect("cut by a test")
         for n in range(COUNT):
             await pub.publish("notes", n)
         await pub.close()

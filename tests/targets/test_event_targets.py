@@ -19,9 +19,9 @@ from broker.targets import (
 )
 from broker.targets.remote import RemoteEventTarget
 from broker.targets.websocket import create_websocket_client_event_target
+from tests.rig import until
 from tests.targets.contract import EventTargetContract, RemoteEventTargetContract
 from tests.targets.links import PATIENCE, Ear, Link, RemoteLink, memory_link, our_connections, our_link
-from tests.rig import until
 from tests.transport.websocket.rig import a_server
 
 

@@ -19,9 +19,9 @@ from redis.asyncio import Redis
 from broker.errors import ConnectionLost, FrameError
 from broker.protocol.codec import encode
 from broker.targets import CLOSE, ERROR, Event, create_redis_event_target
+from tests.rig import until
 from tests.targets.contract import EventTargetContract
 from tests.targets.links import PATIENCE, Ear, Link, dispatch
-from tests.rig import until
 
 
 @pytest.fixture(scope="module")
@@ -108,10 +108,10 @@ class TestTargetsOfOneServer:
     async def test_who_listens_no_more_is_not_sent_anything(self, server: Path) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             ears = [Ear(target, "a.*", "b"), Ear(target, "a.*")]
-            await until(lambda: len(target._way.live) == 2)
+            await until(lambda: len(target._way.subscribed) == 2)
             target.remove_event_listener("a.*", ears[0])
             target.remove_event_listener("b", ears[0])
-            await until(lambda: len(target._way.live) == 1)
+            await until(lambda: len(target._way.subscribed) == 1)
             assert await client.publish("b", b"") == 0
             assert await client.publish("a.b", encode("a.b", 1)) == 1
             assert (await ears[1].hears())[0].detail == 1
@@ -121,7 +121,7 @@ class TestTargetsOfOneServer:
     async def test_what_a_stranger_publishes_is_an_error_and_not_the_end(self, server: Path, junk: bytes) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             ear, errors = Ear(target, "t"), Ear(target, ERROR)
-            await until(lambda: target._way.live)
+            await until(lambda: target._way.subscribed)
             await client.publish("t", junk)
             await client.publish("t", encode("t", 1))
             assert (await ear.hears())[0].detail == 1
@@ -130,7 +130,7 @@ class TestTargetsOfOneServer:
     async def test_local_types_of_strangers_reach_nobody(self, server: Path) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             every, closes, errors = Ear(target, ">"), Ear(target, CLOSE), Ear(target, ERROR)
-            await until(lambda: target._way.live)
+            await until(lambda: target._way.subscribed)
             await client.publish(CLOSE, encode(CLOSE, "forged"))
             await client.publish("t", encode("t", None))
             await every.hears()
@@ -196,7 +196,7 @@ class TestTargetsOfOneServer:
         async with a_client(server) as client:
             async with create_redis_event_target(client) as target:
                 Ear(target, "t", "u.*")
-                await until(lambda: len(target._way.live) == 2)
+                await until(lambda: len(target._way.subscribed) == 2)
             assert (await client.pubsub_channels(), await client.pubsub_numpat()) == ([], 0)
 
 
@@ -211,7 +211,7 @@ async def test_nobody_there_is_the_end_and_says_so(tmp_path: Path) -> None:
 
 async def test_a_server_that_says_nothing_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes connections and bytes, and never answers."""
-    monkeypatch.setattr("broker.redis.server.ANSWER", 0.2)
+    monkeypatch.setattr("broker.redis.server.REPLY_TIMEOUT", 0.2)
 
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.testbed.testbed import BUILD_TIMEOUT, IMAGES, ROOT, Testbed, aside
+from tests.testbed.testbed import BUILD_TIMEOUT, IMAGES, ROOT, Testbed, hide_wheels
 
 pytestmark = pytest.mark.system
 
@@ -42,7 +42,7 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
                 bed.compose("up", "-d", "--no-build", "--no-deps", "prometheus")
         finally:
             bed.down()
-    assert bed.left() == []
+    assert bed.leftovers() == []
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)
@@ -72,7 +72,7 @@ def test_a_wheel_of_older_sources_is_refused(tmp_path: Path) -> None:
 
 def test_wheels_of_others_step_aside_and_come_back(tmp_path: Path) -> None:
     (tmp_path / "theirs.whl").write_text("theirs")
-    with aside(tmp_path):
+    with hide_wheels(tmp_path):
         assert not list(tmp_path.glob("*.whl"))
         (tmp_path / "ours.whl").touch()
     assert [path.name for path in tmp_path.iterdir()] == ["theirs.whl"]

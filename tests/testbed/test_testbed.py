@@ -39,7 +39,7 @@ def _targets_up(bed: Testbed, spokes: int) -> bool:
 def _flows(bed: Testbed) -> None:
     """Events reach the observer, and calls are answered, from now on."""
     received, answered = "sum(broker_observer_events_received_total)", 'sum(broker_calls_total{code="OK"})'
-    before = bed.known(received), bed.known(answered)
+    before = bed.wait_for_value(received), bed.wait_for_value(answered)
     until(lambda: bed.value(received) > before[0] + 50 and bed.value(answered) > before[1] + 10, "traffic flows")
 
 
@@ -102,7 +102,7 @@ def test_a_service_of_ones_own_is_seen(testbed: Testbed, tmp_path: Path) -> None
 def test_the_hubs_are_one_realm(testbed: Testbed) -> None:
     """A node of the second hub publishes; the observer, at the first, gets it."""
     (hub,) = testbed.compose("ps", "-q", "hub2").split()
-    before = testbed.known("sum(broker_observer_sequences)")
+    before = testbed.wait_for_value("sum(broker_observer_sequences)")
     run("docker", "exec", hub, "python3", "-m", "broker", "pub", "@/tickets/hub2", "lab.from-hub2", "{}")
     until(lambda: testbed.value("sum(broker_observer_sequences)") > before, "an event of hub2 at the observer")
 
@@ -194,7 +194,7 @@ def _paths(bed: Testbed, path: str) -> float:
 def _flows_through_nat(bed: Testbed) -> None:
     received = 'sum(broker_observer_events_received_total{node="away-observer"})'
     answered = 'sum(broker_calls_total{node="home-hub", code="OK"})'
-    before = bed.known(received), bed.known(answered)
+    before = bed.wait_for_value(received), bed.wait_for_value(answered)
     until(lambda: bed.value(received) > before[0] + 20 and bed.value(answered) > before[1] + 2, "traffic through NAT")
     assert bed.value('sum(broker_observer_events_lost_total{node="away-observer"})') == 0
 
@@ -244,6 +244,6 @@ def test_the_image_is_small(testbed: Testbed) -> None:
 
 
 def test_down_leaves_nothing(testbed: Testbed) -> None:
-    assert testbed.left()
+    assert testbed.leftovers()
     testbed.down()
-    assert testbed.left() == []
+    assert testbed.leftovers() == []

@@ -29,7 +29,7 @@ SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "observer", "prometheus")
 BEHIND_NAT: Final = ("relay", "home-router", "away-router", "home-hub", "away-spoke", "away-observer")
 """Of the profile nat."""
 BUILD_TIMEOUT: Final = 900.0
-PATIENCE: Final = 120.0
+TIMEOUT: Final = 120.0
 """Seconds for a condition of the whole testbed to come true."""
 
 
@@ -46,11 +46,11 @@ def run(*command: str, env: Mapping[str, str] | None = None, timeout: float = BU
     return done.stdout
 
 
-def until(condition: Callable[[], Any], what: object, patience: float = PATIENCE) -> Any:
+def until(condition: Callable[[], Any], what: object, timeout: float = TIMEOUT) -> Any:
     """What ``condition`` gives as soon as it is true. ``what`` is told as it is at the end."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"not within {patience} s: {what}"
+        assert time.monotonic() < deadline, f"not within {timeout} s: {what}"
         time.sleep(0.25)
     return found
 
@@ -60,7 +60,7 @@ def volumes() -> set[str]:
 
 
 @contextmanager
-def aside(dist: Path) -> Iterator[None]:
+def hide_wheels(dist: Path) -> Iterator[None]:
     """A directory without wheels while the block runs, and as it was afterwards."""
     hidden = [wheel.rename(wheel.with_name(f"{wheel.name}.aside")) for wheel in dist.glob("*.whl")]
     try:
@@ -104,7 +104,7 @@ class Testbed:
     def build(self) -> None:
         """The image, from a wheel made here: inside the image the Rust dependencies would build from nothing. Wheels
         that are in dist/ already step aside meanwhile, and ours does not stay."""
-        with aside(ROOT / "dist"):
+        with hide_wheels(ROOT / "dist"):
             with alone():
                 run(str(ROOT / ".venv/bin/maturin"), "build", "--release", "--out", "dist")
             self.compose("--profile", "chaos", "build", "--quiet", "hub1", "chaos1")
@@ -149,12 +149,12 @@ class Testbed:
         found = self.query(expression)
         return found[0][1] if len(found) == 1 else math.nan
 
-    def known(self, expression: str) -> float:
+    def wait_for_value(self, expression: str) -> float:
         """The same, as soon as there is one."""
         until(lambda: not math.isnan(self.value(expression)), f"a value of {expression}")
         return self.value(expression)
 
-    def left(self) -> list[str]:
+    def leftovers(self) -> list[str]:
         """What of this project the engine still has: containers, volumes, networks; and volumes without a name, which
         have no label either, that were not there before."""
         label = f"label=com.docker.compose.project={self.project}"

@@ -9,8 +9,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach
 from broker.protocol.codec import decode, encode
+from broker.runtime.ffi import attach
 from broker.transport import CALLS, TOPICS
 from broker.transport.both import Both
 from broker.transport.memory import Network

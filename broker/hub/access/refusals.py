@@ -9,8 +9,8 @@ import logging
 import math
 from typing import Final
 
-from broker.runtime.clock import Clock
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock
 
 __all__ = ["RefusalLog"]
 

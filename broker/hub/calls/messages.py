@@ -8,29 +8,29 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from broker.runtime.clock import Clock
-from broker.hub.access.limits import Limits
+from broker.hub.access.limits import NodeLimits
+from broker.hub.component import Component, ControlHandler
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Control, Part
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.protocol.calls.answering import Refused
-from broker.protocol.calls.table import HUB, CallTable, Complain, Effect, Ended, Send
+from broker.protocol.calls.answering import CallRefused
+from broker.protocol.calls.table import HUB, CallEnded, CallTable, Effect, SendHubError, SendToPeer
 from broker.protocol.codec import decode, encode, encode_again
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
+from broker.runtime.clock import Clock
 
-__all__ = ["CallMessages"]
+__all__ = ["CallRouter"]
 
 
-class CallMessages(Part):
+class CallRouter(Component):
     """All calls by way of a hub. ``on_local_call`` takes the messages for the hub's own operations."""
 
     def __init__(
         self,
         sessions: Sessions,
         table: CallTable,
-        limits: Limits,
+        limits: NodeLimits,
         metrics: HubMetrics,
         clock: Clock,
         *,
@@ -40,83 +40,83 @@ class CallMessages(Part):
         self._clock = clock
         self._on_local_call = on_local_call
         self.controls = {
-            "call.requested": self._requested,
-            "call.responded": self._told(table.responded),
-            "call.completed": self._told(table.completed),
-            "call.aborted": self._told(table.aborted),
-            "call.error": self._told(table.error),
-            "call.credit": self._told(table.credit),
+            "call.requested": self._on_requested,
+            "call.responded": self._handler_for(table.on_responded),
+            "call.completed": self._handler_for(table.on_completed),
+            "call.aborted": self._handler_for(table.on_aborted),
+            "call.error": self._handler_for(table.on_error),
+            "call.credit": self._handler_for(table.on_credit),
         }
 
-    def _requested(self, session: Session, detail: Any) -> None:
+    def _on_requested(self, session: Session, detail: Any) -> None:
         now_ms = self._clock.time() * 1e3
-        grant, refused = session.grant, self._limits.call(session)
+        grant, refused = session.grant, self._limits.check_call(session)
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
             # Receipts check the right to publish to the topic instead.
             if type(operation) is str and operation != RECEIPTS and not grant.may("call", operation):
-                refused = Refused("ACCESS_DENIED", grant.denial("call", operation))
+                refused = CallRefused("ACCESS_DENIED", grant.denial("call", operation))
         self.perform(
-            self.table.requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
+            self.table.on_requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
         )
 
-    def _told(self, take: Callable[[int, Any, float], list[Effect]]) -> Control:
+    def _handler_for(self, table_method: Callable[[int, Any, float], list[Effect]]) -> ControlHandler:
         now = self._clock.monotonic
-        return lambda session, detail: self.perform(take(session.peer, detail, now()))
+        return lambda session, detail: self.perform(table_method(session.peer, detail, now()))
 
-    def opened(self, session: Session) -> None:
+    def on_connected(self, session: Session) -> None:
         self.table.register(session.peer, session.node_id, None, Registration())
 
     def tick(self, now: float) -> None:
         self.perform(self.table.tick(now))
 
-    def settle(self, now: float) -> float | None:
+    def flush(self, now: float) -> float | None:
         return self.table.next_deadline()
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
-        self.perform(self.table.gone(session.peer, self._clock.monotonic()))
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))
 
     def perform(self, effects: list[Effect]) -> None:
         """Carries out what the call table decided."""
         failed: tuple[int, str] | None = None
         for effect in effects:
-            if type(effect) is Send:
+            if type(effect) is SendToPeer:
                 if effect.peer == HUB:
                     self._on_local_call(effect.type, effect.detail)
                 elif effect.type != "call.completed" or failed != (effect.peer, effect.detail["requestId"]):
                     sent = self._send(effect) or "from" in effect.detail
                     failed = None if sent else (effect.peer, effect.detail["requestId"])
-            elif type(effect) is Ended:
+            elif type(effect) is CallEnded:
                 code = "EXECUTION_ERROR" if failed and failed == (effect.caller, effect.request_id) else effect.code
                 seconds = None if effect.kind == "subscription" else effect.seconds  # it lasts as long as it is read
                 self._metrics.call_ended(effect.operation, code, seconds, effect.request_id)
-            elif type(effect) is Complain:
-                self._sessions.complain(effect.peer, effect.code, effect.message, effect.about)
+            elif type(effect) is SendHubError:
+                self._sessions.send_error(effect.peer, effect.code, effect.message, effect.about)
 
-    def _send(self, effect: Send) -> bool:
+    def _send(self, effect: SendToPeer) -> bool:
         """A peer's JSON with what the hub adds may be too large for a frame. False: it was not sent, and what follows
         from that has been done."""
         frame, most = encode_again(effect.type, effect.detail), self._sessions.max_frame_bytes
         if len(frame) > most:
             why = f"{effect.type} has {len(frame)} bytes, and a frame at most {most}"
             if effect.type not in ("call.error", "call.completed"):
-                self.perform(self.table.undeliverable(effect, why, self._clock.monotonic(), retryable=False))
+                self.perform(self.table.on_undeliverable(effect, why, self._clock.monotonic(), retryable=False))
                 return False
             code = effect.detail.get("code", "EXECUTION_ERROR")
             error = {"requestId": effect.detail["requestId"], "code": code, "message": why}
             frame = encode("call.error", error)
         elif (
-            self._sessions.held
+            self._sessions.backlog
             and effect.type in ("call.requested", "call.responded")
-            and self._sessions.crowded(effect.peer, len(frame))
+            and self._sessions.is_congested(effect.peer, len(frame))
         ):
             why = "the spoke that this was for has a full queue: it is sent more at once than it reads"
-            self.perform(self.table.undeliverable(effect, why, self._clock.monotonic()))
+            self.perform(self.table.on_undeliverable(effect, why, self._clock.monotonic()))
             return False
         self._sessions.queue(effect.peer, frame)
         return True
 
-    def without_streams(self, peer: int, frames: list[bytes]) -> list[bytes]:
+    def end_slow_streams(self, peer: int, frames: list[bytes]) -> list[bytes]:
         """A caller does not read what it asked for, or not as fast as it comes: those of its streams that have
         something in ``frames`` are ended, with an error. What else there is waits for room."""
         kept: list[bytes] = []
@@ -125,10 +125,12 @@ class CallMessages(Part):
             type, detail, _ = decode(frame)
             if type == "call.responded" and "from" not in detail:
                 request_id = detail["requestId"]
-                if request_id not in ended and self.table.asks(peer, request_id):
+                if request_id not in ended and self.table.has_call(peer, request_id):
                     ended.add(request_id)
                     why = "the caller does not read this stream as fast as it comes, and gives no credit"
-                    self.perform(self.table.undeliverable(Send(peer, type, detail), why, self._clock.monotonic()))
+                    self.perform(
+                        self.table.on_undeliverable(SendToPeer(peer, type, detail), why, self._clock.monotonic())
+                    )
                 if request_id in ended:
                     continue
             kept.append(frame)

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from broker.errors import FrameError, TopicError
-from broker.hub.gossip.swarms import Swarms
-from broker.hub.cluster.inherited import UnknownHistory
+from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.protocol.messages import Flag, Shape
+from broker.hub.topics.inherited import UnknownHistory
+from broker.protocol.messages import Flag, Schema
 from broker.protocol.topics.patterns import check_pattern, check_topic
 from broker.protocol.wire import CloseCode
 
@@ -29,7 +29,7 @@ HISTORY: Final = "hub.history"
 
 
 @dataclass(frozen=True)
-class _History(Shape):
+class _HistoryMessage(Schema):
     """``own``: what the sender has forgotten or lost; ``inherited``: what it has taken over from other hubs.
     ``joining``: it still waits for a report itself. ``loss``: when its store was last found lost."""
 
@@ -44,49 +44,49 @@ class _History(Shape):
 class HistoryExchange:
     """Sends and receives the reports of one hub."""
 
-    def __init__(self, sessions: Sessions, swarms: Swarms) -> None:
-        self._sessions, self._swarms, self._realm, self._topics = sessions, swarms, swarms.realm, swarms.topics
-        self._inherited = self._topics.marks.inherited
-        self._inherited.joining = self._realm.shared and not self._topics.marks.unknown_history().all
-        self._inherited.copied_rules = self._topics.kept.rules if self._realm.one_store else None
+    def __init__(self, sessions: Sessions, swarms: SwarmManager) -> None:
+        self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
+        self._inherited = self._topics.watermarks.inherited
+        self._inherited.joining = self._cluster.has_other_hubs and not self._topics.watermarks.unknown_history().all
+        self._inherited.copied_rules = self._topics.store.rules if self._cluster.shares_store else None
         self._losses: dict[str, float] = {}
         """The ``loss`` of each hub that has reported since this hub's start."""
 
     def on_hub_connected(self, hub: Session) -> None:
         """Begin the exchange with a hub that has been invited to all swarms."""
-        if not self._swarms.members.gossips(hub.peer):
+        if not self._swarms.members.can_gossip(hub.peer):
             return
         if HISTORY in hub.registration.capabilities:
-            frame = _History("invited").frame()
+            frame = _HistoryMessage("invited").frame()
             self._swarms.members.after_invitations(lambda: self._sessions.queue(hub.peer, frame))
         elif self._inherited.joining:  # an earlier release does not say what it can vouch for
-            self._take(hub, _History("told", UnknownHistory(all=True)))
+            self._inherit(hub, _HistoryMessage("told", UnknownHistory(all=True)))
 
     def on_message(self, session: Session, detail: Any) -> None:
-        if not session.hub:
-            self._sessions.complain(session.peer, "ACCESS_DENIED", f"only hubs may send {HISTORY}", None)
+        if not session.is_hub:
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs may send {HISTORY}", None)
             return
-        message = _History.read(detail)
+        message = _HistoryMessage.read(detail)
         if message.step == "invited":
-            self._sessions.queue(session.peer, _History("joined").frame())
+            self._sessions.queue(session.peer, _HistoryMessage("joined").frame())
         elif message.step == "joined":
-            self._topics.readers.tell_in_turn(session.peer, [self._report(session)])
+            self._topics.lagging.send_in_order(session.peer, [self._report(session)])
         else:
             _check(message.own)
             _check(message.inherited)
-            self._take(session, message)
+            self._inherit(session, message)
 
     def _report(self, hub: Session) -> bytes:
         topics, inherited = self._topics, self._inherited
-        report = _History(
-            "told", topics.marks.unknown_history(), inherited.unknown, inherited.joining, topics.kept.loss
+        report = _HistoryMessage(
+            "told", topics.watermarks.unknown_history(), inherited.unknown, inherited.joining, topics.store.last_loss
         )
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536)
         if len(frame := report.frame()) <= max_bytes:
             return frame
         return replace(report, own=UnknownHistory(all=True), inherited=UnknownHistory()).frame()
 
-    def _take(self, hub: Session, report: _History) -> None:
+    def _inherit(self, hub: Session, report: _HistoryMessage) -> None:
         """Take over a hub's unknown history, unless this hub was running when those events were published. A lost
         store counts even then: it may have held events that had not been passed on."""
         inherited = self._inherited
@@ -94,9 +94,9 @@ class HistoryExchange:
             return
         self._losses[hub.node_id] = report.loss
         unknown = report.own | report.inherited if inherited.joining else report.own
-        if not report.joining or self._losses.keys() >= self._realm.others.keys():
+        if not report.joining or self._losses.keys() >= self._cluster.others.keys():
             inherited.joining = False
-        if self._topics.marks.inherit(unknown) and inherited.gap([">"]) == "inherited":
+        if self._topics.watermarks.inherit(unknown) and inherited.unknown_history_reason([">"]) == "inherited":
             log.warning(
                 "hub %s cannot tell whether earlier events of %s topics are missing, so subscribers that ask for them "
                 "get the verdict unknown here too",

@@ -10,25 +10,25 @@ import asyncio
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import attach, explain
 from broker.errors import ConnectError, FrameError, Refused, Unreachable
-from broker.hub.groups.part import ONE_HUB
-from broker.hub.cluster.links import MAX_TOLD
-from broker.protocol.chunks import Gathered
+from broker.hub.cluster.links import MAX_STATE_ENTRIES
+from broker.hub.groups.handler import NEEDS_SHARED_STORE
+from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import PROTOCOL_VERSION, REALM, CloseCode
+from broker.protocol.wire import CLUSTER_CAPABILITY, PROTOCOL_VERSION, CloseCode
+from broker.runtime.ffi import attach, explain
 
-__all__ = ["join_realm"]
+__all__ = ["join_cluster"]
 
 JOIN_TIMEOUT: Final = 20.0
 """Seconds for the whole of it."""
 DIAL_TIMEOUT: Final = 10.0
 
 
-async def join_realm(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
+async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
     """The detail of the other hub's ``hub.realm``, with the secret. Raises Refused, Unreachable."""
-    asking = _Asking(endpoint, ticket, own)
+    asking = _JoinHandler(endpoint, ticket, own)
     detach = attach(endpoint, asking)
     try:
         endpoint.dial(1, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=DIAL_TIMEOUT)
@@ -44,13 +44,13 @@ async def join_realm(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dic
         detach()
 
 
-class _Asking:
+class _JoinHandler:
     """The border's handler while a hub joins."""
 
     def __init__(self, endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> None:
         self._endpoint, self._ticket, self._own = endpoint, ticket, own
         self._conn: int | None = None
-        self._told = Gathered(MAX_TOLD)
+        self._chunks = ChunkAssembler(MAX_STATE_ENTRIES)
         self.answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class _Asking:
         detail = {
             "operations": [],
             "protocol": PROTOCOL_VERSION,
-            "capabilities": [REALM],
+            "capabilities": [CLUSTER_CAPABILITY],
             "join": self._own.place(),
             "invite": self._ticket.secret,
         }
@@ -78,7 +78,7 @@ class _Asking:
                 detail = message.detail
                 if conn != self._conn or message.type != "hub.realm" or not isinstance(detail, dict):
                     continue
-                if (whole := self._told.add(detail)) is not None and "secret" in whole and not self.answer.done():
+                if (whole := self._chunks.add(detail)) is not None and "secret" in whole and not self.answer.done():
                     self.answer.set_result(whole)
             except (FrameError, ValueError) as error:
                 self._fail(Unreachable(f"the hub to join broke the protocol: {error}"))
@@ -89,7 +89,7 @@ class _Asking:
             self._conn = None
             advice = (
                 "give all hubs one Redis as their store.engine, or delete that hub's consumer groups"
-                if reason == ONE_HUB
+                if reason == NEEDS_SHARED_STORE
                 else "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
             )
             message = f"the realm's hub refused this one: {reason}\n{advice}"

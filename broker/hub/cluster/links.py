@@ -16,33 +16,33 @@ from typing import Any, Final
 from broker import _gossip_ext as ext
 from broker.errors import FrameError, TicketError
 from broker.hub.access.admission import Admission
-from broker.hub.gossip.swarms import Swarms
-from broker.hub.part import Part
 from broker.hub.cluster.history import HISTORY, HistoryExchange
-from broker.hub.cluster.realm import MAX_KEPT, Realm, ticket_at
+from broker.hub.cluster_state import MAX_OVERRIDES, Cluster, parse_address
+from broker.hub.component import Component
+from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.spokes.dialling import Dialling
+from broker.hub.spokes.dialling import Dialler
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
-from broker.protocol.chunks import MORE, Gathered, chunks
+from broker.protocol.chunks import MORE, ChunkAssembler, split_message
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import REALM, REALM_SCOPE, CloseCode
+from broker.protocol.wire import CLUSTER_CAPABILITY, CLUSTER_SCOPE, CloseCode
 
-__all__ = ["MAX_TOLD", "RealmLinks"]
+__all__ = ["MAX_STATE_ENTRIES", "ClusterLinks"]
 
 log = logging.getLogger("broker.hub")
 
-LISTS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans")
+CHUNKED_FIELDS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans")
 """Of ``hub.realm``: what may come in parts."""
-MAX_TOLD: Final = MAX_KEPT + 6 * MAX_ENTRIES
+MAX_STATE_ENTRIES: Final = MAX_OVERRIDES + 6 * MAX_ENTRIES
 """Entries of another hub's ``hub.realm`` that are held until its last part is there."""
 HUB_CAPABILITY: Final = "call.all"
 """Every hub announces this, and no spoke does. A hub announces ``realm/1`` only if gossip is enabled."""
 
 
-class RealmLinks(Part):
+class ClusterLinks(Component):
     """The realm's other hubs. ``on_change`` is told when there are others than before; ``alone`` says why no
     further hub may come, if none may."""
 
@@ -50,79 +50,79 @@ class RealmLinks(Part):
         self,
         endpoint: ext.Endpoint,
         sessions: Sessions,
-        realm: Realm,
+        cluster: Cluster,
         admission: Admission,
-        dialling: Dialling,
+        dialling: Dialler,
         registrations: Registrations,
-        swarms: Swarms,
+        swarms: SwarmManager,
         *,
         relays: tuple[str, ...],
         on_change: Callable[[], None],
-        alone: Callable[[], str],
+        join_refusal: Callable[[], str],
     ) -> None:
-        self._endpoint, self._sessions, self._realm, self._admission = endpoint, sessions, realm, admission
+        self._endpoint, self._sessions, self._cluster, self._admission = endpoint, sessions, cluster, admission
         self._dialling, self._registrations, self._swarms = dialling, registrations, swarms
-        self._relays, self._on_change, self._alone = relays, on_change, alone
+        self._relays, self._on_change, self._join_refusal = relays, on_change, join_refusal
         self._dialled: set[str] = set()
         self._history = HistoryExchange(sessions, swarms)
-        self.controls = {"hub.realm": self._told, HISTORY: self._history.on_message}
+        self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message}
 
     def start(self) -> None:
         """The hubs that were there when this one last ran."""
-        self._admission.trust(self._realm.others)
-        self._mind()
+        self._admission.trust_hubs(self._cluster.others)
+        self._dial_others()
 
     # -- who is a hub
 
     def is_hub(self, node_id: str) -> bool:
-        return node_id in self._realm.others or REALM_SCOPE in self._admission.grant(node_id).scopes
+        return node_id in self._cluster.others or CLUSTER_SCOPE in self._admission.permissions_of(node_id).scopes
 
     @property
-    def own(self) -> Ticket:
+    def own_ticket(self) -> Ticket:
         """Where this hub is."""
-        return Ticket(self._realm.hub, tuple(self._endpoint.addrs()), self._relays)
+        return Ticket(self._cluster.hub, tuple(self._endpoint.addrs()), self._relays)
 
-    def greeted(self, session: Session, detail: Any) -> bool:
+    def on_register(self, session: Session, detail: Any) -> bool:
         """A peer has said ``hub.register``. Whether it is another hub: its NodeId is a hub's, and it says so itself."""
         if not self.is_hub(session.node_id) or not isinstance(detail, dict):
             return False
         registration = parse(detail, from_hub=True)
-        if REALM not in registration.capabilities:
-            if session.node_id in self._realm.others and HUB_CAPABILITY in registration.capabilities:
+        if CLUSTER_CAPABILITY not in registration.capabilities:
+            if session.node_id in self._cluster.others and HUB_CAPABILITY in registration.capabilities:
                 self._swarms.topics.missing.add_hub(session.node_id, "no_gossip")
                 why = "hubs of a cluster connect to each other only if both have gossip.enabled = true"
                 self._dialling.slow_down(session.node_id, True)
                 self._sessions.close(session.peer, CloseCode.NORMAL, why)  # add_hub has warned, once
                 return True
             return False  # a program that has the hub's key
-        if session.node_id not in self._realm.others and (why := self._alone()):
+        if session.node_id not in self._cluster.others and (why := self._join_refusal()):
             raise FrameError(why, close_code=CloseCode.NOT_ADMITTED)
-        session.registration, session.registered, session.hub = registration, True, True
-        self._dialling.registered(session)
+        session.registration, session.registered, session.is_hub = registration, True, True
+        self._dialling.on_registered(session)
         self._dialling.slow_down(session.node_id, not self._swarms.enabled)
-        if (place := ticket_at(detail.get("join"))) is not None:
+        if (place := parse_address(detail.get("join"))) is not None:
             self._learn(place)
-            self._tell(session, secret=True)
-        elif not self._doubled(session):
+            self._send_state(session, secret=True)
+        elif not self._close_duplicate(session):
             self._welcome(session)
         return True
 
     def _welcome(self, session: Session) -> None:
-        self._registrations.hello(session)
+        self._registrations.send_registration_once(session)
         gossip = session.registration.gossip
         if gossip is not None:
             self._learn(Ticket(session.node_id, gossip.addrs, gossip.relays))
-        self._swarms.members.registered(session)
-        self._tell(session)
-        self._swarms.share(session)
+        self._swarms.members.on_registered(session)
+        self._send_state(session)
+        self._swarms.on_hub_connected(session)
         self._history.on_hub_connected(session)
         log.info("hub %s of this realm is here", session.node_id[:10])
 
-    def _doubled(self, session: Session) -> bool:
+    def _close_duplicate(self, session: Session) -> bool:
         """Two hubs may have dialled each other at once: the one with the smaller NodeId ends the connection that the
         other one made."""
-        mine = self._realm.hub < session.node_id
-        others = [one for one in self._sessions.by_node[session.node_id].values() if one is not session and one.hub]
+        mine = self._cluster.hub < session.node_id
+        others = [one for one in self._sessions.by_node[session.node_id].values() if one is not session and one.is_hub]
         if not mine or not others:
             return False
         theirs = next((one for one in (session, *others) if one.incoming), None)
@@ -131,51 +131,51 @@ class RealmLinks(Part):
         return theirs is session
 
     def _learn(self, place: Ticket) -> None:
-        if (place.addrs or place.relays) and self._realm.add(place):
-            self._changed()
+        if (place.addrs or place.relays) and self._cluster.add(place):
+            self._apply_change()
 
-    def _mind(self) -> None:
+    def _dial_others(self) -> None:
         """There is a connection to every other hub, or one is on its way."""
-        for node_id, place in self._realm.others.items():
+        for node_id, place in self._cluster.others.items():
             if not self._swarms.enabled:
                 self._swarms.topics.missing.add_hub(node_id, "no_gossip")
                 self._dialling.slow_down(node_id, True)
             if node_id not in self._dialled and node_id not in self._sessions.by_node:
                 self._dialled.add(node_id)
-                self._dialling.keep(place)
+                self._dialling.add_target(place)
 
     # -- what is told
 
-    def _tell(self, session: Session, *, secret: bool = False) -> None:
-        detail = {**self._realm.told(self.own, secret=secret), **self._admission.told()}
+    def _send_state(self, session: Session, *, secret: bool = False) -> None:
+        detail = {**self._cluster.to_message(self.own_ticket, secret=secret), **self._admission.shared_state()}
         most = self._sessions.max_frame_bytes
-        for frame in chunks("hub.realm", detail, most, cut=LISTS, first=MORE):
+        for frame in split_message("hub.realm", detail, most, cut=CHUNKED_FIELDS, first=MORE):
             self._sessions.queue(session.peer, frame)
 
-    def registered(self, session: Session) -> None:
+    def on_registered(self, session: Session) -> None:
         """Where the other hubs are, for when this one is away."""
-        if self._realm.others:
-            hubs = [one.place() for one in self._realm.others.values()]
+        if self._cluster.others:
+            hubs = [one.place() for one in self._cluster.others.values()]
             self._sessions.send(session.peer, "hub.realm", {"hubs": hubs})
 
-    def changed(self) -> None:
+    def broadcast_state(self) -> None:
         """Something was decided here: the others are told."""
         for session in self._sessions.hubs():
-            self._tell(session)
+            self._send_state(session)
 
-    def access_changed(self, sessions: Sequence[Session]) -> None:
-        if not self._realm.adopting:
-            self.changed()
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        if not self._cluster.adopting:
+            self.broadcast_state()
 
-    def _told(self, session: Session, detail: Any) -> None:
-        if not session.hub or not isinstance(detail, dict):
-            self._sessions.complain(session.peer, "ACCESS_DENIED", "hub.realm is for hubs of this realm", None)
+    def _on_state(self, session: Session, detail: Any) -> None:
+        if not session.is_hub or not isinstance(detail, dict):
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", "hub.realm is for hubs of this realm", None)
             return
-        realm, admission = self._realm, self._admission
+        realm, admission = self._cluster, self._admission
         realm.adopting = True
-        session.told = session.told or Gathered(MAX_TOLD)
+        session.cluster_chunks = session.cluster_chunks or ChunkAssembler(MAX_STATE_ENTRIES)
         try:
-            if (detail := session.told.add(detail)) is None:
+            if (detail := session.cluster_chunks.add(detail)) is None:
                 return
             news = realm.merge(detail)
             news = admission.merge(detail) or news
@@ -184,18 +184,18 @@ class RealmLinks(Part):
         finally:
             realm.adopting = False
         if news:
-            self._changed()
+            self._apply_change()
 
-    def _changed(self) -> None:
+    def _apply_change(self) -> None:
         """What follows from something new, wherever it came from."""
-        self._admission.trust(self._realm.others)
-        self._swarms.members.adopt(frozenset(self._admission.policy.deny))
-        self._mind()
-        self.changed()
+        self._admission.trust_hubs(self._cluster.others)
+        self._swarms.members.adopt_generations(frozenset(self._admission.policy.deny))
+        self._dial_others()
+        self.broadcast_state()
         try:
             self._on_change()
         except OSError as error:
             log.error("the ticket file does not name the realm's hubs: %s", error.strerror)
         for session in self._sessions.values():
-            if session.registered and not session.hub:
-                self.registered(session)
+            if session.registered and not session.is_hub:
+                self.on_registered(session)

@@ -15,14 +15,14 @@ from aiohttp import web
 __all__ = ["routes"]
 
 STATIC: Final = Path(__file__).with_name("static")
-TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-POLICY: Final = (
+CONTENT_TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 """With the last two the browser itself refuses to read a string as HTML."""
 HEADERS: Final = {
-    "Content-Security-Policy": POLICY,
+    "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
@@ -39,17 +39,17 @@ def routes(status: Callable[[], str]) -> list[web.RouteDef]:
 
     async def front(request: web.Request) -> web.Response:
         if "text/html" in request.headers.get("Accept", ""):
-            return _answer(request, STATIC / "index.html")
+            return _file_response(request, STATIC / "index.html")
         return web.Response(text=status(), headers={"Cache-Control": "no-store"})
 
     async def file(request: web.Request) -> web.Response:
-        return _answer(request, files[request.path])
+        return _file_response(request, files[request.path])
 
-    files = {f"/{path.name}": path for path in STATIC.iterdir() if path.suffix in TYPES}
+    files = {f"/{path.name}": path for path in STATIC.iterdir() if path.suffix in CONTENT_TYPES}
     return [web.get("/", front), *(web.get(name, file) for name in files)]
 
 
-def _answer(request: web.Request, path: Path) -> web.Response:
+def _file_response(request: web.Request, path: Path) -> web.Response:
     body, packed, tag = _read(path)
     headers = {**HEADERS, "ETag": tag}
     if path.suffix == ".svg":
@@ -58,7 +58,7 @@ def _answer(request: web.Request, path: Path) -> web.Response:
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
         body, headers["Content-Encoding"] = packed, "gzip"
-    return web.Response(body=body, headers=headers, content_type=TYPES[path.suffix], charset="utf-8")
+    return web.Response(body=body, headers=headers, content_type=CONTENT_TYPES[path.suffix], charset="utf-8")
 
 
 @cache

@@ -13,154 +13,154 @@ from typing import Any, Final, NamedTuple
 
 from prometheus_client.core import Metric
 
-__all__ = ["RULES", "STEP", "Health"]
+__all__ = ["READING_INTERVAL", "RULES", "Health"]
 
-STEP: Final = 10.0
+READING_INTERVAL: Final = 10.0
 """Seconds between the readings that are kept."""
-READINGS: Final = 60
+MAX_READINGS: Final = 60
 WINDOW: Final = 180.0
 """Seconds over which counters are judged."""
-REMEMBERED: Final = 86_400.0
+RESOLVED_ALERT_RETENTION: Final = 86_400.0
 """Seconds for which an alert is shown after its end."""
-FEW_CALLS: Final = 5
+MIN_BAD_CALLS: Final = 5
 """Failed or slow calls below which a share says nothing: a quiet hub is not in trouble for one mistyped call."""
 
 Reading = dict[str, float]
 
 
-class Rule(NamedTuple):
+class AlertRule(NamedTuple):
     """``judge`` gets the newest reading and what has grown in the window, and says what is wrong, or something false.
     That counts when it has lasted for ``wait`` seconds. ``page`` is where the console shows more."""
 
     name: str
     severity: str
     wait: float
-    judge: Callable[[Reading, Reading], str | float]
+    condition: Callable[[Reading, Reading], str | float]
     advice: str
     page: str = ""
 
 
 RULES: Final = (
-    Rule(
+    AlertRule(
         "EventsLost", "page", 0,
         lambda _, grown: grown["lost"] and f"{grown['lost']:,.0f} events lost in three minutes",
         "They were gone before a subscriber read them. Make it faster, or raise topics.keep or topics.ring_events.",
         "spokes",
     ),
-    Rule(
+    AlertRule(
         "CallsFailing", "page", 30,
-        lambda _, grown: grown["failed"] > max(FEW_CALLS, 0.05 * grown["calls"])
+        lambda _, grown: grown["failed"] > max(MIN_BAD_CALLS, 0.05 * grown["calls"])
         and f"{grown['failed'] / grown['calls']:.0%} of the calls fail",
         "Call the operation that fails, and read its error. One that is not listed has lost its spoke.",
         "operations",
     ),
-    Rule(
+    AlertRule(
         "SlowConsumer", "warn", 30,
         lambda now, _: now["slow"] and f"subscribers do not keep up ({now['slow']:,.0f})",
         "They may hold publishers up, and lose events when the ring has gone round. Look who is behind.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "DeliveriesDropped", "warn", 0,
         lambda _, grown: grown["dropped"] and f"{grown['dropped']:,.0f} deliveries given up in three minutes",
         "A subscriber stayed behind until the hub no longer had its events. It has been told which.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "SubscribersMissEvents", "warn", 0,
         lambda _, grown: grown["missed"]
         and f"subscribers dropped or lost {grown['missed']:,.0f} events in three minutes",
         "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired. See who drops.",
         "spokes",
     ),
-    Rule(
+    AlertRule(
         "GossipIneffective", "warn", 120,
         lambda now, _: now["ineffective"]
         and f"gossip serves nobody or saves nothing ({now['ineffective']:,.0f} topics)",
         "The log names the topics. Check that subscribers can reach each other, or use streams (topics.carriers).",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "CallsSlow", "warn", 60,
-        lambda _, grown: grown["slow_calls"] > max(FEW_CALLS, 0.01 * grown["calls"])
+        lambda _, grown: grown["slow_calls"] > max(MIN_BAD_CALLS, 0.01 * grown["calls"])
         and f"{grown['slow_calls']:,.0f} calls in three minutes took over a second",
         "If the hub's loop does not lag, the time is spent in the spoke that answers.",
         "operations",
     ),
-    Rule(
+    AlertRule(
         "LoopLag", "warn", 30,
         lambda _, grown: grown["late_turns"] > max(1, 0.01 * grown["turns"])
         and "the event loop comes over 250 ms late",
         "The hub has too little processor, or too many events for one process.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "SpokesStayOnRelay", "warn", 120,
         lambda now, _: now["relayed"] > now["spokes"] / 2 and "most spokes have no direct path",
         "All works, by a detour. Look whether the relay has TLS and an open UDP port.",
         "spokes",
     ),
-    Rule(
+    AlertRule(
         "ConnectionsRefused", "warn", 30,
         lambda _, grown: grown["refused"] > 0.2 * WINDOW
         and f"{grown['refused']:,.0f} connections refused in three minutes",
         "Somebody who is banned or not admitted keeps knocking. If it should get in, invite it.",
         "access",
     ),
-    Rule(
+    AlertRule(
         "ProtocolErrors", "warn", 0,
         lambda _, grown: grown["errors"] and f"peers broke the rules ({grown['errors']:,.0f} in three minutes)",
         "A bad message, or one beyond its scopes. Who was closed for it is among those who left.",
         "spokes",
     ),
-    Rule(
+    AlertRule(
         "HubMemory", "warn", 30,
         lambda now, _: now["memory"] > 2e9 and f"the hub holds {now['memory'] / 1e9:.1f} GB",
         "Lower topics.log_bytes_total, and look for spokes with long queues.",
         "spokes",
     ),
-    Rule(
+    AlertRule(
         "StoreFails", "page", 0,
         lambda _, grown: grown["store_errors"] and "the store fails",
         "While commits fail nothing kept is acknowledged. The log says why; give the disk room, and the hub goes on.",
     ),
-    Rule(
+    AlertRule(
         "StoreSlow", "warn", 0,
         lambda now, grown: (now["commit_age"] > 1 or grown["slow_commits"] > 0.01 * grown["commits"])
         and "commits take over a second",
         "Publishers wait for the disk. Look at who else uses it, or stop keeping the busiest topics (topics.keep).",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "StoreFull", "warn", 0,
         lambda _, grown: grown["evicted"] and f"{grown['evicted']:,.0f} events removed early, for lack of room",
         "The hub has met store.bytes, store.free_bytes or topics.most_topics.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "ClockJumped", "warn", 0,
         lambda now, _: now["clock_jumped"] and "the hub's clock has jumped",
         "Set it right within a day and before a restart: then the hub believes it, and removes what seems too old.",
     ),
-    Rule(
+    AlertRule(
         "NameLoses", "page", 0,
         lambda _, grown: grown["name_lost"] > 0 and f"names lost {grown['name_lost']:,.0f} events in three minutes",
         "They were removed or expired before a member handled them. Add members, or raise topics.keep.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "NameNearLoss", "page", 0,
         lambda now, _: now["aged"] > 0.5 and f"a name's oldest event has used {now['aged']:.0%} of its time",
         "It will be removed unhandled. Add members, or raise topics.keep.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "NameUnattended", "warn", 300,
         lambda now, _: now["unattended"] and f"{now['unattended']:,.0f} events wait for names without a member",
         "Start their workers. A name that nobody needs any more is forgotten with “broker name”.",
         "topics",
     ),
-    Rule(
+    AlertRule(
         "DeadLetters", "warn", 0,
         lambda _, grown: grown["dead"] > 0 and f"{grown['dead']:,.0f} events given up after their last try",
         "Mend the handler, then have them tried again with “broker name”.",
@@ -174,31 +174,31 @@ class Health:
 
     def __init__(self, collect: Callable[[], Iterable[Metric]], not_ready: Callable[[], str | None]) -> None:
         self._collect = collect
-        ready = Rule("NotReady", "page", 0, lambda *_: not_ready() or "", "New spokes cannot get in; see /readyz.")
+        ready = AlertRule("NotReady", "page", 0, lambda *_: not_ready() or "", "New spokes cannot get in; see /readyz.")
         self._rules = (ready, *RULES)
-        self._kept: deque[Reading] = deque(maxlen=READINGS)
+        self._readings: deque[Reading] = deque(maxlen=MAX_READINGS)
         self._families: dict[str, Metric] = {}
-        self._wrong_since: dict[str, float] = {}
+        self._pending_since: dict[str, float] = {}
         self._alerts: dict[str, dict[str, Any]] = {}
 
-    def look(self, now: float, time: float) -> dict[str, Any]:
+    def evaluate(self, now: float, time: float) -> dict[str, Any]:
         """Takes a reading. Returns ``alerts``, worst first, and ``figures``, each oldest first. ``time``: ``now`` in
         Unix seconds."""
         self._families = {family.name: family for family in self._collect()}
-        reading = self._reading(now)
-        before = [one for one in self._kept if one["at"] <= now - 1]
-        if not self._kept or now >= self._kept[-1]["at"] + STEP:
-            self._kept.append(reading)
+        reading = self._take_reading(now)
+        before = [one for one in self._readings if one["at"] <= now - 1]
+        if not self._readings or now >= self._readings[-1]["at"] + READING_INTERVAL:
+            self._readings.append(reading)
         # From ahead of the window: what happened while the hub hung for longer is in it too.
-        base = next((one for one in reversed(before) if one["at"] <= now - WINDOW), self._kept[0])
-        grown = _grown(base, reading)
+        base = next((one for one in reversed(before) if one["at"] <= now - WINDOW), self._readings[0])
+        grown = _increase(base, reading)
         for rule in self._rules:
-            self._judge(rule, rule.judge(reading, grown), now, time)
-        alerts = [one for one in self._alerts.values() if (one["until"] or time) > time - REMEMBERED]
+            self._update_alert(rule, rule.condition(reading, grown), now, time)
+        alerts = [one for one in self._alerts.values() if (one["until"] or time) > time - RESOLVED_ALERT_RETENTION]
         alerts.sort(key=lambda one: (one["until"] is not None, one["severity"] != "page", one["since"]))
         return {"alerts": alerts, "figures": _figures([*before, reading])}
 
-    def by(self, label: str, name: str, suffix: str = "") -> dict[str, float]:
+    def sum_by(self, label: str, name: str, suffix: str = "") -> dict[str, float]:
         """The sums of a metric by the values of one label, as of the last reading."""
         sums: dict[str, float] = {}
         for sample in self._families[name].samples if name in self._families else ():
@@ -215,22 +215,22 @@ class Health:
             sums[labels["operation"]] = sums.get(labels["operation"], 0) + count * failed
         return sums
 
-    def _reading(self, now: float) -> Reading:
+    def _take_reading(self, now: float) -> Reading:
         def total(name: str, suffix: str = "") -> float:
-            return self.by("", name, suffix).get("", 0)
+            return self.sum_by("", name, suffix).get("", 0)
 
         def above(name: str, edge: str) -> float:
-            buckets = self.by("le", name)
+            buckets = self.sum_by("le", name)
             return buckets["+Inf"] - buckets[edge] if buckets else 0
 
-        members, waiting = self.by("name", "broker_name_members"), self.by("name", "broker_name_waiting")
+        members, waiting = self.sum_by("name", "broker_name_members"), self.sum_by("name", "broker_name_waiting")
         return {
             "at": now,
             **{what: total(f"broker_events_{what}") for what in ("published", "delivered", "lost", "dropped")},
             "missed": total("broker_subscriber_dropped_events") + total("broker_subscriber_lost_events"),
             "ineffective": total("broker_gossip_ineffective"),
             "spokes": total("broker_spokes_connected"),
-            "relayed": self.by("path", "broker_spokes_connected")["relay"],
+            "relayed": self.sum_by("path", "broker_spokes_connected")["relay"],
             "slow": total("broker_slow_consumers"),
             "calls": total("broker_calls"),
             "failed": sum(self.failures().values()),
@@ -245,33 +245,33 @@ class Health:
             "commit_age": total("broker_store_commit_age_seconds"),
             "commits": total("broker_store_commit_seconds", "_count"),
             "slow_commits": above("broker_store_commit_seconds", "1.0"),
-            "evicted": self.by("why", "broker_store_removed").get("room", 0),
+            "evicted": self.sum_by("why", "broker_store_removed").get("room", 0),
             "clock_jumped": total("broker_store_clock_jumped"),
             "name_lost": total("broker_name_lost"),
             "dead": total("broker_name_dead"),
-            "aged": max(self.by("name", "broker_name_aged_ratio").values(), default=0),
+            "aged": max(self.sum_by("name", "broker_name_aged_ratio").values(), default=0),
             "unattended": sum(count for name, count in waiting.items() if not members[name]),
         }
 
-    def _judge(self, rule: Rule, summary: str | float, now: float, time: float) -> None:
+    def _update_alert(self, rule: AlertRule, summary: str | float, now: float, time: float) -> None:
         alert = self._alerts.get(rule.name)
         if not summary:
-            self._wrong_since.pop(rule.name, None)
+            self._pending_since.pop(rule.name, None)
             if alert is not None:
                 alert["until"] = alert["until"] or round(time)
         elif alert is not None and alert["until"] is None:
             alert["summary"] = summary
-        elif (lasted := now - self._wrong_since.setdefault(rule.name, now)) >= rule.wait:
+        elif (lasted := now - self._pending_since.setdefault(rule.name, now)) >= rule.wait:
             told = {key: getattr(rule, key) for key in ("name", "severity", "advice", "page")}
             self._alerts[rule.name] = {**told, "summary": summary, "since": round(time - lasted), "until": None}
 
 
-def _grown(before: Reading, after: Reading) -> Reading:
+def _increase(before: Reading, after: Reading) -> Reading:
     return {key: value - before[key] for key, value in after.items()}
 
 
 def _figures(readings: list[Reading]) -> dict[str, list[float]]:
-    steps = [_grown(*pair) for pair in pairwise(readings)]
+    steps = [_increase(*pair) for pair in pairwise(readings)]
     rates = {"published": "at", "delivered": "at", "calls": "at", "lag": "turns"}
     return {
         **{key: [one[key] for one in readings] for key in ("spokes", "memory")},

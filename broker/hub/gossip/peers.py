@@ -16,26 +16,26 @@ from typing import Any, Final
 
 from broker import _gossip_ext as ext
 from broker.hub.session import Session
-from broker.protocol.chunks import chunks
-from broker.protocol.registration import GossipPlace
+from broker.protocol.chunks import split_message
+from broker.protocol.registration import GossipAddress
 from broker.protocol.wire import CloseCode
 from broker.transport import Transport
 
-__all__ = ["Peers"]
+__all__ = ["GossipPeers"]
 
 log = logging.getLogger("broker.hub")
 
-GATHER: Final = 0.05
+ADDITION_DELAY: Final = 0.05
 """Seconds for which additions are gathered: a thousand spokes that come at once are twenty lists a second, not a
 million messages."""
-AWAY: Final = 60.0
+DISCONNECT_GRACE: Final = 60.0
 """Seconds that a peer without a connection is kept: twice the longest pause between attempts to reconnect."""
-MAX_REMOTE: Final = 20_000
+MAX_REMOTE_PEERS: Final = 20_000
 """Peers of another hub."""
-ENDED: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
+FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
 
 
-class Peers:
+class GossipPeers:
     """All peers of a hub. ``queue`` hands an encoded message to a connection, in order with its other messages; it has
     at most ``most`` bytes."""
 
@@ -46,35 +46,40 @@ class Peers:
         hubs: Iterable[str],
         queue: Callable[[int, bytes], None],
         *,
-        most: int,
+        max_frame_bytes: int,
     ) -> None:
-        self._transport, self._endpoint, self._queue, self._most = transport, endpoint, queue, most
+        self._transport, self._endpoint, self._queue, self._max_frame_bytes = (
+            transport,
+            endpoint,
+            queue,
+            max_frame_bytes,
+        )
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
         """Connections of spokes that can gossip."""
-        self._told: dict[int, Session] = {}
+        self._listeners: dict[int, Session] = {}
         """Those of them that have been told who else can, and hear of every change."""
         self._contacts: dict[str, dict[str, Any]] = {}
-        self._away: dict[str, float] = {}
+        self._expires_at: dict[str, float] = {}
         self._added: dict[str, None] = {}
         self._removed: dict[str, None] = {}
         self._remote: dict[str, dict[str, None]] = {}
         """By hub: the peers of the realm's other hubs."""
         self._due: float | None = None
-        self.hubs_changed(hubs, 0.0)
+        self.set_hubs(hubs, 0.0)
         self._due = None
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._contacts
 
     def node_ids(self) -> list[str]:
-        return list(dict.fromkeys((*self._contacts, *self._elsewhere())))
+        return list(dict.fromkeys((*self._contacts, *self._remote_ids())))
 
-    def _elsewhere(self) -> Iterator[str]:
+    def _remote_ids(self) -> Iterator[str]:
         for known in self._remote.values():
             yield from known
 
-    def heard(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
+    def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Another hub tells of its peers; they are this hub's spokes' peers too. Returns for how many is no room."""
         before = set(self.node_ids())
         known = self._remote.setdefault(hub, {})
@@ -83,7 +88,7 @@ class Peers:
         for node_id in remove:
             known.pop(node_id, None)
         new = [node_id for node_id in dict.fromkeys(add) if node_id not in known]
-        room = MAX_REMOTE - len(known)
+        room = MAX_REMOTE_PEERS - len(known)
         known.update(dict.fromkeys(new[:room]))
         after = set(self.node_ids())
         for node_id in before - after:
@@ -93,7 +98,7 @@ class Peers:
             self._add(node_id, now)
         return max(len(new) - room, 0)
 
-    def hubs_changed(self, hubs: Iterable[str], now: float) -> None:
+    def set_hubs(self, hubs: Iterable[str], now: float) -> None:
         """The realm has other hubs now."""
         before, self._hubs = self._hubs, tuple(hubs)
         new = [hub for hub in self._hubs if hub not in before and hub != self._endpoint.node_id]
@@ -105,7 +110,7 @@ class Peers:
     def _add(self, node_id: str, now: float) -> None:
         self._removed.pop(node_id, None)
         self._added[node_id] = None
-        self._due = now + GATHER if self._due is None else self._due
+        self._due = now + ADDITION_DELAY if self._due is None else self._due
 
     def _forget(self, node_id: str) -> None:
         self._added.pop(node_id, None)
@@ -121,43 +126,43 @@ class Peers:
         return bool(self._removed) or self._due is not None
 
     @property
-    def gathering(self) -> bool:
+    def has_pending_additions(self) -> bool:
         """Whether there are peers that the others have not been told of."""
         return self._due is not None
 
-    def away_for(self, node_id: str, now: float) -> float | None:
+    def disconnected_for(self, node_id: str, now: float) -> float | None:
         """Seconds that a peer has been without a connection. None: it is here, or not remembered."""
-        until = self._away.get(node_id)
-        return None if until is None else now - (until - AWAY)
+        until = self._expires_at.get(node_id)
+        return None if until is None else now - (until - DISCONNECT_GRACE)
 
-    def registered(self, session: Session, place: GossipPlace, now: float) -> None:
+    def on_register(self, session: Session, address: GossipAddress, now: float) -> None:
         """A spoke that can gossip is there, or has said anew where it is. ValueError when nobody could dial that."""
         node_id = session.node_id
-        addrs = list(place.addrs)
+        addrs = list(address.addrs)
         stats = self._transport.stats(session.peer)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs.append(stats.remote_addr)  # behind a NAT it does not know this one itself
-        self._endpoint.learn(node_id, addrs, list(place.relays))
+        self._endpoint.learn(node_id, addrs, list(address.relays))
         self.sessions[session.peer] = session
-        self._away.pop(node_id, None)
+        self._expires_at.pop(node_id, None)
         if node_id not in self._contacts:
             self._endpoint.admit_peers([node_id])
             self._add(node_id, now)
-        self._contacts[node_id] = {"id": node_id, "addrs": addrs, "relays": list(place.relays)}
-        if session.hub:
-            self.tell(session.peer)
+        self._contacts[node_id] = {"id": node_id, "addrs": addrs, "relays": list(address.relays)}
+        if session.is_hub:
+            self.send_peer_list(session.peer)
 
-    def gone(self, session: Session, code: int | None, now: float) -> None:
+    def on_disconnect(self, session: Session, code: int | None, now: float) -> None:
         """A connection ended."""
-        self._told.pop(session.peer, None)
+        self._listeners.pop(session.peer, None)
         if self.sessions.pop(session.peer, None) is None:
             return
         if any(other.node_id == session.node_id for other in self.sessions.values()):
             return
-        if code in ENDED:
+        if code in FINAL_CLOSE_CODES:
             self.remove([session.node_id])
-        elif not session.hub:  # a hub stays one while it is away
-            self._away[session.node_id] = now + AWAY
+        elif not session.is_hub:  # a hub stays one while it is away
+            self._expires_at[session.node_id] = now + DISCONNECT_GRACE
 
     def remove(self, node_ids: Iterable[str]) -> None:
         """These must not gossip any more: here at once, at the spokes with the next `flush`."""
@@ -167,7 +172,7 @@ class Peers:
             return
         for node_id in gone:
             self._contacts.pop(node_id, None)
-            self._away.pop(node_id, None)
+            self._expires_at.pop(node_id, None)
             for remote in self._remote.values():
                 remote.pop(node_id, None)
             self._forget(node_id)
@@ -184,40 +189,40 @@ class Peers:
         if gathered:
             self._added.clear()
         self._removed.clear()
-        if not self._told:
+        if not self._listeners:
             return
         frames = self._frames(add, remove, full=False)
         # Hubs tell each other of their own peers alone, or a NodeId would never be forgotten.
         own = self._frames([one for one in add if one in self._contacts], remove, full=False)
-        for peer, session in self._told.items():
-            for frame in own if session.hub else frames:
+        for peer, session in self._listeners.items():
+            for frame in own if session.is_hub else frames:
                 self._queue(peer, frame)
 
     def tick(self, now: float) -> None:
         """Forgets those that have been away for long. Who is at another hub by now stays a peer."""
-        gone = [node_id for node_id, until in self._away.items() if until <= now]
-        elsewhere = set(self._elsewhere()) if gone else set()
+        gone = [node_id for node_id, until in self._expires_at.items() if until <= now]
+        elsewhere = set(self._remote_ids()) if gone else set()
         for node_id in elsewhere.intersection(gone):
-            del self._away[node_id], self._contacts[node_id]
+            del self._expires_at[node_id], self._contacts[node_id]
         self.remove([node_id for node_id in gone if node_id not in elsewhere])
 
     def next_due(self) -> float | None:
         """When :meth:`flush` or :meth:`tick` has something to do."""
-        dues = list(self._away.values())
+        dues = list(self._expires_at.values())
         if self._due is not None:
             dues.append(self._due)
         return min(dues, default=None)
 
-    def tell(self, peer: int) -> None:
+    def send_peer_list(self, peer: int) -> None:
         """A connection has to do with swarms: it is told of all peers, once, and of changes from now on."""
         session = self.sessions.get(peer)
-        if session is None or peer in self._told:
+        if session is None or peer in self._listeners:
             return
-        self._told[peer] = session
-        ids = list(self._contacts) if session.hub else [*self._hubs, *self.node_ids()]
+        self._listeners[peer] = session
+        ids = list(self._contacts) if session.is_hub else [*self._hubs, *self.node_ids()]
         for frame in self._frames(ids, [], full=True):
             self._queue(peer, frame)
 
     def _frames(self, add: list[str], remove: list[str], *, full: bool) -> list[bytes]:
         detail = {"add": add, "remove": remove, "full": full}
-        return chunks("hub.peers", detail, self._most, cut=("add", "remove"), rest={"full": False})
+        return split_message("hub.peers", detail, self._max_frame_bytes, cut=("add", "remove"), rest={"full": False})

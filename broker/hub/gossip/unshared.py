@@ -12,16 +12,16 @@ from typing import Annotated, Any
 
 from pydantic import FailFast
 
-from broker.runtime.clock import Clock
 from broker.errors import FrameError, TopicError
-from broker.hub.part import Agenda, Part
+from broker.hub.component import Component, Scheduler
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import LOG_INTERVAL, MissingTopics
-from broker.protocol.chunks import chunks
-from broker.protocol.messages import Flag, Shape
+from broker.protocol.chunks import split_message
+from broker.protocol.messages import Flag, Schema
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock
 
 __all__ = ["UnsharedTopics"]
 
@@ -29,7 +29,7 @@ log = logging.getLogger("broker.hub")
 
 
 @dataclass(frozen=True)
-class _Unshared(Shape):
+class _Unshared(Schema):
     """``all``: there are more topics than the connection takes."""
 
     TYPE = "hub.unshared"
@@ -37,10 +37,10 @@ class _Unshared(Shape):
     all: Flag = False
 
 
-class UnsharedTopics(Part):
+class UnsharedTopics(Component):
     """Reports this hub's unshared topics, and receives the reports of other hubs."""
 
-    def __init__(self, sessions: Sessions, missing: MissingTopics, agenda: Agenda, clock: Clock) -> None:
+    def __init__(self, sessions: Sessions, missing: MissingTopics, agenda: Scheduler, clock: Clock) -> None:
         self._sessions, self._missing, self._agenda, self._clock = sessions, missing, agenda, clock
         self._topics: set[str] = set()
         """Open topics only, so topics.most_topics bounds the set."""
@@ -53,7 +53,7 @@ class UnsharedTopics(Part):
         if topic not in self._topics:
             self._topics.add(topic)
             self._unreported.append(topic)
-            self._agenda.touch(self)
+            self._agenda.schedule_flush(self)
 
     def discard(self, topic: str) -> None:
         """Record that a topic has a swarm now, or has ended."""
@@ -63,7 +63,7 @@ class UnsharedTopics(Part):
         """Report all unshared topics to a hub."""
         self._report(hub, sorted(self._topics.difference(self._unreported)))
 
-    def settle(self, now: float) -> None:
+    def flush(self, now: float) -> None:
         topics, self._unreported = self._unreported, []
         for hub in self._sessions.hubs() if topics else ():
             self._report(hub, topics)
@@ -79,15 +79,15 @@ class UnsharedTopics(Part):
                 *(topics[0], len(self._topics)),
             )
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536, 65_536)
-        for frame in chunks(_Unshared.TYPE, {"topics": topics}, max_bytes, cut=("topics",)):
-            if self._sessions.crowded(hub.peer, len(frame)):
+        for frame in split_message(_Unshared.TYPE, {"topics": topics}, max_bytes, cut=("topics",)):
+            if self._sessions.is_congested(hub.peer, len(frame)):
                 self._sessions.queue(hub.peer, _Unshared([], all=True).frame())
                 return
             self._sessions.queue(hub.peer, frame)
 
     def _on_report(self, session: Session, detail: Any) -> None:
-        if not session.hub:
-            self._sessions.complain(session.peer, "ACCESS_DENIED", "only hubs may send hub.unshared", None)
+        if not session.is_hub:
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", "only hubs may send hub.unshared", None)
             return
         report = _Unshared.read(detail)
         try:

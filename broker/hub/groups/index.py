@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker.protocol.topics.index import NameIndex
+from broker.protocol.topics.trie import TopicTrie
 
 __all__ = ["GroupIndex"]
 
@@ -13,7 +13,7 @@ class GroupIndex:
     """The names of consumer groups, by their patterns."""
 
     def __init__(self) -> None:
-        self._patterns = NameIndex()
+        self._patterns = TopicTrie()
         self._groups: dict[str, dict[str, None]] = {}
 
     def add(self, group: str, patterns: Iterable[str]) -> None:
@@ -31,4 +31,4 @@ class GroupIndex:
 
     def matching(self, topic: str) -> Iterable[str]:
         """Return each group that has a pattern matching the topic, once."""
-        return {group: None for pattern in self._patterns.covering(topic) for group in self._groups[pattern]}
+        return {group: None for pattern in self._patterns.patterns_matching(topic) for group in self._groups[pattern]}

@@ -15,24 +15,24 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from broker.runtime.clock import Clock
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
-from broker.hub.groups.author import Author
-from broker.hub.groups.restarts import Restarts, identity_of
-from broker.hub.part import Agenda, Part, earliest
+from broker.hub.component import Component, Scheduler, earliest
+from broker.hub.groups.publisher import HubPublisher
+from broker.hub.groups.restarts import RestartDetector, identity_of
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
-from broker.protocol.groups.messages import MAX_WILL, Presence
+from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.patterns import check_topic
-from broker.protocol.wire import PRESENCE
+from broker.protocol.wire import PRESENCE_PREFIX
+from broker.runtime.clock import Clock
 from broker.transport import Transport
 
-__all__ = ["Presences"]
+__all__ = ["PresenceTracker"]
 
 log = logging.getLogger("broker.hub")
 
@@ -41,7 +41,7 @@ LAST_RUN: Final = "last_run"
 """The kind of the records that name, by identity, the NodeId of a program that is offline."""
 MAX_PRESENT: Final = 20_000
 """NodeIds that are online or waited for: as many as there can be connections."""
-ASKING: Final = 1.0
+CLUSTER_QUERY_TIMEOUT: Final = 1.0
 """Seconds for other hubs to say that a spoke is with them."""
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks for a sign of life of a spoke that may have been restarted."""
@@ -50,87 +50,87 @@ TIMED_OUT: Final = "idle timeout"
 
 
 @dataclass(slots=True)
-class _Present:
+class _PresenceState:
     name: str
     after: float
     will: str | None
     identity: str | None
     connections: set[int] = field(default_factory=set)
-    asked: bool = False
+    asked_other_hubs: bool = False
 
 
-class Presences(Part):
+class PresenceTracker(Component):
     """See the module."""
 
     def __init__(
         self,
         topics: Topics,
-        author: Author,
+        publisher: HubPublisher,
         transport: Transport,
         sessions: Sessions,
         admission: Admission,
-        agenda: Agenda,
+        scheduler: Scheduler,
         clock: Clock,
     ) -> None:
-        self._kept, self._author, self._sessions, self._admission = topics.kept, author, sessions, admission
+        self._store, self._publisher, self._sessions, self._admission = topics.store, publisher, sessions, admission
         self._topics, self._transport, self._clock = topics, transport, clock
-        self._present: dict[str, _Present] = {}
-        self._away: dict[str, float] = {}
+        self._present: dict[str, _PresenceState] = {}
+        self._disconnected: dict[str, float] = {}
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
-        self._restarts = Restarts()
+        self._restarts = RestartDetector()
         self._watched: dict[str, list[tuple[int, float]]] = {}
         """Connected spokes that have a successor, with the readings of their connections when it arrived."""
-        self._last_runs: dict[str, str] = self._kept.records(LAST_RUN)
-        for node_id, (name, after, will) in self._kept.records(KIND).items():
+        self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
+        for node_id, (name, after, will) in self._store.records(KIND).items():
             identity = _identity(node_id, name, will)
-            self._present[node_id] = _Present(name, after, will, identity)
-            self._away[node_id] = clock.monotonic() + max(after, RECONNECT_TIME)
+            self._present[node_id] = _PresenceState(name, after, will, identity)
+            self._disconnected[node_id] = clock.monotonic() + max(after, RECONNECT_TIME)
             if identity is not None:
                 self._restarts.add(identity, node_id, first_seen=False)
-        self.controls = {"hub.presence": self._said}
-        if self._away:
-            agenda.touch(self)
+        self.controls = {"hub.presence": self._on_presence}
+        if self._disconnected:
+            scheduler.schedule_flush(self)
 
-    def _said(self, session: Session, detail: Any) -> None:
-        if session.hub:
-            self._from_hub(session, detail)
+    def _on_presence(self, session: Session, detail: Any) -> None:
+        if session.is_hub:
+            self._on_hub_message(session, detail)
         elif (said := Presence.read(detail)).online:
-            self._online(session, said)
-        elif self._last_of(session):
+            self._set_online(session, said)
+        elif self._remove_connection(session):
             self._on_alive(session.node_id)
-            self._offline(session.node_id, will=False)
+            self._set_offline(session.node_id, will=False)
 
-    def _online(self, session: Session, said: Presence) -> None:
+    def _set_online(self, session: Session, said: Presence) -> None:
         node_id, before = session.node_id, self._present.get(session.node_id)
-        if before is None and (len(self._present) >= MAX_PRESENT or self._kept.full):
-            self._sessions.complain(session.peer, "LIMIT", "no room for this spoke's presence and will", None)
+        if before is None and (len(self._present) >= MAX_PRESENT or self._store.full):
+            self._sessions.send_error(session.peer, "LIMIT", "no room for this spoke's presence and will", None)
             return
-        will = said.will if said.will is not None and self._allowed(session, said.will) else None
+        will = said.will if said.will is not None and self._check_will(session, said.will) else None
         connections = {session.peer, *(before.connections if before else ())}
         identity = _identity(node_id, session.name, will)
         if before is not None:
             self._on_alive(node_id)
             if before.identity not in (None, identity):
-                self._restarts.remove(before.identity, node_id, disconnected=self._away)
-        self._present[node_id] = _Present(session.name, said.after, will, identity, connections)
-        self._away.pop(node_id, None)
-        self._kept.put(KIND, node_id, [session.name, said.after, will])
+                self._restarts.remove(before.identity, node_id, disconnected=self._disconnected)
+        self._present[node_id] = _PresenceState(session.name, said.after, will, identity, connections)
+        self._disconnected.pop(node_id, None)
+        self._store.put(KIND, node_id, [session.name, said.after, will])
         if identity is not None:
-            first_seen = before is None and PRESENCE + node_id not in self._topics.channels
+            first_seen = before is None and PRESENCE_PREFIX + node_id not in self._topics.by_name
             self._replace_past_run(identity, node_id, first_seen=first_seen)
         if before is None:
-            session.events += 1  # it counts against its rate, as what it publishes itself does
-            self._tell(node_id, session.name, online=True)
+            session.batch_events += 1  # it counts against its rate, as what it publishes itself does
+            self._publish_presence(node_id, session.name, online=True)
 
     def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
         """Retire the previous NodeId of a program. One that is still connected has to time out first."""
         if (offline := self._last_runs.pop(identity, None)) is not None:
-            self._kept.put(LAST_RUN, identity, None)
+            self._store.put(LAST_RUN, identity, None)
             if first_seen:
                 self._hide(offline)
         previous = self._restarts.add(identity, node_id, first_seen=first_seen)
-        if previous in self._away:
-            self._offline(previous, will=False)
+        if previous in self._disconnected:
+            self._set_offline(previous, will=False)
         elif previous is not None:
             self._watched[previous] = self._readings(previous)
             for peer in self._present[previous].connections:
@@ -150,39 +150,39 @@ class Presences(Part):
         identity = self._present[node_id].identity
         return identity is not None and self._restarts.has_successor(identity, node_id)
 
-    def _allowed(self, session: Session, will: str) -> bool:
+    def _check_will(self, session: Session, will: str) -> bool:
         topic, detail, _ = decode(will.encode())
         try:
             check_topic(topic)
-            if len(encode(topic, detail)) > MAX_WILL:
-                raise TopicError(f"it has more than {MAX_WILL} bytes", code="LIMIT")
+            if len(encode(topic, detail)) > MAX_WILL_BYTES:
+                raise TopicError(f"it has more than {MAX_WILL_BYTES} bytes", code="LIMIT")
             if not session.grant.may("publish", topic):
                 raise TopicError(session.grant.denial("publish", topic), code="ACCESS_DENIED")
         except TopicError as error:
-            self._sessions.complain(session.peer, error.code, f"the will is not taken: {error}", None)
+            self._sessions.send_error(session.peer, error.code, f"the will is not taken: {error}", None)
             return False
         return True
 
-    def _from_hub(self, session: Session, detail: Any) -> None:
+    def _on_hub_message(self, session: Session, detail: Any) -> None:
         match detail:
-            case {"missed": str(node_id)} if node_id in self._present and node_id not in self._away:
+            case {"missed": str(node_id)} if node_id in self._present and node_id not in self._disconnected:
                 self._sessions.send(session.peer, "hub.presence", {"here": node_id})
-            case {"here": str(node_id)} if node_id in self._away:
-                self._offline(node_id, will=False)
+            case {"here": str(node_id)} if node_id in self._disconnected:
+                self._set_offline(node_id, will=False)
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
-        if not self._last_of(session):
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if not self._remove_connection(session):
             return
         node_id = session.node_id
         self._watched.pop(node_id, None)
         if code is not None or reason != TIMED_OUT:
             self._on_alive(node_id)  # a connection that did not time out was alive at its end
         if self._has_successor(node_id):
-            self._offline(node_id, will=False)
+            self._set_offline(node_id, will=False)
         else:
-            self._away[node_id] = self._clock.monotonic() + self._present[node_id].after
+            self._disconnected[node_id] = self._clock.monotonic() + self._present[node_id].after
 
-    def _last_of(self, session: Session) -> bool:
+    def _remove_connection(self, session: Session) -> bool:
         """It counts no more. Whether it was the last that did."""
         one = self._present.get(session.node_id)
         if one is None or session.peer not in one.connections:
@@ -195,20 +195,20 @@ class Presences(Part):
             if self._readings(node_id) not in (before, []):  # none: its end is about to be reported
                 self._on_alive(node_id)
         self._check_pause(now)
-        overdue = [node_id for node_id, due in self._away.items() if max(due, self._no_expiry_until) <= now]
+        overdue = [node_id for node_id, due in self._disconnected.items() if max(due, self._no_expiry_until) <= now]
         hubs = self._sessions.hubs() if overdue else []
         for node_id in overdue:
-            if not hubs or self._present[node_id].asked:
-                self._offline(node_id, will=True)
+            if not hubs or self._present[node_id].asked_other_hubs:
+                self._set_offline(node_id, will=True)
                 continue
-            self._present[node_id].asked, self._away[node_id] = True, now + ASKING
+            self._present[node_id].asked_other_hubs, self._disconnected[node_id] = True, now + CLUSTER_QUERY_TIMEOUT
             for hub in hubs:
                 self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
 
-    def settle(self, now: float) -> float | None:
+    def flush(self, now: float) -> float | None:
         self._check_pause(now)
         return earliest(
-            max(min(self._away.values()), self._no_expiry_until) if self._away else None,
+            max(min(self._disconnected.values()), self._no_expiry_until) if self._disconnected else None,
             now + CHECK_INTERVAL if self._watched else None,
             self._pauses.next_check(needed=bool(self._present)),
         )
@@ -218,51 +218,51 @@ class Presences(Part):
             log.warning("the hub was paused for %.0f s: it publishes no will for %.0f s", pause, RECONNECT_TIME)
             self._no_expiry_until = now + RECONNECT_TIME
 
-    def _offline(self, node_id: str, *, will: bool) -> None:
+    def _set_offline(self, node_id: str, *, will: bool) -> None:
         one = self._present.pop(node_id)
-        self._away.pop(node_id, None)
-        self._kept.put(KIND, node_id, None)
+        self._disconnected.pop(node_id, None)
+        self._store.put(KIND, node_id, None)
         if will and one.will is not None and node_id not in self._admission.policy.deny:
             topic, detail, _ = decode(one.will.encode())
-            if self._admission.grant(node_id).may("publish", topic):
+            if self._admission.permissions_of(node_id).may("publish", topic):
                 self._publish(topic, detail, will=node_id)
-        self._tell(node_id, one.name, online=False)
+        self._publish_presence(node_id, one.name, online=False)
         if one.identity is None:
             return
         if self._restarts.has_successor(one.identity, node_id):
             self._hide(node_id)
         elif not self._restarts.is_fleet(one.identity):
             self._remember_last_run(one.identity, node_id)
-        self._restarts.remove(one.identity, node_id, disconnected=self._away)
+        self._restarts.remove(one.identity, node_id, disconnected=self._disconnected)
 
     def _remember_last_run(self, identity: str, node_id: str) -> None:
         if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
             oldest = next(iter(self._last_runs))
             del self._last_runs[oldest]
-            self._kept.put(LAST_RUN, oldest, None)
+            self._store.put(LAST_RUN, oldest, None)
         self._last_runs[identity] = node_id
-        self._kept.put(LAST_RUN, identity, node_id)
+        self._store.put(LAST_RUN, identity, node_id)
 
     def _hide(self, node_id: str) -> None:
         """Leave a past run out of ``since="last"``. Live subscribers and replays still get its events."""
-        self._kept.when_stored(partial(self._clear_if_offline, PRESENCE + node_id))
+        self._store.when_stored(partial(self._clear_if_offline, PRESENCE_PREFIX + node_id))
 
     def _clear_if_offline(self, topic: str) -> None:
-        if self._is_offline(topic) and (stored := self._kept.topics.get(topic)) is not None:
-            stored.expires = self._kept.now()
-            self._kept.changed(stored)
+        if self._is_offline(topic) and (stored := self._store.topics.get(topic)) is not None:
+            stored.expires = self._store.now()
+            self._store.mark_changed(stored)
 
-    def _tell(self, node_id: str, name: str, *, online: bool) -> None:
+    def _publish_presence(self, node_id: str, name: str, *, online: bool) -> None:
         """Presence takes no scope, so it ends no topic of users: only that of somebody who is offline."""
-        if self._author.has_room(PRESENCE + node_id, self._is_offline):
-            self._publish(PRESENCE + node_id, {"id": node_id, "name": name, "online": online})
+        if self._publisher.ensure_capacity(PRESENCE_PREFIX + node_id, self._is_offline):
+            self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
 
     def _is_offline(self, topic: str) -> bool:
-        return topic.startswith(PRESENCE) and topic.removeprefix(PRESENCE) not in self._present
+        return topic.startswith(PRESENCE_PREFIX) and topic.removeprefix(PRESENCE_PREFIX) not in self._present
 
     def _publish(self, topic: str, detail: Any, **meta: Any) -> None:
         at = round(self._clock.time() * 1000)
-        self._author.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
+        self._publisher.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
 
 
 def _identity(node_id: str, name: str, will: str | None) -> str | None:

@@ -15,7 +15,7 @@ import orjson
 
 from broker.protocol.codec import decode
 
-__all__ = ["Restarts", "identity_of"]
+__all__ = ["RestartDetector", "identity_of"]
 
 
 def identity_of(name: str | None, will: str | None) -> str | None:
@@ -40,7 +40,7 @@ class _Runs:
         self.succeeded.clear()
 
 
-class Restarts:
+class RestartDetector:
     """The identities of all spokes that are online or waited for."""
 
     def __init__(self) -> None:

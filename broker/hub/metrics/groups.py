@@ -8,7 +8,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-__all__ = ["NameMetrics"]
+__all__ = ["GroupMetrics"]
 
 FAMILIES: Final = {
     "connected": ("members", "Members of a name that are connected."),
@@ -23,7 +23,7 @@ FAMILIES: Final = {
 """By the key in a row of ``hub.names``."""
 
 
-class NameMetrics(Collector):
+class GroupMetrics(Collector):
     def __init__(self, rows: Callable[[], Mapping[str, Mapping[str, Any]]]) -> None:
         self._rows = rows
 

@@ -20,15 +20,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.monitoring.exposition import CounterTable, Histogram, HistogramTable, TracedHistogram
 from broker.monitoring.extension import extension_families
-from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.protocol.wire import CloseCode
 
 if TYPE_CHECKING:
     from broker import _gossip_ext as ext
 
-__all__ = ["HubGauges", "HubMetrics", "SpokeGauges", "SpokeMetrics", "TopicCounters", "close_word", "watch_loop_lag"]
+__all__ = ["HubGauges", "HubMetrics", "SpokeGauges", "SpokeMetrics", "TopicCounters", "close_label", "watch_loop_lag"]
 
 OTHER: Final = "other"
 MAX_REASONS: Final = 64
@@ -47,16 +47,16 @@ CALL_CODES: Final = (
     *("TIMEOUT", "ABORTED", "EXECUTION_ERROR", "UNKNOWN_ERROR"),
 )
 """A spoke may answer with any code; what is not in here is counted as the last one."""
-CLOSED_FOR: Final = tuple(
+PROTOCOL_CLOSE_LABELS: Final = tuple(
     code.name.lower() for code in CloseCode if code >= CloseCode.EMPTY_FRAME and code != CloseCode.KICKED
 )
 """Close codes that say what a peer did wrong."""
-COMPLAINTS: Final = (
+ERROR_CODE_LABELS: Final = (
     *("access_denied", "validation_error", "bad_topic", "bad_pattern", "reserved_topic", "no_swarm", "unknown_type"),
     "not_kept",
 )
 """Codes of ``hub.error`` that are no close code besides."""
-EVENT_COUNTS: Final = {
+EVENT_COUNTER_HELP: Final = {
     "published": "Events that authors have published.",
     "originated": "Published events whose publisher is connected to this hub. A cluster counts each event once.",
     "delivered": (
@@ -84,7 +84,7 @@ class TopicCounters:
         ) = 0
 
 
-class _Operation:
+class _OperationStats:
     __slots__ = ("codes", "seconds")
 
     def __init__(self) -> None:
@@ -92,35 +92,35 @@ class _Operation:
         self.seconds = TracedHistogram(CALL_BUCKETS)
 
 
-class _Calls:
+class CallStats:
     """Ended calls by operation, capped."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._operations: dict[str, _Operation] = {}
-        self._other = _Operation()
+        self._operations: dict[str, _OperationStats] = {}
+        self._other = _OperationStats()
         # From the start, so that the sum over operations is there before any call fails.
         self._other.codes = dict.fromkeys(CALL_CODES, 0)
 
-    def ended(self, operation: str, code: str, seconds: float | None, trace: str = "") -> None:
+    def record(self, operation: str, code: str, seconds: float | None, trace: str = "") -> None:
         """``trace``: the requestId, shown as an exemplar of how long calls take. ``seconds`` None: a stream, which goes
         on for as long as somebody listens."""
         known = self._operations.get(operation)
         if known is None:
-            known = self._label(operation, code)
+            known = self._stats_for_new_operation(operation, code)
         if code not in CALL_CODES:
             code = "UNKNOWN_ERROR"
         known.codes[code] = known.codes.get(code, 0) + 1
         if seconds is not None:
             known.seconds.add(seconds, trace)
 
-    def _label(self, operation: str, code: str) -> _Operation:
+    def _stats_for_new_operation(self, operation: str, code: str) -> _OperationStats:
         # Names that nobody offers would let any caller use the labels up.
         if code in ("OPERATION_NOT_FOUND", "ACCESS_DENIED") or len(self._operations) >= self._limit:
             return self._other
         if operation == OTHER:  # an operation of that name shares the series of the rest
             return self._other
-        return self._operations.setdefault(operation, _Operation())
+        return self._operations.setdefault(operation, _OperationStats())
 
     def families(self, prefix: str) -> Iterator[Metric]:
         seen = [one for one in (*self._operations.items(), (OTHER, self._other)) if one[1].codes]
@@ -138,7 +138,7 @@ class _Calls:
         )
 
 
-class _Topics:
+class _TopicStats:
     """Counters by topic and carrier, capped by topic."""
 
     def __init__(self, limit: int) -> None:
@@ -153,7 +153,7 @@ class _Topics:
             self._totals[name] = TopicTotals(name)
         return self._totals.get(name, self._other)
 
-    def of(self, name: str, carrier: str) -> TopicCounters:
+    def counters(self, name: str, carrier: str) -> TopicCounters:
         totals = self.totals(name)
         counters = self._counters.get((totals.label, carrier))
         if counters is None:
@@ -161,13 +161,13 @@ class _Topics:
         return counters
 
     def families(self, prefix: str) -> Iterator[Metric]:
-        for attribute, text in EVENT_COUNTS.items():
+        for attribute, text in EVENT_COUNTER_HELP.items():
             rows = [(labels, getattr(counters, attribute)) for labels, counters in self._counters.items()]
             yield CounterTable(f"{prefix}_events_{attribute}", text, ("topic", "carrier"), rows)
         yield from total_families([*self._totals.values(), self._other])
 
 
-def close_word(code: int | None) -> str:
+def close_label(code: int | None) -> str:
     """The label for how a connection ended: the close code's name in lower case."""
     if code is None:
         return "path_lost"
@@ -177,7 +177,7 @@ def close_word(code: int | None) -> str:
         return OTHER
 
 
-class _Reasons:
+class _ReasonCounter:
     """Counts by reason. Those that are known are told from the start: a series that begins with its first count has not
     increased by it, and no alert would fire."""
 
@@ -185,7 +185,7 @@ class _Reasons:
         self.counts = dict.fromkeys(known, 0)
 
     def add(self, reason: str | int | None) -> None:
-        word = reason if isinstance(reason, str) else close_word(reason)
+        word = reason if isinstance(reason, str) else close_label(reason)
         if word not in self.counts and len(self.counts) >= MAX_REASONS:
             word = OTHER
         self.counts[word] = self.counts.get(word, 0) + 1
@@ -224,7 +224,7 @@ class HubGauges:
     """What there is to tell of topics over gossip (gossip.py)."""
 
 
-_GAUGES: Final = {
+_GAUGE_HELP: Final = {
     "calls_in_flight": "Calls that have not ended.",
     "queue_depth": "Frames waiting in the writers of all connections.",
     "queue_bytes": "Bytes waiting in the writers of all connections.",
@@ -250,13 +250,16 @@ class HubMetrics(Collector):
         self.gauges = gauges
         self.connects = 0
         self.grants_issued = self.grants_withdrawn = 0
-        self._grants_refused = _Reasons()
+        self._grants_refused = _ReasonCounter()
         self._version = version
-        self._disconnects = _Reasons("normal", "going_away", "path_lost")
-        self._refused, self._protocol_errors = _Reasons(*CLOSED_FOR), _Reasons(*CLOSED_FOR, *COMPLAINTS)
-        self._limited = _Reasons()
-        self._calls, self._topics = _Calls(operation_labels), _Topics(topic_labels)
-        self.call_ended = self._calls.ended
+        self._disconnects = _ReasonCounter("normal", "going_away", "path_lost")
+        self._refused, self._protocol_errors = (
+            _ReasonCounter(*PROTOCOL_CLOSE_LABELS),
+            _ReasonCounter(*PROTOCOL_CLOSE_LABELS, *ERROR_CODE_LABELS),
+        )
+        self._limited = _ReasonCounter()
+        self._calls, self._topics = CallStats(operation_labels), _TopicStats(topic_labels)
+        self.call_ended = self._calls.record
         self._lag = Histogram(LAG_BUCKETS)
         self._batches = [0] * (BATCH_BITS + 1)
         self._batch_items = 0
@@ -266,53 +269,53 @@ class HubMetrics(Collector):
 
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
         """The counters to keep at hand for a topic; a shared one when the label limit is reached."""
-        return self._topics.of(name, carrier)
+        return self._topics.counters(name, carrier)
 
     def topic_totals(self, name: str) -> TopicTotals:
         """Return a topic's counters that do not depend on the carrier; shared ones beyond the label limit."""
         return self._topics.totals(name)
 
-    def connected(self) -> None:
+    def record_connect(self) -> None:
         """A spoke has registered for the first time on a connection."""
         self.connects += 1
 
-    def disconnected(self, reason: str | int | None) -> None:
+    def record_disconnect(self, reason: str | int | None) -> None:
         """A connected spoke has gone: a word, or the close code (None: the path died)."""
         self._disconnects.add(reason)
 
-    def refused(self, reason: str | int) -> None:
+    def record_refusal(self, reason: str | int) -> None:
         """A connection that did not become a spoke. Those the extension refuses are counted there."""
         self._refused.add(reason)
 
-    def protocol_error(self, code: str | int) -> None:
+    def record_protocol_error(self, code: str | int) -> None:
         """A peer broke the wire rules: a close code, or the code of a complaint."""
         self._protocol_errors.add(code)
 
-    def limited(self, limit: str) -> None:
+    def record_limit(self, limit: str) -> None:
         """A bound was met: of a NodeId (limits.py), of a connection, or of the hub."""
         self._limited.add(limit)
 
-    def grant_refused(self, reason: str) -> None:
+    def record_grant_refusal(self, reason: str) -> None:
         """An introduction that was asked for and did not come about."""
         self._grants_refused.add(reason)
 
-    def batch(self, size: int) -> None:
+    def record_batch(self, size: int) -> None:
         """The border handed over ``size`` items at once."""
         self._batches[min(max(size - 1, 0).bit_length(), BATCH_BITS)] += 1
         self._batch_items += size
 
-    def loop_lagged(self, seconds: float) -> None:
+    def record_loop_lag(self, seconds: float) -> None:
         """The event loop came so much later than it was asked to."""
         self._lag.add(seconds)
 
     def collect(self) -> Iterable[Metric]:
         gauges = self.gauges()
         yield _build_info(self._version)
-        yield from self._connections(gauges)
+        yield from self._connection_families(gauges)
         yield from self._calls.families("broker")
         yield from self._topics.families("broker")
         yield from gauges.swarms
-        for name, text in _GAUGES.items():
+        for name, text in _GAUGE_HELP.items():
             yield GaugeMetricFamily(f"broker_{name}", text, value=getattr(gauges, name))
         yield CounterMetricFamily(
             "broker_stray_answers", "Answers that no live call was waiting for.", value=gauges.stray_answers
@@ -330,7 +333,7 @@ class HubMetrics(Collector):
         yield self._batch_family()
         yield _plain_histogram("broker_loop_lag_seconds", "How late the event loop is.", self._lag)
 
-    def _connections(self, gauges: HubGauges) -> Iterator[Metric]:
+    def _connection_families(self, gauges: HubGauges) -> Iterator[Metric]:
         spokes = GaugeMetricFamily("broker_spokes_connected", "Spokes connected now.", labels=("transport", "path"))
         # Without anybody there would be no series, which looks like a hub that says nothing.
         for labels, count in {("iroh", "direct"): 0, ("iroh", "relay"): 0, **gauges.spokes}.items():
@@ -382,10 +385,10 @@ class SpokeMetrics(Collector):
     ) -> None:
         self.gauges = gauges
         self._version = version
-        self._calls = _Calls(operation_labels)
-        self.call_ended = self._calls.ended
+        self._calls = CallStats(operation_labels)
+        self.call_ended = self._calls.record
         self._lag = Histogram(LAG_BUCKETS)
-        self.loop_lagged = self._lag.add
+        self.record_loop_lag = self._lag.add
         self.registry = CollectorRegistry(auto_describe=False)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)

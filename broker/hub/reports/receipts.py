@@ -15,14 +15,13 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, ValidationError
 
-from broker.runtime.clock import Clock
 from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.access.admission import Admission
-from broker.hub.calls.listings import Listings, Row, keyed
+from broker.hub.calls.listings import Listings, Row, rows_from_dict
 from broker.hub.calls.operations import HubOperations
+from broker.hub.cluster_state import Cluster
+from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Agenda, Part
-from broker.hub.cluster.realm import Realm
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -30,10 +29,11 @@ from broker.protocol.messages import Name, Seq
 from broker.protocol.reports.departures import MAX_DEPARTURES, MAX_PATTERNS, Departures
 from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
 from broker.protocol.reports.positions import PositionTable
-from broker.protocol.topics.patterns import Subscriptions, check_topic
-from broker.protocol.values import adapter, misfit
+from broker.protocol.topics.patterns import SubscriptionTable, check_topic
+from broker.protocol.values import describe_validation_error, type_adapter
+from broker.runtime.clock import Clock
 
-__all__ = ["RESTART_GRACE", "Receipts"]
+__all__ = ["RESTART_GRACE", "ReceiptService"]
 
 RESTART_GRACE: Final = 45.0
 """Seconds after a crash in which unsaved subscribers may be reconnecting: a spoke's longest backoff and one attempt."""
@@ -56,25 +56,30 @@ class _Query:
     summary: bool = False
 
 
-class Receipts(Part):
+class ReceiptService(Component):
     """Must precede the topics in the router's table, to see the patterns of a connection that has ended."""
 
     def __init__(
         self,
         sessions: Sessions,
-        subscriptions: Subscriptions,
+        subscriptions: SubscriptionTable,
         admission: Admission,
-        realm: Realm,
+        cluster: Cluster,
         operations: HubOperations,
         listings: Listings,
         metrics: HubMetrics,
-        agenda: Agenda,
+        agenda: Scheduler,
         clock: Clock,
         *,
         restarted: bool,
         file: RosterFile | None,
     ) -> None:
-        self._sessions, self._subscriptions, self._admission, self._realm = sessions, subscriptions, admission, realm
+        self._sessions, self._subscriptions, self._admission, self._cluster = (
+            sessions,
+            subscriptions,
+            admission,
+            cluster,
+        )
         self._listings, self._metrics, self._agenda, self._clock = listings, metrics, agenda, clock
         self._positions, self._departures = PositionTable(), Departures()
         self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
@@ -84,7 +89,9 @@ class Receipts(Part):
         self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted and not roster.final else 0.0)
         for one in roster.subscribers:
             age = 0.0 if one.offline_since is None else max(clock.time() - one.offline_since, 0.0)
-            self._count(self._departures.restore(one.node_id, one.name, one.patterns, clock.monotonic() - age))
+            self._count_evictions(
+                self._departures.restore(one.node_id, one.name, one.patterns, clock.monotonic() - age)
+            )
         operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
@@ -95,12 +102,12 @@ class Receipts(Part):
             # All subscribers of a sequence share one copy of its key.
             row = row._replace(topic=intern(row.topic), author=intern(row.author), epoch=intern(row.epoch))
         if self._positions.record(session.node_id, row, now, returning=returning):
-            self._metrics.limited("receipt_positions")
+            self._metrics.record_limit("receipt_positions")
 
     def _subscribed_before(self, session: Session, topic: str, now: float) -> bool:
         # After a crash the previous connection lingers until it times out.
         others = (peer for peer in self._sessions.by_node[session.node_id] if peer != session.peer)
-        lingers = any(self._subscriptions.covering(peer, topic) for peer in others)
+        lingers = any(self._subscriptions.count_matching(peer, topic) for peer in others)
         return lingers or self._departures.includes(session.node_id, topic, now)
 
     def on_subscribe(self) -> None:
@@ -109,26 +116,30 @@ class Receipts(Part):
 
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
         """Remember patterns that a connection has just given up."""
-        self._count(self._departures.unsubscribed(session.node_id, session.name, patterns, self._clock.monotonic()))
+        self._count_evictions(
+            self._departures.on_unsubscribe(session.node_id, session.name, patterns, self._clock.monotonic())
+        )
         self._note_change()
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
-        if not session.hub:
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if not session.is_hub:
             patterns = self._subscriptions.patterns(session.peer)
-            self._count(self._departures.disconnected(session.node_id, session.name, patterns, self._clock.monotonic()))
+            self._count_evictions(
+                self._departures.on_disconnect(session.node_id, session.name, patterns, self._clock.monotonic())
+            )
             if session.node_id in self._departures:  # also by patterns that it gave up a moment ago
                 self._note_change()
 
     def _note_change(self) -> None:
         if self._file is not None and not self._changed:
             self._changed = True
-            self._agenda.touch(self)
+            self._agenda.schedule_flush(self)
 
-    def _count(self, evicted: int) -> None:
+    def _count_evictions(self, evicted: int) -> None:
         for _ in range(evicted):
-            self._metrics.limited("offline_subscribers")
+            self._metrics.record_limit("offline_subscribers")
 
-    def settle(self, now: float) -> float:
+    def flush(self, now: float) -> float:
         return min(self._expire_at, self._save_at) if self._changed else self._expire_at
 
     def tick(self, now: float) -> None:
@@ -157,7 +168,7 @@ class Receipts(Part):
         capacity = MAX_DEPARTURES
         for session in self._sessions.values():
             patterns = self._subscriptions.patterns(session.peer)
-            if patterns and not session.hub:
+            if patterns and not session.is_hub:
                 saved = tuple(islice(patterns, min(capacity, MAX_PATTERNS)))
                 capacity -= len(saved)
                 final &= len(saved) == len(patterns)
@@ -166,13 +177,13 @@ class Receipts(Part):
 
     def _answer(self, input: Any, caller: str) -> dict[str, Any]:
         query, now = _parse(input), self._clock.monotonic()
-        if not self._admission.grant(caller).may("publish", query.topic):
+        if not self._admission.permissions_of(caller).may("publish", query.topic):
             raise AccessDenied(
                 f"receipts of {query.topic!r} are only for administrators and NodeIds that may publish to that topic"
             )
         rows = self._rows(query, query.author or caller, now)
-        partial = "cluster" if self._realm.shared else "restarted" if now < self._reconnecting_until else None
-        page = {} if query.summary else self._listings.answer(keyed(rows), input)
+        partial = "cluster" if self._cluster.has_other_hubs else "restarted" if now < self._reconnecting_until else None
+        page = {} if query.summary else self._listings.answer(rows_from_dict(rows), input)
         return {"counts": Counter(row["status"] for row in rows.values()), "partial": partial, **page}
 
     def _rows(self, query: _Query, author: str, now: float) -> dict[str, Row]:
@@ -182,7 +193,7 @@ class Receipts(Part):
             if query.max_offline is None or now - departure.at < query.max_offline:
                 rows[node_id] = _row(node_id, departure.name, "offline", round(now - departure.at, 3))
         for peer in self._subscriptions.match(query.topic):
-            if (session := self._sessions.get(peer)) is not None and not session.hub:
+            if (session := self._sessions.get(peer)) is not None and not session.is_hub:
                 status = "behind" if REPORTS in session.registration.capabilities else "unreported"
                 rows[session.node_id] = _row(session.node_id, session.name, status, None)
         key = query.topic, author, query.epoch
@@ -200,10 +211,10 @@ def _parse(input: Any) -> _Query:
     if not isinstance(input, dict):
         raise ValidationFailed(f"{RECEIPTS}: the input must be an object with topic, epoch and seq")
     try:
-        query: _Query = adapter(_Query).validate_python(input)
+        query: _Query = type_adapter(_Query).validate_python(input)
         check_topic(query.topic)
     except ValidationError as error:
-        raise ValidationFailed(f"{RECEIPTS}: {misfit(error)}") from None
+        raise ValidationFailed(f"{RECEIPTS}: {describe_validation_error(error)}") from None
     except TopicError as error:
         raise ValidationFailed(f"{RECEIPTS}: {error}") from None
     if query.last is not None and query.last < query.seq:

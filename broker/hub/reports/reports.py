@@ -5,21 +5,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker.runtime.clock import Clock
-from broker.hub.access.limits import Bucket
+from broker.hub.access.limits import TokenBucket
+from broker.hub.component import Component
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Part
-from broker.hub.reports.receipts import Receipts
+from broker.hub.reports.receipts import ReceiptService
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.topics.channel import Channel
+from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
-from broker.protocol.reports.message import Counts, Report, SequenceReport
+from broker.protocol.reports.message import Counts, SequenceReport, SubscriberReport
+from broker.runtime.clock import Clock
 from broker.transport import Transport
 
-__all__ = ["MESSAGE_COST", "ROW_RATE", "Reports"]
+__all__ = ["MESSAGE_COST", "ROW_RATE", "ReportHandler"]
 
 ROW_RATE: Final = 4_096
 """Rows per second of one connection. A report over this rate is ignored."""
@@ -48,7 +48,7 @@ class _Claim:
     """The total of the topic's label at the last attempt."""
 
 
-class Reports(Part):
+class ReportHandler(Component):
     """Accepts the reports of all connections."""
 
     def __init__(
@@ -56,23 +56,23 @@ class Reports(Part):
         transport: Transport,
         sessions: Sessions,
         topics: Topics,
-        receipts: Receipts,
+        receipts: ReceiptService,
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
         self._transport, self._sessions, self._topics, self._receipts = transport, sessions, topics, receipts
         self._metrics, self._clock = metrics, clock
-        self._buckets: dict[int, Bucket] = {}
+        self._buckets: dict[int, TokenBucket] = {}
         self._allowances, self._offsets = Allowances(), ClockOffsets()
         self._early: dict[tuple[str, str], _Claim] = {}
         """By NodeId and topic: claims that exceed what the hub has. Gossip can reach a subscriber first."""
         self._retry_at = 0.0
-        self.controls = {Report.TYPE: self.on_report}
+        self.controls = {SubscriberReport.TYPE: self.on_report}
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._buckets.pop(session.peer, None)
 
-    def settle(self, now: float) -> float | None:
+    def flush(self, now: float) -> float | None:
         return self._retry_at if self._early else None
 
     def tick(self, now: float) -> None:
@@ -82,25 +82,25 @@ class Reports(Part):
 
     def on_report(self, session: Session, detail: Any) -> None:
         now = self._clock.monotonic()
-        bucket = self._buckets.get(session.peer) or self._buckets.setdefault(session.peer, Bucket(ROW_RATE, now))
+        bucket = self._buckets.get(session.peer) or self._buckets.setdefault(session.peer, TokenBucket(ROW_RATE, now))
         if bucket.take(0, now):
-            self._metrics.limited("reports")
+            self._metrics.record_limit("reports")
             return
-        report = Report.read(detail)
+        report = SubscriberReport.read(detail)
         bucket.take(MESSAGE_COST + len(report.sequences), now)
         if report.skipped:
-            self._metrics.limited("report_backlog")
+            self._metrics.record_limit("report_backlog")
         stats = self._transport.stats(session.peer)
         self._offsets.observe(session.node_id, report.clock / 1000, self._clock.time(), stats.rtt if stats else 0.0)
         for row in report.sequences:
-            if not self._topics.subscriptions.covering(session.peer, row.topic):
+            if not self._topics.subscriptions.count_matching(session.peer, row.topic):
                 continue
             self._receipts.record(session, row, now)
             # Only a topic that the hub knows has a label: a report must not use labels up.
-            if any(row.counts) and (channel := self._topics.channels.get(row.topic)) is not None:
+            if any(row.counts) and (channel := self._topics.by_name.get(row.topic)) is not None:
                 self._count(session, channel, row, now)
 
-    def _count(self, session: Session, channel: Channel, row: SequenceReport, now: float) -> None:
+    def _count(self, session: Session, channel: TopicState, row: SequenceReport, now: float) -> None:
         key = session.node_id, channel.topic
         if key in self._early:
             self._retry(key, now)  # first, so that earlier events are recorded with their own latency
@@ -115,7 +115,7 @@ class Reports(Part):
 
     def _retry(self, key: tuple[str, str], now: float) -> None:
         """Credit an early claim with the events that the hub has received since the last attempt."""
-        claim, channel = self._early[key], self._topics.channels.get(key[1])
+        claim, channel = self._early[key], self._topics.by_name.get(key[1])
         if channel is None or now >= claim.expires_at:
             del self._early[key]
             return
@@ -123,7 +123,7 @@ class Reports(Part):
         if grown and not self._credit(claim, channel, Counts()):
             del self._early[key]
 
-    def _credit(self, claim: _Claim, channel: Channel, reported: Counts) -> bool:
+    def _credit(self, claim: _Claim, channel: TopicState, reported: Counts) -> bool:
         """Add to the metrics as much as the topic has carried, and return whether an excess remains."""
         session, totals = claim.session, self._metrics.topic_totals(channel.topic)
         claim.checked_events = totals.events

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from broker.errors import TopicError
 from broker.keys import write_atomically
 from broker.protocol.topics.patterns import check_pattern
-from broker.protocol.values import adapter, misfit
+from broker.protocol.values import describe_validation_error, type_adapter
 
 __all__ = ["ROSTER_FILE", "Roster", "RosterFile", "Subscriber"]
 
@@ -63,13 +63,13 @@ class RosterFile:
     def load(self) -> Roster:
         """Return the saved roster, or an empty one if there is none or it is damaged."""
         try:
-            roster: Roster = adapter(Roster).validate_json(self._path.read_bytes())
+            roster: Roster = type_adapter(Roster).validate_json(self._path.read_bytes())
             for pattern in {pattern for one in roster.subscribers for pattern in one.patterns}:
                 check_pattern(pattern)
         except FileNotFoundError:
             return Roster()
         except (OSError, ValidationError, TopicError) as error:
-            reason = misfit(error) if isinstance(error, ValidationError) else error
+            reason = describe_validation_error(error) if isinstance(error, ValidationError) else error
             log.warning("receipts will not list earlier subscribers: %s cannot be read: %s", self._path, reason)
             return Roster()
         return roster

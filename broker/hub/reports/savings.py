@@ -10,16 +10,16 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.runtime.clock import Clock
-from broker.hub.gossip.swarms import Swarms
+from broker.hub.cluster_state import Cluster
+from broker.hub.component import Component
+from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.part import Part
-from broker.hub.cluster.realm import Realm
 from broker.hub.sessions import Sessions
-from broker.hub.topics.channel import Channel
+from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.reports.savings import Problem, Totals, diagnose
+from broker.runtime.clock import Clock
 
 __all__ = ["LOG_INTERVAL", "WINDOW", "GossipSavings"]
 
@@ -42,7 +42,7 @@ EXPLANATIONS: Final[dict[Problem, str]] = {
 class _Meter:
     """The state of one topic that has a swarm."""
 
-    channel: Channel
+    channel: TopicState
     window_start: Totals
     sent: int = 0
     sent_by_handle: dict[int, int] = field(default_factory=dict)
@@ -50,33 +50,39 @@ class _Meter:
     problem: Problem | None = None
 
 
-class GossipSavings(Part, Collector):
+class GossipSavings(Component, Collector):
     """One meter per swarm, and the per-topic gauges."""
 
     def __init__(
-        self, sessions: Sessions, topics: Topics, swarms: Swarms, realm: Realm, metrics: HubMetrics, clock: Clock
+        self,
+        sessions: Sessions,
+        topics: Topics,
+        swarms: SwarmManager,
+        cluster: Cluster,
+        metrics: HubMetrics,
+        clock: Clock,
     ) -> None:
-        self._sessions, self._topics, self._swarms, self._realm, self._metrics = (
+        self._sessions, self._topics, self._swarms, self._cluster, self._metrics = (
             sessions,
             topics,
             swarms,
-            realm,
+            cluster,
             metrics,
         )
         self._meters: dict[str, _Meter] = {}
         now = clock.monotonic()
-        self._poll_at, self._judge_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
+        self._poll_at, self._evaluate_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
 
-    def settle(self, now: float) -> float:
+    def flush(self, now: float) -> float:
         return self._poll_at
 
     def tick(self, now: float) -> None:
         self._poll_at = now + POLL_INTERVAL
         self._poll()
-        if now >= self._judge_at:
-            self._judge_at = now + WINDOW
+        if now >= self._evaluate_at:
+            self._evaluate_at = now + WINDOW
             for meter in self._meters.values():
-                self._judge(meter)
+                self._evaluate(meter)
             self._warn(now)
 
     def _poll(self) -> None:
@@ -92,13 +98,13 @@ class GossipSavings(Part, Collector):
             meter.sent += grown
             self._metrics.topic_totals(topic).swarm_bytes += grown
 
-    def _judge(self, meter: _Meter) -> None:
+    def _evaluate(self, meter: _Meter) -> None:
         channel, before = meter.channel, meter.window_start
         after = meter.window_start = Totals(channel.published_bytes, channel.gossip_bytes, meter.sent)
         problem = None
         # In a cluster the swarm also carries the topic between hubs, whatever it saves.
-        if channel.intake.name == "gossip" and not self._realm.shared:
-            members = [self._sessions[peer] for peer in channel.by_gossip if peer in self._sessions]
+        if channel.ingress.name == "gossip" and not self._cluster.has_other_hubs:
+            members = [self._sessions[peer] for peer in channel.gossip_subscribers if peer in self._sessions]
             unreported = sum(REPORTS not in member.registration.capabilities for member in members)
             problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)
         meter.problem, meter.suspect = problem if meter.suspect else None, problem is not None
@@ -135,11 +141,11 @@ class GossipSavings(Part, Collector):
         """Count from the channels' own sets: matching patterns for every topic would slow a scrape down."""
         counts: dict[str, list[int]] = {}
         hubs = {hub.peer for hub in self._sessions.hubs()}
-        for channel in self._topics.channels.values():
+        for channel in self._topics.by_name.values():
             row = counts.setdefault(channel.counters.totals.label, [0, 0])
-            lagging = len(channel.leftover.keys() - channel.by_gossip) if channel.leftover else 0
-            row[0] += len(channel.group) + lagging - sum(hub in channel.group for hub in hubs)
-            row[1] += len(channel.by_gossip) - len(hubs & channel.by_gossip)
+            lagging = len(channel.lagging.keys() - channel.gossip_subscribers) if channel.lagging else 0
+            row[0] += len(channel.fan_out_set) + lagging - sum(hub in channel.fan_out_set for hub in hubs)
+            row[1] += len(channel.gossip_subscribers) - len(hubs & channel.gossip_subscribers)
         family = GaugeMetricFamily(
             "broker_topic_subscribers", "Connected subscribers, by what serves them.", labels=("topic", "carrier")
         )

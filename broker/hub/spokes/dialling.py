@@ -12,41 +12,41 @@ import re
 from random import Random
 from typing import Any, Final
 
-from broker.discovery.address_book import AddressBook
-from broker.runtime.clock import Clock, Timer
 from broker.config import HubConfig
+from broker.discovery.address_book import AddressBook
 from broker.errors import TicketError, Unreachable
 from broker.hub.access.admission import Admission
-from broker.hub.part import Part
+from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import REALM_SCOPE, CloseCode
+from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
+from broker.runtime.clock import Clock, Timer
 from broker.transport import Transport
 
-__all__ = ["Dialling"]
+__all__ = ["Dialler"]
 
 log = logging.getLogger("broker.hub")
 
-BACKOFF_FIRST: Final = 0.2
-BACKOFF_MOST: Final = 30.0
-HURRIED: Final = 3.0
+INITIAL_BACKOFF: Final = 0.2
+MAX_BACKOFF: Final = 30.0
+MAX_CLUSTER_BACKOFF: Final = 3.0
 """The same for another hub of the realm: overlays that were split with their hubs merge when these meet again."""
-MOST_ATTEMPTS: Final = 16
+MAX_COUNTED_ATTEMPTS: Final = 16
 """2**16 is far over any bound; keeps the number small."""
-MOST_DIALLED: Final = 1_000
+MAX_DIAL_TARGETS: Final = 1_000
 """NodeIds that a hub dials: as many as its address book holds."""
 
 _NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
-class _Dialled:
+class _DialTarget:
     """One NodeId that is to be connected."""
 
-    __slots__ = ("attempts", "conn", "failure", "place", "timer", "token")
+    __slots__ = ("attempts", "conn", "failure", "ticket", "timer", "token")
 
-    def __init__(self, place: Ticket) -> None:
-        self.place = place
+    def __init__(self, ticket: Ticket) -> None:
+        self.ticket = ticket
         self.token = 0
         """Of the attempt that counts."""
         self.attempts = 0
@@ -56,7 +56,7 @@ class _Dialled:
         self.timer: Timer | None = None
 
 
-class Dialling(Part):
+class Dialler(Component):
     """Of one hub. With a relay or a lookup service a bare NodeId may be found."""
 
     def __init__(
@@ -67,26 +67,26 @@ class Dialling(Part):
         admission: Admission,
         book: AddressBook,
         clock: Clock,
-        chance: Random,
+        rng: Random,
     ) -> None:
         self._transport, self._sessions, self._admission, self.book = transport, sessions, admission, book
-        self._clock, self._chance = clock, chance
+        self._clock, self._rng = clock, rng
         self._relays, self._lookup = config.relays, config.lookup is not None
-        self._dialled: dict[str, _Dialled] = {}
+        self._targets: dict[str, _DialTarget] = {}
         self._tokens: dict[int, str] = {}
         self._slowed: set[str] = set()
         self._stopped = False
 
     # What is decided.
 
-    def place_of(self, whom: str | Ticket) -> Ticket:
+    def resolve(self, target: str | Ticket) -> Ticket:
         """The ticket that this is, or what is known of this NodeId. TicketError when it is neither; Unreachable when
         nothing is known."""
-        if isinstance(whom, Ticket):
-            return whom
-        if not _NODE_ID.fullmatch(whom.strip()):
-            return Ticket.decode(whom)
-        node_id = whom.strip().lower()
+        if isinstance(target, Ticket):
+            return target
+        if not _NODE_ID.fullmatch(target.strip()):
+            return Ticket.decode(target)
+        node_id = target.strip().lower()
         if (known := self.book.find(node_id)) is not None:
             return known
         if self._relays or self._lookup:
@@ -96,29 +96,29 @@ class Dialling(Part):
             "relay nor a lookup service\ngive its ticket, which `broker serve --listen` prints"
         )
 
-    def keep(self, place: Ticket) -> None:
+    def add_target(self, ticket: Ticket) -> None:
         """From now on there is a connection to it. TicketError when that cannot be dialled."""
         if self._stopped:
             return
-        if place.node_id == self._transport.node_id:
+        if ticket.node_id == self._transport.node_id:
             raise TicketError("a hub does not dial itself: this ticket is its own")
-        dialled = self._dialled.get(place.node_id)
+        dialled = self._targets.get(ticket.node_id)
         if dialled is None:
-            if len(self._dialled) >= MOST_DIALLED:
-                raise TicketError(f"this hub dials {MOST_DIALLED} NodeIds already; take one off with hub.undial")
-            dialled = self._dialled[place.node_id] = _Dialled(place)
-        before, dialled.place = self._places(dialled.place), place
+            if len(self._targets) >= MAX_DIAL_TARGETS:
+                raise TicketError(f"this hub dials {MAX_DIAL_TARGETS} NodeIds already; take one off with hub.undial")
+            dialled = self._targets[ticket.node_id] = _DialTarget(ticket)
+        before, dialled.ticket = self._addresses(dialled.ticket), ticket
         under_way = dialled.timer is None and dialled.token in self._tokens
-        if dialled.conn is None and not (under_way and self._places(place) == before):
-            self._attempt(dialled)
-        self.book.learn(place)
+        if dialled.conn is None and not (under_way and self._addresses(ticket) == before):
+            self._dial(dialled)
+        self.book.learn(ticket)
 
-    def end(self, node_id: str) -> bool:
+    def remove_target(self, node_id: str) -> bool:
         """It is dialled no more, and the connection that came of it ends. False: it was not dialled."""
         self.book.keep(node_id, False)
-        if (dialled := self._dialled.pop(node_id, None)) is None:
+        if (dialled := self._targets.pop(node_id, None)) is None:
             return False
-        self._cancel(dialled)
+        self._cancel_retry(dialled)
         self._tokens = {token: whose for token, whose in self._tokens.items() if whose != node_id}
         if dialled.conn is not None:
             self._sessions.close(dialled.conn, CloseCode.NORMAL, "this hub dials it no more")
@@ -139,103 +139,107 @@ class Dialling(Part):
                 "connected": one.conn is not None,
                 "attempts": one.attempts,
                 "failure": None if one.conn is not None else one.failure,
-                "addrs": list(self._places(one.place)[0]),
+                "addrs": list(self._addresses(one.ticket)[0]),
             }
-            for node_id, one in self._dialled.items()
+            for node_id, one in self._targets.items()
         ]
 
     def stop(self) -> None:
         """Dials nobody any more, and writes down what it knows."""
         self._stopped = True
-        for dialled in self._dialled.values():
-            self._cancel(dialled)
+        for dialled in self._targets.values():
+            self._cancel_retry(dialled)
         self.book.save()
 
     # What comes of it.
 
-    def registered(self, session: Session) -> None:
-        if session.dialled:
-            self._came_to(session.dialled, None, session.peer)
+    def on_registered(self, session: Session) -> None:
+        if session.dial_token:
+            self._on_dial_result(session.dial_token, None, session.peer)
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
-        if session.dialled:
-            self._came_to(session.dialled, reason, None)
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if session.dial_token:
+            self._on_dial_result(session.dial_token, reason, None)
 
-    def failed(self, token: int, why: str) -> None:
+    def on_dial_failed(self, token: int, reason: str) -> None:
         """Nobody answered, or not who was to."""
-        self._came_to(token, why, None)
+        self._on_dial_result(token, reason, None)
 
-    def secret(self, token: int) -> str | None:
+    def secret_for(self, token: int) -> str | None:
         """What a spoke that was dialled with this token is told, so that it lets the hub in."""
         node_id = self._tokens.get(token)
         if node_id is None:
             return None
         known = self.book.find(node_id)
-        return self._dialled[node_id].place.secret or (None if known is None else known.secret)
+        return self._targets[node_id].ticket.secret or (None if known is None else known.secret)
 
-    def _came_to(self, token: int, failure: str | None, conn: int | None) -> None:
+    def _on_dial_result(self, token: int, failure: str | None, conn: int | None) -> None:
         """A dialled peer is there (None), or is not (any more)."""
-        dialled = self._dialled.get(self._tokens.get(token, ""))
+        dialled = self._targets.get(self._tokens.get(token, ""))
         if dialled is None:
             return
         if failure is None:
-            self._cancel(dialled)
+            self._cancel_retry(dialled)
             dialled.attempts, dialled.failure, dialled.token, dialled.conn = 0, None, token, conn
-            self._seen(dialled)
+            self._record_address(dialled)
             return
         del self._tokens[token]
         if token != dialled.token:
             return  # a later attempt counts
         dialled.conn, dialled.failure = None, failure
         attempts = dialled.attempts
-        dialled.attempts = min(attempts + 1, MOST_ATTEMPTS)
-        delay = self._chance.uniform(0, min(BACKOFF_FIRST * 2**attempts, self._most(dialled)))
-        if dialled.place.node_id in self._slowed:
-            delay = BACKOFF_MOST
-        log.info("dialling %s again in %.1f s: %s", dialled.place.node_id[:10], delay, failure)
-        self._later(delay, dialled)
+        dialled.attempts = min(attempts + 1, MAX_COUNTED_ATTEMPTS)
+        delay = self._rng.uniform(0, min(INITIAL_BACKOFF * 2**attempts, self._max_backoff(dialled)))
+        if dialled.ticket.node_id in self._slowed:
+            delay = MAX_BACKOFF
+        log.info("dialling %s again in %.1f s: %s", dialled.ticket.node_id[:10], delay, failure)
+        self._schedule_retry(delay, dialled)
 
-    def _seen(self, dialled: _Dialled) -> None:
+    def _record_address(self, dialled: _DialTarget) -> None:
         """Where it answered is where it will be looked for first."""
         stats = self._transport.stats(dialled.conn) if dialled.conn is not None else None
         if stats is not None and stats.path == "direct" and stats.remote_addr:
-            self.book.learn(Ticket(dialled.place.node_id, (stats.remote_addr,)))
+            self.book.learn(Ticket(dialled.ticket.node_id, (stats.remote_addr,)))
 
     # Inside.
 
-    def _attempt(self, dialled: _Dialled) -> None:
-        self._cancel(dialled)
-        addrs, relays = self._places(dialled.place)
-        token = self._chance.getrandbits(62)
+    def _dial(self, dialled: _DialTarget) -> None:
+        self._cancel_retry(dialled)
+        addrs, relays = self._addresses(dialled.ticket)
+        token = self._rng.getrandbits(62)
         try:
-            self._transport.dial(token, dialled.place.node_id, list(addrs), list(relays))
+            self._transport.dial(token, dialled.ticket.node_id, list(addrs), list(relays))
         except ValueError as error:
-            self._dialled.pop(dialled.place.node_id, None)
-            raise TicketError(f"{dialled.place.node_id[:10]}… cannot be dialled: {error}") from None
+            self._targets.pop(dialled.ticket.node_id, None)
+            raise TicketError(f"{dialled.ticket.node_id[:10]}… cannot be dialled: {error}") from None
         dialled.token = token
-        self._tokens[token] = dialled.place.node_id
+        self._tokens[token] = dialled.ticket.node_id
 
-    def _places(self, place: Ticket) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        known = self.book.find(place.node_id) or place
-        addrs = tuple(dict.fromkeys((*place.addrs, *known.addrs)))
-        return addrs, place.relays or known.relays or self._relays
+    def _addresses(self, ticket: Ticket) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        known = self.book.find(ticket.node_id) or ticket
+        addrs = tuple(dict.fromkeys((*ticket.addrs, *known.addrs)))
+        return addrs, ticket.relays or known.relays or self._relays
 
-    def _later(self, delay: float, dialled: _Dialled) -> None:
-        self._cancel(dialled)
+    def _schedule_retry(self, delay: float, dialled: _DialTarget) -> None:
+        self._cancel_retry(dialled)
         if not self._stopped:
-            dialled.timer = self._clock.call_later(delay, self._again, dialled)
+            dialled.timer = self._clock.call_later(delay, self._retry, dialled)
 
-    def _again(self, dialled: _Dialled) -> None:
-        if dialled.place.node_id in self._sessions.by_node:  # it has dialled us meanwhile, as another hub does
-            self._later(self._most(dialled), dialled)
+    def _retry(self, dialled: _DialTarget) -> None:
+        if dialled.ticket.node_id in self._sessions.by_node:  # it has dialled us meanwhile, as another hub does
+            self._schedule_retry(self._max_backoff(dialled), dialled)
         else:
-            self._attempt(dialled)
+            self._dial(dialled)
 
-    def _most(self, dialled: _Dialled) -> float:
+    def _max_backoff(self, dialled: _DialTarget) -> float:
         """Seconds between two attempts, at most."""
-        return HURRIED if REALM_SCOPE in self._admission.grant(dialled.place.node_id).scopes else BACKOFF_MOST
+        return (
+            MAX_CLUSTER_BACKOFF
+            if CLUSTER_SCOPE in self._admission.permissions_of(dialled.ticket.node_id).scopes
+            else MAX_BACKOFF
+        )
 
-    def _cancel(self, dialled: _Dialled) -> None:
+    def _cancel_retry(self, dialled: _DialTarget) -> None:
         if dialled.timer is not None:
             dialled.timer.cancel()
             dialled.timer = None

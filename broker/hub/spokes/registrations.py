@@ -13,26 +13,26 @@ from typing import Any
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.hub.access.admission import Admission
-from broker.hub.access.limits import Limits
-from broker.hub.gossip.swarms import Swarms
-from broker.hub.part import Part
+from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster.history import HISTORY
+from broker.hub.component import Component
+from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
-from broker.hub.sessions import MAX_SHOWN, Sessions
-from broker.hub.spokes.dialling import Dialling
+from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
+from broker.hub.spokes.dialling import Dialler
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
-from broker.protocol.topics.patterns import MAX_PATIENCE
+from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.wire import (
     BEGIN,
+    CLUSTER_CAPABILITY,
     DIRECT,
     GOSSIP,
-    LASTING,
+    GROUPS_CAPABILITY,
     MANAGED_GOSSIP,
     PROTOCOL_VERSION,
-    REALM,
     SYNC,
     CloseCode,
 )
@@ -42,11 +42,22 @@ __all__ = ["Registrations"]
 
 log = logging.getLogger("broker.hub")
 
-CAPABILITIES = ("topic.ack", "topic.repair", SYNC, BEGIN, "call.credit", "call.all", DIRECT, SHORTCUT, LASTING, REPORTS)
-WITH_GOSSIP = (GOSSIP, MANAGED_GOSSIP, REALM, HISTORY)
+CAPABILITIES = (
+    "topic.ack",
+    "topic.repair",
+    SYNC,
+    BEGIN,
+    "call.credit",
+    "call.all",
+    DIRECT,
+    SHORTCUT,
+    GROUPS_CAPABILITY,
+    REPORTS,
+)
+GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, HISTORY)
 
 
-class Registrations(Part):
+class Registrations(Component):
     """Who is there and what they offer. ``greeted`` takes the registration of another hub, and says whether it was
     one; ``on_registered`` is told of those of spokes."""
 
@@ -58,34 +69,34 @@ class Registrations(Part):
         sessions: Sessions,
         calls: CallTable,
         admission: Admission,
-        limits: Limits,
-        dialling: Dialling,
-        swarms: Swarms,
+        limits: NodeLimits,
+        dialler: Dialler,
+        swarms: SwarmManager,
         *,
-        greeted: Callable[[Session, Any], bool],
+        accept_hub: Callable[[Session, Any], bool],
         on_registered: Callable[[Session], None],
     ) -> None:
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
-        self._limits, self._dialling, self._swarms, self._transport = limits, dialling, swarms, transport
-        self._name, self._greeted, self._on_registered = config.name or "hub", greeted, on_registered
-        self._patience = min(config.topics.patience, MAX_PATIENCE)
-        self.controls = {"hub.register": self.receive, "hub.error": _complaint, "hub.ping": self._ping}
+        self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
+        self._name, self._accept_hub, self._on_registered = config.name or "hub", accept_hub, on_registered
+        self._max_block = min(config.topics.patience, MAX_BLOCK_SECONDS)
+        self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
-    def _ping(self, session: Session, detail: Any) -> None:
+    def _on_ping(self, session: Session, detail: Any) -> None:
         """A page cannot see the pings of its WebSocket."""
         number = detail.get("n") if isinstance(detail, dict) else None
         self._sessions.send(session.peer, "hub.pong", {"n": number if type(number) in (int, float) else None})
 
-    def opened(self, session: Session) -> None:
+    def on_connected(self, session: Session) -> None:
         if not session.incoming:
-            self.hello(session, self._dialling.secret(session.dialled))
+            self.send_registration_once(session, self._dialler.secret_for(session.dial_token))
 
-    def receive(self, session: Session, detail: Any) -> None:
+    def on_register(self, session: Session, detail: Any) -> None:
         """A peer's ``hub.register``; a later one takes the place of the earlier."""
         if isinstance(detail, dict) and type(secret := detail.get("invite")) is str:
             # If it is spent, this one is a spoke that came back.
             self._admission.redeem(session.node_id, secret)
-        if self._greeted(session, detail):
+        if self._accept_hub(session, detail):
             return
         session.registration = parse(detail)
         if "join" in detail:
@@ -95,35 +106,35 @@ class Registrations(Part):
         session.registered = True
         if session.registration.capabilities:
             self._transport.write_at_once(session.peer)  # none of upstream's kind on PyPI's iroh
-        self.hello(session)
-        self.offer(session)
+        self.send_registration_once(session)
+        self.update_operations(session)
         self._on_registered(session)
 
-    def access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
         for session in sessions:
-            self.offer(session)
+            self.update_operations(session)
 
-    def hello(self, session: Session, invite: str | None = None) -> None:
+    def send_registration_once(self, session: Session, invite: str | None = None) -> None:
         """The hub's own, once a connection. ``invite``: the secret of the ticket by which the spoke was dialled."""
-        if not session.said_hello:
-            session.said_hello = True
-            self._say(session, invite)
+        if not session.hello_received:
+            session.hello_received = True
+            self._send_registration(session, invite)
 
-    def moved(self) -> None:
+    def on_addresses_changed(self) -> None:
         """The hub is at other addresses now: whoever has registered is told."""
         for session in self._sessions.values():
-            if session.registered and not session.hub:
-                self._say(session, None)
+            if session.registered and not session.is_hub:
+                self._send_registration(session, None)
 
-    def _say(self, session: Session, invite: str | None) -> None:
+    def _send_registration(self, session: Session, invite: str | None) -> None:
         endpoint = self._endpoint
         registration = Registration(
-            operations=self._calls.offered(HUB),
+            operations=self._calls.operations_of(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, *WITH_GOSSIP) if self._swarms.enabled else CAPABILITIES,
+            capabilities=(*CAPABILITIES, *GOSSIP_CAPABILITIES) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
-            patience=self._patience,
+            max_block=self._max_block,
             addrs=tuple(endpoint.addrs())[:MAX_ADDRS],
             relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],
             **self._swarms.registration(),
@@ -131,7 +142,7 @@ class Registrations(Part):
         detail = to_detail(registration)
         self._sessions.send(session.peer, "hub.register", detail if invite is None else {**detail, "invite": invite})
 
-    def offer(self, session: Session) -> None:
+    def update_operations(self, session: Session) -> None:
         """Puts on offer what it may offer of what it registered. It is told of what is left out."""
         registration, grant = session.registration, session.grant
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
@@ -139,13 +150,13 @@ class Registrations(Part):
             for one in registration.operations:
                 if not grant.may("offer", one.id):
                     self._sessions.deny(session, "offer", one.id)
-        kept = allowed[: self._limits.operations(session, [one.id for one in allowed])]
+        kept = allowed[: self._limits.check_operations(session, [one.id for one in allowed])]
         if len(kept) < len(registration.operations):
             registration = replace(registration, operations=kept)
         self._calls.register(session.peer, session.node_id, registration.name, registration)
 
 
-def _complaint(session: Session, detail: Any) -> None:
+def _on_peer_error(session: Session, detail: Any) -> None:
     # No more of it than is understood: whom the hub has dialled knows a secret, and may quote what it was told.
     code, message = (detail.get("code"), detail.get("message")) if isinstance(detail, dict) else (None, None)
-    log.warning("%s says %s: %s", session.name, str(code)[:MAX_SHOWN], str(message)[:MAX_SHOWN])
+    log.warning("%s says %s: %s", session.name, str(code)[:MAX_ERROR_CHARS], str(message)[:MAX_ERROR_CHARS])

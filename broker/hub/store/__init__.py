@@ -26,7 +26,19 @@ from typing import NamedTuple, Protocol
 
 from broker.errors import StoreError
 
-__all__ = ["Batch", "Reader", "Run", "Sequence", "State", "Store", "StoreError", "StoreLost", "Topic", "pack", "unpack"]
+__all__ = [
+    "SequenceRow",
+    "StoreEngine",
+    "StoreError",
+    "StoreLost",
+    "StoreReader",
+    "StoreState",
+    "StoredRun",
+    "TopicRow",
+    "WriteBatch",
+    "pack",
+    "unpack",
+]
 
 
 class StoreLost(StoreError):
@@ -34,19 +46,19 @@ class StoreLost(StoreError):
     `State` again, and events that are not found are named lost."""
 
 
-class Run(NamedTuple):
+class StoredRun(NamedTuple):
     """``events`` that follow each other in a topic, from ``place`` on, and in their author's sequence, from ``first``
     on. ``size``: their bytes. ``mark``: the hub's newest when the last came. ``at``, ``expires``: seconds since 1970,
     0 for never. ``frames`` are the wire's; there are none if they are damaged, or were not asked for."""
 
     topic: str
-    place: int
-    author: str
+    start: int
+    publisher: str
     epoch: str
     first: int
     events: int
     size: int
-    mark: int
+    watermark: int
     at: float
     expires: float
     frames: list[bytes]
@@ -54,112 +66,112 @@ class Run(NamedTuple):
     @property
     def end(self) -> int:
         """The place after it."""
-        return self.place + self.events
+        return self.start + self.events
 
     @property
     def last(self) -> int:
         """The number of its last event."""
         return self.first + self.events - 1
 
-    def why(self, now: float) -> str:
+    def loss_reason(self, now: float) -> str:
         """Why it cannot be delivered; empty if it can."""
         return "expired" if 0 < self.expires <= now else "" if self.frames else "damaged"
 
-    def since(self, place: int) -> Run:
+    def from_index(self, index: int) -> StoredRun:
         """Without what is before a place, which is before its end."""
-        if (cut := place - self.place) <= 0:
+        if (cut := index - self.start) <= 0:
             return self
-        return self._replace(place=place, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
+        return self._replace(start=index, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
 
 
-class Topic(NamedTuple):
+class TopicRow(NamedTuple):
     """It has the places from ``first`` to before ``next``; ``why``: what last removed some. ``forgot``: the newest
     place of sequences that are forgotten. ``expires``: its newest event does."""
 
     first: int = 0
     next: int = 0
     size: int = 0
-    why: str = ""
+    removal_reason: str = ""
     forgot: int = -1
     expires: float = 0.0
 
 
-class Sequence(NamedTuple):
+class SequenceRow(NamedTuple):
     """An author's numbers in one topic and epoch; those up to ``removed`` are gone. ``place`` and ``mark`` are those of
     the ``newest``."""
 
     first: int
     newest: int
     removed: int
-    place: int
-    mark: int
+    newest_index: int
+    watermark: int
 
 
 @dataclass(slots=True)
-class State:
+class StoreState:
     """All but the events. ``sequences`` by topic, author and epoch; ``records`` by kind and key: JSON that a part of
     the hub wants back after a restart."""
 
-    topics: dict[str, Topic] = field(default_factory=dict)
-    sequences: dict[tuple[str, str, str], Sequence] = field(default_factory=dict)
+    topics: dict[str, TopicRow] = field(default_factory=dict)
+    sequences: dict[tuple[str, str, str], SequenceRow] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class Batch:
+class WriteBatch:
     """One transaction, in the order of its fields. None removes. After a failure it comes again, perhaps with more, so
     writing it twice is the same as once."""
 
-    ended: set[str] = field(default_factory=set)
+    deleted: set[str] = field(default_factory=set)
     """Topics that go with their runs and sequences."""
     cuts: dict[str, int] = field(default_factory=dict)
     """By topic a place between two runs: those before it go."""
-    topics: dict[str, Topic] = field(default_factory=dict)
+    topics: dict[str, TopicRow] = field(default_factory=dict)
     """Among them those of all its runs, cuts and sequences."""
-    runs: list[Run] = field(default_factory=list)
-    sequences: dict[tuple[str, str, str], Sequence | None] = field(default_factory=dict)
+    runs: list[StoredRun] = field(default_factory=list)
+    sequences: dict[tuple[str, str, str], SequenceRow | None] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
 
 
-class Reader(Protocol):
+class StoreReader(Protocol):
     """The queries of a `Store`."""
 
-    def read(self, topic: str, place: int, most: int) -> list[Run]:
+    def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         """Whole runs that end after a place, in order, until they have ``most`` bytes or are hundreds."""
 
-    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
+    def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
         """The same of one sequence: runs whose last number is ``first`` or more."""
 
-    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
+    def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         """The first ``count`` runs that end after a place, without their frames."""
 
-    def room(self, reserve: int) -> int | None:
+    def free_space(self, reserve: int) -> int | None:
         """Return the free bytes beyond ``reserve``, negative if there are fewer. None if the engine cannot tell, or
         if deleting events would free nothing for now."""
 
 
-class Store(Reader, Protocol):
+class StoreEngine(StoreReader, Protocol):
     """A storage engine. Every failure is a StoreError, and the next call retries (see tests/hub/store/contract.py)."""
 
-    lasting: bool
+    persistent: bool
     """Whether it outlives the process."""
 
-    def load(self) -> State:
+    def load(self) -> StoreState:
         """Opens it."""
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         """All or nothing; when it returns, a power cut takes none of it."""
 
     def close(self) -> None: ...
 
 
-def pack(run: Run) -> bytes:
+def pack(run: StoredRun) -> bytes:
     """A run's frames as an engine keeps them: a CRC-32, their lengths, and they."""
     body = b"".join([struct.pack(f"<{run.events}I", *map(len, run.frames)), *run.frames])
     return _crc(run, body) + body
 
 
-def unpack(run: Run, packed: bytes) -> Run:
+def unpack(run: StoredRun, packed: bytes) -> StoredRun:
     """The run with its frames, or with none if the two are not what was packed."""
     if packed[:4] != _crc(run, memoryview(packed)[4:]):
         return run._replace(frames=[])
@@ -167,6 +179,6 @@ def unpack(run: Run, packed: bytes) -> Run:
     return run._replace(frames=[packed[begin:end] for begin, end in pairwise(ends)])
 
 
-def _crc(run: Run, body: bytes | memoryview) -> bytes:
-    head = f"{run.place} {run.author} {run.epoch} {run.first} {run.events}"
+def _crc(run: StoredRun, body: bytes | memoryview) -> bytes:
+    head = f"{run.start} {run.publisher} {run.epoch} {run.first} {run.events}"
     return zlib.crc32(body, zlib.crc32(head.encode())).to_bytes(4, "little")

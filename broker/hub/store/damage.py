@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from broker.hub.store import Run, unpack
+from broker.hub.store import StoredRun, unpack
 
 __all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
 
@@ -32,7 +32,7 @@ def is_damage(error: BaseException) -> bool:
     return is_corrupt(error) or (isinstance(error, sqlite3.DatabaseError) and code in (None, sqlite3.SQLITE_NOTADB))
 
 
-def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, frames: bool) -> Iterator[Run]:
+def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, frames: bool) -> Iterator[StoredRun]:
     """Yield the runs that a condition selects, one query for each, without those whose row is unreadable.
 
     The condition must use one index only. Raises sqlite3.DatabaseError if that index is damaged."""
@@ -41,7 +41,9 @@ def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, 
             row = _columns(db, "topic, next, author, epoch, last, events, size, mark, at, expires", rowid)
             if row and all(map(isinstance, row, ROW_TYPES)):
                 topic, end, author, epoch, last, events, size, mark, at, expires = row
-                run = Run(topic, end - events, author, epoch, last - events + 1, events, size, mark, at, expires, [])
+                run = StoredRun(
+                    topic, end - events, author, epoch, last - events + 1, events, size, mark, at, expires, []
+                )
                 packed = _columns(db, "CAST(frames AS BLOB)", rowid) if frames else None
                 yield unpack(run, packed[0]) if packed and packed[0] else run
 

@@ -8,9 +8,9 @@ from itertools import islice
 from operator import attrgetter
 from typing import TypeVar
 
-from broker.hub.store import Batch, Run, State
+from broker.hub.store import StoredRun, StoreState, WriteBatch
 
-__all__ = ["MemoryStore", "up_to"]
+__all__ = ["MemoryStore", "take_bytes"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -20,70 +20,70 @@ _END, _LAST = attrgetter("end"), attrgetter("last")
 class MemoryStore:
     """See `broker.hub.store.Store`."""
 
-    def __init__(self, *, lasting: bool = False) -> None:
-        self.lasting = lasting
-        self._state = State()
-        self._runs: dict[str, list[Run]] = {}
-        self._by_author: dict[tuple[str, str, str], list[Run]] = {}
+    def __init__(self, *, persistent: bool = False) -> None:
+        self.persistent = persistent
+        self._state = StoreState()
+        self._runs: dict[str, list[StoredRun]] = {}
+        self._by_publisher: dict[tuple[str, str, str], list[StoredRun]] = {}
 
-    def load(self) -> State:
-        return State(dict(self._state.topics), dict(self._state.sequences), dict(self._state.records))
+    def load(self) -> StoreState:
+        return StoreState(dict(self._state.topics), dict(self._state.sequences), dict(self._state.records))
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         state = self._state
-        for topic in batch.ended & state.topics.keys():
+        for topic in batch.deleted & state.topics.keys():
             self._cut(topic, state.topics.pop(topic).next)
             self._runs.pop(topic, None)
-        if batch.ended:
-            state.sequences = {key: one for key, one in state.sequences.items() if key[0] not in batch.ended}
+        if batch.deleted:
+            state.sequences = {key: one for key, one in state.sequences.items() if key[0] not in batch.deleted}
         for topic, place in batch.cuts.items():
             self._cut(topic, place)
         state.topics.update(batch.topics)
         for run in batch.runs:
             runs = self._runs.setdefault(run.topic, [])
-            if not runs or runs[-1].end <= run.place:
+            if not runs or runs[-1].end <= run.start:
                 runs.append(run)
-                self._by_author.setdefault((run.topic, run.author, run.epoch), []).append(run)
+                self._by_publisher.setdefault((run.topic, run.publisher, run.epoch), []).append(run)
         _update(state.sequences, batch.sequences)
         _update(state.records, batch.records)
 
     def _cut(self, topic: str, place: int) -> None:
         runs = self._runs.get(topic, [])
         count = bisect_right(runs, place, key=_END)
-        for key in {(topic, run.author, run.epoch) for run in runs[:count]}:
-            own = self._by_author[key]
+        for key in {(topic, run.publisher, run.epoch) for run in runs[:count]}:
+            own = self._by_publisher[key]
             del own[: bisect_right(own, place, key=_END)]
             if not own:
-                del self._by_author[key]
+                del self._by_publisher[key]
         del runs[:count]
 
-    def read(self, topic: str, place: int, most: int) -> list[Run]:
-        return up_to(most, self._after(topic, place))
+    def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
+        return take_bytes(max_bytes, self._runs_after(topic, index))
 
-    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
-        runs = self._by_author.get((topic, author, epoch), [])
-        return up_to(most, (runs[at] for at in range(bisect_right(runs, first - 1, key=_LAST), len(runs))))
+    def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
+        runs = self._by_publisher.get((topic, publisher, epoch), [])
+        return take_bytes(max_bytes, (runs[at] for at in range(bisect_right(runs, first - 1, key=_LAST), len(runs))))
 
-    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
-        return [run._replace(frames=[]) for run in islice(self._after(topic, place), count)]
+    def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
+        return [run._replace(frames=[]) for run in islice(self._runs_after(topic, index), count)]
 
-    def _after(self, topic: str, place: int) -> Iterator[Run]:
+    def _runs_after(self, topic: str, place: int) -> Iterator[StoredRun]:
         runs = self._runs.get(topic, [])
         return (runs[at] for at in range(bisect_right(runs, place, key=_END), len(runs)))
 
-    def room(self, reserve: int) -> None:
+    def free_space(self, reserve: int) -> None:
         return None
 
     def close(self) -> None:
         """It holds nothing but memory."""
 
 
-def up_to(most: int, runs: Iterable[Run]) -> list[Run]:
+def take_bytes(max_bytes: int, runs: Iterable[StoredRun]) -> list[StoredRun]:
     """The first runs that have ``most`` bytes together."""
-    found: list[Run] = []
+    found: list[StoredRun] = []
     for run in runs:
         found.append(run)
-        if (most := most - run.size) <= 0:
+        if (max_bytes := max_bytes - run.size) <= 0:
             break
     return found
 

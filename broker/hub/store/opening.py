@@ -8,32 +8,32 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from broker.runtime.clock import Clock
 from broker.config import HubConfig
 from broker.errors import ConfigError
-from broker.hub.store import State, Store, StoreError
-from broker.hub.store.kept import Kept, Opened
+from broker.hub.store import StoreEngine, StoreError, StoreState
+from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import RedisStore
-from broker.hub.store.witness import Witness
+from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
+from broker.runtime.clock import Clock
 
-__all__ = ["all_stored", "in_memory", "open_store"]
+__all__ = ["open_memory_store", "open_store", "wait_until_stored"]
 
-LAST_COMMIT: Final = 3.0
+FINAL_COMMIT_TIMEOUT: Final = 3.0
 """Seconds that a hub which stops waits for its store. What is not in it then was not acknowledged."""
 
 
-def in_memory(clock: Clock) -> Opened:
-    return Opened(MemoryStore(), LoopWorker(clock), State())
+def open_memory_store(clock: Clock) -> OpenedStore:
+    return OpenedStore(MemoryStore(), LoopWorker(clock), StoreState())
 
 
 @contextlib.asynccontextmanager
-async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIterator[Opened]:
+async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIterator[OpenedStore]:
     """Raises StoreError."""
-    store = _engine(config, node_id)
+    store = _create_engine(config, node_id)
     if store is None:
-        yield in_memory(clock)
+        yield open_memory_store(clock)
         return
     worker = ThreadWorker()
     try:
@@ -41,29 +41,29 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
             state = await worker.run(store.load)
         except StoreError as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
-        yield Opened(store, worker, state)
+        yield OpenedStore(store, worker, state)
     finally:
         with contextlib.suppress(TimeoutError, StoreError):
-            await asyncio.wait_for(worker.run(store.close), LAST_COMMIT)
-        worker.end()
+            await asyncio.wait_for(worker.run(store.close), FINAL_COMMIT_TIMEOUT)
+        worker.stop()
 
 
-def _engine(config: HubConfig, node_id: str) -> Store | None:
+def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | None:
     """None: nothing outlasts the hub."""
     engine = config.store.engine or "sqlite"
     if engine == "memory":
         return None
     if engine == "sqlite":
-        return None if config.data is None else _sqlite(config.data)
+        return None if config.data is None else _create_sqlite_engine(config.data)
     if config.data is None and config.key is None:
         raise ConfigError(
             "a hub finds its topics in Redis by its identity: give it --data or --key", key="store.engine"
         )
-    witness = None if config.data is None else Witness(config.data)
-    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, witness=witness)
+    witness = None if config.data is None else ConfirmedCommitFile(config.data)
+    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, commit_file=witness)
 
 
-def _sqlite(directory: Path) -> Store:
+def _create_sqlite_engine(directory: Path) -> StoreEngine:
     try:  # some builds of Python lack sqlite3, and the other engines do not need it
         from broker.hub.store.sqlite import FILE, SqliteStore
     except ImportError as error:
@@ -72,10 +72,10 @@ def _sqlite(directory: Path) -> Store:
     return SqliteStore(directory / FILE)
 
 
-async def all_stored(kept: Kept) -> None:
+async def wait_until_stored(kept: TopicStore) -> None:
     """Waits a while for what was published and put so far."""
-    if kept.lasting and not kept.failure:
+    if kept.persistent and not kept.failure:
         done = asyncio.Event()
         kept.when_stored(done.set)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(done.wait(), LAST_COMMIT)
+            await asyncio.wait_for(done.wait(), FINAL_COMMIT_TIMEOUT)

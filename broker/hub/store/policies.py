@@ -15,21 +15,21 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from broker.config import HubConfig
-from broker.hub.store import State
-from broker.protocol.topics.keeping import Keep, rule_of
-from broker.protocol.wire import DEAD, PRESENCE
+from broker.hub.store import StoreState
+from broker.protocol.topics.retention import RetentionPolicy, matching_rule
+from broker.protocol.wire import DEAD_LETTER_PREFIX, PRESENCE_PREFIX
 
-__all__ = ["SETTINGS", "Limits", "Policies"]
+__all__ = ["SETTINGS_RECORD", "Policies", "StoreLimits"]
 
 log = logging.getLogger("broker.hub")
 
-SETTINGS: Final = ("retention", "settings")
+SETTINGS_RECORD: Final = ("retention", "settings")
 """The record of `Policies.record`."""
 
-Rules = Mapping[str, Keep | None]
+Rules = Mapping[str, RetentionPolicy | None]
 
 
-class Limits(NamedTuple):
+class StoreLimits(NamedTuple):
     """The limits of the whole store, named as in the config."""
 
     bytes: int
@@ -40,19 +40,21 @@ class Limits(NamedTuple):
 class Policies:
     """Decides how long each topic is retained. ``persistent``: the store outlives the process."""
 
-    def __init__(self, config: HubConfig, state: State, *, persistent: bool) -> None:
-        self._default = Keep() if persistent else Keep(bytes=config.topics.ring_bytes)
+    def __init__(self, config: HubConfig, state: StoreState, *, persistent: bool) -> None:
+        self._default = RetentionPolicy() if persistent else RetentionPolicy(bytes=config.topics.ring_bytes)
         self._configured: Rules = {
-            pattern: Keep(**dict(one)) if one else None for pattern, one in config.topics.keep.items()
+            pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.keep.items()
         }
         self._rules = self._configured
         """With the missing rules that stay in force."""
         self.shortened: Iterable[str] = ()
         """Stored topics whose policy is, or may be, stricter than at the last start."""
-        last = orjson.loads(state.records.get(SETTINGS, b"{}"))
+        last = orjson.loads(state.records.get(SETTINGS_RECORD, b"{}"))
         self.limits = _limits(config, last)
         if "keep" in last:
-            self._compare({pattern: one and Keep(*one) for pattern, one in last["keep"].items()}, state.topics)
+            self._compare(
+                {pattern: one and RetentionPolicy(*one) for pattern, one in last["keep"].items()}, state.topics
+            )
         else:
             self.shortened = list(state.topics)
         self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
@@ -66,7 +68,7 @@ class Policies:
         """Return whether a topic's policy is fixed, rather than a default for those who need the topic stored."""
         return topic.startswith("hub.") or _effective_rule(self._rules, topic) is not None
 
-    def of(self, topic: str) -> Keep | None:
+    def policy_for(self, topic: str) -> RetentionPolicy | None:
         """Return a topic's policy, or None if a rule says not to store it. The hub's own topics are always stored."""
         rule = _effective_rule(self._rules, topic)
         if rule is None or rule in self._configured:
@@ -74,14 +76,14 @@ class Policies:
         configured = self._policy(self._configured, _effective_rule(self._configured, topic), topic)
         return _loosest(*filter(None, (self._rules[rule], configured)))
 
-    def _policy(self, rules: Rules, rule: str | None, topic: str) -> Keep | None:
+    def _policy(self, rules: Rules, rule: str | None, topic: str) -> RetentionPolicy | None:
         if rule is not None:
             return rules[rule]
-        if topic.startswith(DEAD):  # a dead letter must outlast its source, which may be any topic
-            return _loosest(Keep(), *filter(None, self._rules.values()))
-        if topic.startswith(PRESENCE):
-            return Keep(age=0, events=1)
-        return Keep() if topic.startswith("hub.") else self._default
+        if topic.startswith(DEAD_LETTER_PREFIX):  # a dead letter must outlast its source, which may be any topic
+            return _loosest(RetentionPolicy(), *filter(None, self._rules.values()))
+        if topic.startswith(PRESENCE_PREFIX):
+            return RetentionPolicy(age=0, events=1)
+        return RetentionPolicy() if topic.startswith("hub.") else self._default
 
     def _compare(self, last: Rules, topics: Iterable[str]) -> None:
         """Find the stored topics for which the config is stricter than the ``last`` rules, and why."""
@@ -113,11 +115,11 @@ class Policies:
 
 def _effective_rule(rules: Rules, topic: str) -> str | None:
     """Return the rule that applies to a topic. The hub's own topics need a rule that names and stores them."""
-    rule = rule_of(rules, topic) if rules else None
+    rule = matching_rule(rules, topic) if rules else None
     return None if rule and topic.startswith("hub.") and not (rule.startswith("hub.") and rules[rule]) else rule
 
 
-def _limits(config: HubConfig, last: Mapping[str, Any]) -> Limits:
+def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
     """Return the config's limits. One that it does not set is no stricter than at the ``last`` start."""
     values = []
     for section, key, looser in (("store", "bytes", max), ("store", "free_bytes", min), ("topics", "most_topics", max)):
@@ -130,15 +132,15 @@ def _limits(config: HubConfig, last: Mapping[str, Any]) -> Limits:
                 *(section, key, value, default),
             )
         values.append(value)
-    return Limits(*values)
+    return StoreLimits(*values)
 
 
-def _loosest(*policies: Keep) -> Keep:
+def _loosest(*policies: RetentionPolicy) -> RetentionPolicy:
     """Return the strictest policy that retains all that any of these does."""
-    return Keep._make(max(bounds) if all(bounds) else 0 for bounds in zip(*policies, strict=True))
+    return RetentionPolicy._make(max(bounds) if all(bounds) else 0 for bounds in zip(*policies, strict=True))
 
 
-def _describe(policy: Keep | None) -> str:
+def _describe(policy: RetentionPolicy | None) -> str:
     if policy is None:
         return "false"
     return f"{{age = {policy.age:.15g}, bytes = {policy.bytes}, events = {policy.events}}}"

@@ -18,9 +18,9 @@ from typing import Any, Final, TypeVar
 
 import orjson
 
-from broker.hub.store import Batch, Run, Sequence, State, StoreError, Topic, pack, unpack
+from broker.hub.store import SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch, pack, unpack
 from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt, is_damage
-from broker.hub.store.memory import up_to
+from broker.hub.store.memory import take_bytes
 from broker.keys import sync_directory
 
 __all__ = ["FILE", "FORMAT", "SqliteStore"]
@@ -31,8 +31,8 @@ T = TypeVar("T")
 
 FILE: Final = "topics.db"
 """In the data directory."""
-APPLICATION: Final = int.from_bytes(b"alkh")
-STEPS: Final = (
+APPLICATION_ID: Final = int.from_bytes(b"alkh")
+MIGRATIONS: Final = (
     """
     CREATE TABLE topic (topic TEXT PRIMARY KEY, first, next, size, why, forgot, expires) WITHOUT ROWID;
     CREATE TABLE sequence (
@@ -47,7 +47,7 @@ STEPS: Final = (
     """,
 )
 """What makes each format of the one before. A step that was released never changes."""
-FORMAT: Final = len(STEPS)
+FORMAT: Final = len(MIGRATIONS)
 SETTINGS: Final = """
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
@@ -57,7 +57,7 @@ SETTINGS: Final = """
 """
 """With ``synchronous = NORMAL`` a power cut takes commits; Debian's ``secure_delete`` makes removal ten times as
 slow."""
-ROWS: Final = 64
+ROWS_PER_STATEMENT: Final = 64
 """Written by one statement."""
 FEW_RUNS, MAX_RUNS = 8, 512
 """Looked at for one read: first, and if those were small."""
@@ -67,24 +67,24 @@ LARGE_WAL: Final = 8 << 20
 """Bytes of the write-ahead log beyond which a reader may be blocking checkpoints, which begin at half of that."""
 FULL_DISK: Final = 1 << 20
 """Free bytes below which a failure to write is put down to a full disk."""
-RESTORE: Final = (
+RESTORE_ADVICE: Final = (
     "the file is damaged: move topics.db* out of the data directory, and put a backup there as topics.db "
     "(`broker store DIR --copy FILE` makes backups)\n"
     "without a backup the hub then starts empty, and subscribers and consumer groups report `unknown`"
 )
 
-BY_PLACE: Final = "topic = ? AND next > ? ORDER BY next"
-BY_NUMBER: Final = "topic = ? AND author = ? AND epoch = ? AND last >= ? ORDER BY last"
+BY_INDEX: Final = "topic = ? AND next > ? ORDER BY next"
+BY_SEQ: Final = "topic = ? AND author = ? AND epoch = ? AND last >= ? ORDER BY last"
 BY_EPOCH: Final = "topic = ? AND epoch = ? AND last >= ? ORDER BY last"
 CUT: Final = "run WHERE topic = ? AND next > ? AND next <= ?"
 
-Query = Callable[[sqlite3.Connection], list[Run]]
+Query = Callable[[sqlite3.Connection], list[StoredRun]]
 
 
 class SqliteStore:
     """See `broker.hub.store.Store`. ``read_only``: beside a hub that runs, and as the file was when it was opened."""
 
-    lasting = True
+    persistent = True
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
         self.path, self._read_only = path, read_only
@@ -99,7 +99,7 @@ class SqliteStore:
         """By topic, the index up to which runs stay in the file because a page among them is damaged."""
 
     @contextlib.contextmanager
-    def _opened(self, advice: str = "") -> Iterator[sqlite3.Connection]:
+    def _connection(self, advice: str = "") -> Iterator[sqlite3.Connection]:
         """Yield the connection. A failure closes it, because its cached pages may not be on the disk.
 
         ``advice`` is appended to the error if the file is damaged."""
@@ -119,9 +119,9 @@ class SqliteStore:
                 return f"the disk is full ({cause}): free some space on it, but do not delete {self.path.name}*"
         return cause
 
-    def _repairing(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _run_with_repair(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Do some work. If a damaged page stops it, rebuild the file and do it again."""
-        with self._opened() as db:
+        with self._connection() as db:
             try:
                 return work(db)
             except sqlite3.DatabaseError as error:
@@ -137,7 +137,7 @@ class SqliteStore:
         uri = f"{self.path.resolve().as_uri()}?mode={self._mode}"
         db = self._db = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
         found = _pragma(db, "user_version")
-        if _pragma(db, "application_id") != APPLICATION and db.execute("SELECT 1 FROM sqlite_master").fetchall():
+        if _pragma(db, "application_id") != APPLICATION_ID and db.execute("SELECT 1 FROM sqlite_master").fetchall():
             raise ValueError("this is the database of another program")
         if found > FORMAT:
             raise ValueError(f"its format is {found}, and this version reads up to {FORMAT}; run a newer one")
@@ -146,25 +146,25 @@ class SqliteStore:
             return db
         db.executescript(SETTINGS if found else f"PRAGMA auto_vacuum = INCREMENTAL; {SETTINGS}")
         if found < FORMAT:
-            done = f"PRAGMA application_id = {APPLICATION}; PRAGMA user_version = {FORMAT}"
-            db.executescript(f"BEGIN IMMEDIATE; {''.join(STEPS[found:])} {done}; COMMIT")
+            done = f"PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT}"
+            db.executescript(f"BEGIN IMMEDIATE; {''.join(MIGRATIONS[found:])} {done}; COMMIT")
         _pragma(db, "user_version")  # any read opens the write-ahead log
         self._inodes = _stat(self.path)[0], _stat(self._wal)[0]
         self._mode = "rw"  # a file that vanishes is a failure, and no new beginning
         return db
 
-    def load(self) -> State:
-        with self._opened(f"\n{RESTORE}") as db:
-            return State(
-                {row[0]: Topic(*row[1:]) for row in db.execute("SELECT * FROM topic")},
-                {row[:3]: Sequence(*row[3:]) for row in db.execute("SELECT * FROM sequence")},
+    def load(self) -> StoreState:
+        with self._connection(f"\n{RESTORE_ADVICE}") as db:
+            return StoreState(
+                {row[0]: TopicRow(*row[1:]) for row in db.execute("SELECT * FROM topic")},
+                {row[:3]: SequenceRow(*row[3:]) for row in db.execute("SELECT * FROM sequence")},
                 {row[:2]: row[2] for row in db.execute("SELECT * FROM record")},
             )
 
-    def write(self, batch: Batch) -> None:
-        self._repairing(lambda db: self._write(db, batch))
+    def write(self, batch: WriteBatch) -> None:
+        self._run_with_repair(lambda db: self._write(db, batch))
 
-    def _write(self, db: sqlite3.Connection, batch: Batch) -> None:
+    def _write(self, db: sqlite3.Connection, batch: WriteBatch) -> None:
         if self._refusing:
             self._check_files(db)
         cuts = [(topic, self._undeletable.get(topic, 0), end) for topic, end in batch.cuts.items()]
@@ -177,10 +177,10 @@ class SqliteStore:
             _commit(db, batch, [])  # a topic's `first` hides the runs before it
             for topic, begin, end in cuts:
                 self._cut_unless_damaged(db, topic, begin, end)
-        for topic in batch.ended:
+        for topic in batch.deleted:
             self._undeletable.pop(topic, None)
         self._check_files(db)
-        if (batch.cuts or batch.ended) and _pragma(db, "freelist_count") >= 2 * SPARE_PAGES:
+        if (batch.cuts or batch.deleted) and _pragma(db, "freelist_count") >= 2 * SPARE_PAGES:
             db.executescript(f"PRAGMA incremental_vacuum({SPARE_PAGES})")  # `execute` frees one page
 
     def _cut_unless_damaged(self, db: sqlite3.Connection, topic: str, begin: int, end: int) -> None:
@@ -248,39 +248,39 @@ class SqliteStore:
         self._undeletable.clear()
         log.error("%s was damaged, and is rebuilt without the unreadable events; see %s", path.name, self._damaged.name)
 
-    def read(self, topic: str, place: int, most: int) -> list[Run]:
+    def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         return self._select(
-            lambda db: _whole(db, BY_PLACE, (topic, place), most),
-            lambda db: up_to(most, islice(intact_runs(db, BY_PLACE, (topic, place), frames=True), MAX_RUNS)),
+            lambda db: _read_runs(db, BY_INDEX, (topic, index), max_bytes),
+            lambda db: take_bytes(max_bytes, islice(intact_runs(db, BY_INDEX, (topic, index), frames=True), MAX_RUNS)),
         )
 
-    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
-        def row_by_row(db: sqlite3.Connection) -> list[Run]:
+    def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
+        def row_by_row(db: sqlite3.Connection) -> list[StoredRun]:
             runs = intact_runs(db, BY_EPOCH, (topic, epoch, first), frames=True)
-            return up_to(most, islice((run for run in runs if run.author == author), MAX_RUNS))
+            return take_bytes(max_bytes, islice((run for run in runs if run.publisher == publisher), MAX_RUNS))
 
-        runs = self._select(lambda db: _whole(db, BY_NUMBER, (topic, author, epoch, first), most), row_by_row)
+        runs = self._select(lambda db: _read_runs(db, BY_SEQ, (topic, publisher, epoch, first), max_bytes), row_by_row)
         return sorted(runs, key=lambda run: run.first)
 
-    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
+    def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return self._select(
-            lambda db: _heads(db, BY_PLACE, (topic, place), count),
-            lambda db: list(islice(intact_runs(db, BY_PLACE, (topic, place), frames=False), count)),
+            lambda db: _read_headers(db, BY_INDEX, (topic, index), count),
+            lambda db: list(islice(intact_runs(db, BY_INDEX, (topic, index), frames=False), count)),
         )
 
-    def _select(self, in_bulk: Query, row_by_row: Query) -> list[Run]:
+    def _select(self, in_bulk: Query, row_by_row: Query) -> list[StoredRun]:
         """Read runs in bulk, or row by row if one of them is damaged."""
 
-        def select(db: sqlite3.Connection) -> list[Run]:
+        def select(db: sqlite3.Connection) -> list[StoredRun]:
             try:
                 return in_bulk(db)
             except (sqlite3.DatabaseError, ValueError, TypeError):
                 return row_by_row(db)  # it raises any error that is not damage
 
-        return self._repairing(select)
+        return self._run_with_repair(select)
 
-    def room(self, reserve: int) -> int | None:
-        with self._opened() as db:
+    def free_space(self, reserve: int) -> int | None:
+        with self._connection() as db:
 
             def measure() -> int:
                 return self._free_bytes() + _pragma(db, "freelist_count") * _pragma(db, "page_size") - reserve
@@ -301,9 +301,9 @@ class SqliteStore:
 
     # For `broker store`.
 
-    def faults(self) -> list[str]:
+    def check_integrity(self) -> list[str]:
         """What SQLite finds wrong with the file's structure."""
-        with self._opened() as db:
+        with self._connection() as db:
             try:
                 return [text for (text,) in db.execute("PRAGMA integrity_check") if text != "ok"]
             except sqlite3.DatabaseError as error:
@@ -313,7 +313,7 @@ class SqliteStore:
 
     def copy(self, path: Path) -> None:
         """Writes it to an empty file."""
-        with self._opened() as db, contextlib.closing(sqlite3.connect(path)) as other:
+        with self._connection() as db, contextlib.closing(sqlite3.connect(path)) as other:
             db.backup(other)
 
 
@@ -336,11 +336,11 @@ def _empty_wal(db: sqlite3.Connection) -> bool:
         _pragma(db, f"busy_timeout = {timeout}")
 
 
-def _commit(db: sqlite3.Connection, batch: Batch, cuts: list[tuple[Any, ...]]) -> None:
+def _commit(db: sqlite3.Connection, batch: WriteBatch, cuts: list[tuple[Any, ...]]) -> None:
     sequences, records = batch.sequences.items(), batch.records.items()
     db.execute("BEGIN IMMEDIATE")
     for table in ("run", "sequence", "topic"):
-        _delete(db, f"{table} WHERE topic = ?", [(topic,) for topic in batch.ended])
+        _delete(db, f"{table} WHERE topic = ?", [(topic,) for topic in batch.deleted])
     _delete(db, CUT, cuts)
     _replace(db, "topic", [(name, *topic) for name, topic in batch.topics.items()])
     _replace(db, "run", [_row(run) for run in batch.runs])
@@ -351,10 +351,10 @@ def _commit(db: sqlite3.Connection, batch: Batch, cuts: list[tuple[Any, ...]]) -
     db.execute("COMMIT")
 
 
-def _whole(db: sqlite3.Connection, where: str, values: tuple[Any, ...], most: int) -> list[Run]:
-    runs = up_to(most, _heads(db, where, values, FEW_RUNS))
+def _read_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], most: int) -> list[StoredRun]:
+    runs = take_bytes(most, _read_headers(db, where, values, FEW_RUNS))
     if len(runs) == FEW_RUNS:
-        runs = up_to(most, _heads(db, where, values, MAX_RUNS))
+        runs = take_bytes(most, _read_headers(db, where, values, MAX_RUNS))
     rows = f"SELECT next, frames FROM run WHERE {where} LIMIT ?"
     if len(runs) <= 2:
         packed = dict(db.execute(rows, (*values, len(runs))))
@@ -364,15 +364,15 @@ def _whole(db: sqlite3.Connection, where: str, values: tuple[Any, ...], most: in
     return [unpack(run, packed.get(run.end, b"")) for run in runs]
 
 
-def _row(run: Run) -> tuple[Any, ...]:
-    where = run.topic, run.end, run.author, run.epoch, run.last
-    return *where, run.events, run.size, run.mark, run.at, run.expires, pack(run)
+def _row(run: StoredRun) -> tuple[Any, ...]:
+    where = run.topic, run.end, run.publisher, run.epoch, run.last
+    return *where, run.events, run.size, run.watermark, run.at, run.expires, pack(run)
 
 
-def _heads(db: sqlite3.Connection, where: str, values: tuple[Any, ...], count: int) -> list[Run]:
+def _read_headers(db: sqlite3.Connection, where: str, values: tuple[Any, ...], count: int) -> list[StoredRun]:
     fields = "topic, next - events, author, epoch, last - events + 1, events, size, mark, at, expires, json_array()"
     rows = f"SELECT topic, next, author, epoch, last, events, size, mark, at, expires FROM run WHERE {where} LIMIT ?"
-    return [Run(*row) for row in _json(db, fields, rows, (*values, count))]
+    return [StoredRun(*row) for row in _json(db, fields, rows, (*values, count))]
 
 
 def _json(db: sqlite3.Connection, fields: str, rows: str, values: tuple[Any, ...]) -> Any:
@@ -381,8 +381,8 @@ def _json(db: sqlite3.Connection, fields: str, rows: str, values: tuple[Any, ...
 
 
 def _replace(db: sqlite3.Connection, table: str, rows: list[tuple[Any, ...]]) -> None:
-    for at in range(0, len(rows), ROWS):
-        some = rows[at : at + ROWS]
+    for at in range(0, len(rows), ROWS_PER_STATEMENT):
+        some = rows[at : at + ROWS_PER_STATEMENT]
         slots = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
         db.execute(f"REPLACE INTO {table} VALUES {slots}", list(chain.from_iterable(some)))
 

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import orjson
 
+from broker.hub.store import StoredRun, StoreEngine, StoreState
 from broker.runtime.clock import Clock
-from broker.hub.store import Run, State, Store
 
-__all__ = ["JUMPS", "CorrectedReader", "Corrections", "Timeline"]
+__all__ = ["JUMPS_RECORD", "CorrectedReader", "Corrections", "Timeline"]
 
 log = logging.getLogger("broker.hub")
 
-JUMPS: Final = ("clock", "jumps")
+JUMPS_RECORD: Final = ("clock", "jumps")
 """The record of jumps: rows of `Process`, oldest first."""
 MAX_STEP: Final = 3_600.0
 """Seconds by which the clock may be set without counting as a jump."""
@@ -43,9 +43,9 @@ class Corrections:
         self._starts = [start for start, _ in processes]
         self._seconds = [0.0, *(_correction(dates, today) for _, dates in processes)]
 
-    def seconds(self, mark: float) -> float:
+    def seconds(self, watermark: float) -> float:
         """Return what to add to the stamps of a run with this watermark."""
-        return self._seconds[bisect_left(self._starts, mark)]
+        return self._seconds[bisect_left(self._starts, watermark)]
 
 
 def _correction(dates: Sequence[tuple[float, float]], today: float) -> float:
@@ -60,7 +60,7 @@ class Timeline:
     ``save`` stores the record `JUMPS`. ``on_trusted`` is called when the stamps of earlier processes have moved."""
 
     def __init__(
-        self, clock: Clock, state: State, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
+        self, clock: Clock, state: StoreState, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
     ) -> None:
         self._clock, self._save, self._on_trusted = clock, save, on_trusted
         self._suspended: Callable[[], float] = getattr(clock, "suspended", float)
@@ -72,8 +72,8 @@ class Timeline:
         """Monotonic time of a jump that is not trusted yet."""
         self._trusted = 0.0
         self._dates: list[tuple[float, float]] = []
-        self._start = max((one.mark for one in state.sequences.values()), default=-1)
-        self._recorded: list[Process] = orjson.loads(state.records.get(JUMPS, b"[]"))
+        self._start = max((one.watermark for one in state.sequences.values()), default=-1)
+        self._recorded: list[Process] = orjson.loads(state.records.get(JUMPS_RECORD, b"[]"))
         self._earlier = [process for process in self._recorded if process[0] < self._start]
         self._corrections = Corrections(self._recorded, clock.time())
         self.previous_correction = self._corrections.seconds(math.inf)
@@ -121,9 +121,9 @@ class Timeline:
         candidates, latest = (date, date - self.jump), self() + MAX_STEP
         return max((one for one in candidates if one <= latest), default=min(candidates))
 
-    def correct(self, run: Run) -> Run:
+    def correct(self, run: StoredRun) -> StoredRun:
         """Return a stored run with its stamps on this timeline. May be called from the store's thread."""
-        if run.mark > self._start or not (seconds := self._corrections.seconds(run.mark) - self._trusted):
+        if run.watermark > self._start or not (seconds := self._corrections.seconds(run.watermark) - self._trusted):
             return run
         # A timeline may begin in 1970, and an expiry that is not positive would mean "never".
         return run._replace(at=run.at + seconds, expires=run.expires and max(run.expires + seconds, math.ulp(0.0)))
@@ -132,17 +132,17 @@ class Timeline:
 class CorrectedReader:
     """Reads an engine, and moves the stamps of its runs to a timeline. See `broker.hub.store.Reader`."""
 
-    def __init__(self, store: Store, timeline: Timeline) -> None:
+    def __init__(self, store: StoreEngine, timeline: Timeline) -> None:
         self._store, self._correct = store, timeline.correct
 
-    def read(self, topic: str, place: int, most: int) -> list[Run]:
-        return list(map(self._correct, self._store.read(topic, place, most)))
+    def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
+        return list(map(self._correct, self._store.read(topic, index, max_bytes)))
 
-    def find(self, topic: str, author: str, epoch: str, first: int, most: int) -> list[Run]:
-        return list(map(self._correct, self._store.find(topic, author, epoch, first, most)))
+    def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
+        return list(map(self._correct, self._store.find(topic, publisher, epoch, first, max_bytes)))
 
-    def oldest(self, topic: str, place: int, count: int) -> list[Run]:
-        return list(map(self._correct, self._store.oldest(topic, place, count)))
+    def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
+        return list(map(self._correct, self._store.oldest(topic, index, count)))
 
-    def room(self, reserve: int) -> int | None:
-        return self._store.room(reserve)
+    def free_space(self, reserve: int) -> int | None:
+        return self._store.free_space(reserve)

@@ -10,17 +10,17 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
-from broker.runtime.clock import Clock
 from broker.hub.store import StoreError
+from broker.runtime.clock import Clock
 
-__all__ = ["LoopWorker", "ThreadWorker", "Worker"]
+__all__ = ["LoopWorker", "StoreWorker", "ThreadWorker"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 
 
-class Worker(Protocol):
+class StoreWorker(Protocol):
     def submit(self, job: Callable[[], T], then: Callable[[T | StoreError], object]) -> None:
         """``then`` is called on the loop, and never from in here."""
 
@@ -54,7 +54,7 @@ class ThreadWorker:
             raise outcome
         return outcome
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """After what was submitted."""
         self._jobs.put(None)
 

@@ -1,7 +1,7 @@
 """Readers of kept topics: what has left the ring comes from the store, for those who lag, come back or ask for a hole.
 
 The store works for each connection on one thing at a time, in turn, and only while its queue has room. Not here: all
-that readers of any topic have (hub/topics/readers.py).
+that readers of any topic have (hub/topics/lagging.py).
 """
 
 from __future__ import annotations
@@ -10,272 +10,284 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
-from broker.hub.store import Reader, Run
-from broker.hub.store.kept import Kept, first_place
-from broker.hub.store.topic import RUN_BYTES, KeptTopic
-from broker.hub.topics.channel import Channel, Feed, lost_frame
-from broker.hub.topics.readers import Readers
-from broker.protocol.topics.cursor import Cursor, Source
+from broker.hub.store import StoredRun, StoreReader
+from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
+from broker.hub.store.topic_store import TopicStore, find_first_index
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import ReadBatch, TopicState, lost_frame
+from broker.protocol.topics.cursor import Cursor, RingSequence
 from broker.protocol.topics.positions import RingSince
 
 __all__ = ["Backlog"]
 
 T = TypeVar("T")
 
-MAX_HOLES: Final = 8_192
+MAX_QUEUED_GAPS: Final = 8_192
 """Of one connection that wait for the store: one in each sequence of a topic. Further ones are asked for again."""
 
 
-class _Hole(NamedTuple):
-    channel: Channel
-    source: Source
+class _Gap(NamedTuple):
+    channel: TopicState
+    source: RingSequence
     last: int
 
 
 @dataclass(slots=True)
-class _Start:
+class _SeekTarget:
     """Where a reader is to begin, in terms that only the store can turn into a place: the earliest counts."""
 
-    mark: tuple[int, int] | None = None
+    watermark: tuple[int, int] | None = None
     """After this mark, which is not before this place."""
-    numbers: dict[tuple[str, str], int] = field(default_factory=dict)
+    first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class _Errands:
+class _StoreReads:
     """Of one connection."""
 
-    turns: dict[Channel | _Hole, int] = field(default_factory=dict)
+    queue: dict[TopicState | _Gap, int] = field(default_factory=dict)
     """Topics to be read, and holes with their first number."""
-    starts: dict[Channel, _Start] = field(default_factory=dict)
-    seeking: Channel | None = None
-    fed: Channel | None = None
+    seeks: dict[TopicState, _SeekTarget] = field(default_factory=dict)
+    seeking: TopicState | None = None
+    last_read: TopicState | None = None
     """The last that was read."""
     busy: bool = False
-    refused: bool = False
+    queue_full: bool = False
 
 
-class Backlog(Readers):
+class Backlog(LaggingSubscribers):
     """All readers of a hub."""
 
-    def __init__(self, kept: Kept, *others: Any, **more: Any) -> None:
+    def __init__(self, store: TopicStore, *others: Any, **more: Any) -> None:
         super().__init__(*others, **more)
-        self._kept = kept
-        self._errands: dict[int, _Errands] = {}
+        self._store = store
+        self._reads: dict[int, _StoreReads] = {}
 
-    def begin(self, channel: Channel, peer: int, since: RingSince, after: int | None, mark: int | None) -> None:
+    def rewind_into_store(
+        self, channel: TopicState, peer: int, since: RingSince, after: int | None, mark: int | None
+    ) -> None:
         """A reader was placed in the ring by ``since``, or else at ``after``; it may have to begin before the ring.
         With a ``mark``, ``after`` is only the earliest that it can be."""
         ring = channel.ring
-        if not ring.kept:
+        if not ring.durable:
             return
         if since == "start" or (since is None and mark is None):
-            ring.move(peer, after or 0, back=True)
+            ring.move_cursor(peer, after or 0, back=True)
         elif since is not None:
-            for source, had in ring.had(since).items():
+            for source, had in ring.received_up_to(since).items():
                 if (first := max(had + 1, source.first)) <= source.removed:
-                    ring.move(peer, 0, back=True)
-                elif first < ring.oldest(source):
-                    numbers, key = self._start(channel, peer).numbers, (source.author, source.epoch)
+                    ring.move_cursor(peer, 0, back=True)
+                elif first < ring.oldest_seq(source):
+                    numbers, key = self._seek_target(channel, peer).first_seqs, (source.publisher, source.epoch)
                     numbers[key] = min(first, numbers.get(key, first))
         elif mark is not None and after is not None and after < ring.first_index:
-            start = self._start(channel, peer)
-            start.mark = min((mark, after), start.mark or (mark, after))
+            start = self._seek_target(channel, peer)
+            start.watermark = min((mark, after), start.watermark or (mark, after))
 
-    def _of(self, peer: int) -> _Errands:
-        return self._errands.get(peer) or self._errands.setdefault(peer, _Errands())
+    def _reads_of(self, peer: int) -> _StoreReads:
+        return self._reads.get(peer) or self._reads.setdefault(peer, _StoreReads())
 
-    def _start(self, channel: Channel, peer: int) -> _Start:
-        return self._of(peer).starts.setdefault(channel, _Start())
+    def _seek_target(self, channel: TopicState, peer: int) -> _SeekTarget:
+        return self._reads_of(peer).seeks.setdefault(channel, _SeekTarget())
 
     # -- what readers do
 
-    def feed(self, channel: Channel, peer: int) -> bool:
-        if channel.kept is None or peer not in channel.leftover:
+    def feed(self, channel: TopicState, peer: int) -> bool:
+        if channel.stored is None or peer not in channel.lagging:
             return super().feed(channel, peer)
-        channel.kept.expire(self._kept.now())
-        errands = self._of(peer)
-        unplaced = channel in errands.starts or channel is errands.seeking
+        channel.stored.expire(self._store.now())
+        errands = self._reads_of(peer)
+        unplaced = channel in errands.seeks or channel is errands.seeking
         reads = unplaced or super().feed(channel, peer)
-        if unplaced or channel.ring.past(peer):
-            errands.turns.setdefault(channel, 0)
-        self._go_on(peer)
+        if unplaced or channel.ring.store_cursor(peer):
+            errands.queue.setdefault(channel, 0)
+        self._start_next_read(peer)
         return reads
 
     def _repair(self, peer: int, topic: str, author: str, epoch: str, first: int, last: int) -> None:
         channel = self._fan_out.channels.get(topic)
-        if channel and channel.kept and (source := channel.ring.authors.get(author, epoch)):
-            channel.kept.expire(self._kept.now())
-            if max(first, source.first) <= min(last, channel.ring.oldest(source) - 1):
-                turns = self._of(peer).turns
-                if len(turns) >= MAX_HOLES:
+        if channel and channel.stored and (source := channel.ring.sequences.get(author, epoch)):
+            channel.stored.expire(self._store.now())
+            if max(first, source.first) <= min(last, channel.ring.oldest_seq(source) - 1):
+                turns = self._reads_of(peer).queue
+                if len(turns) >= MAX_QUEUED_GAPS:
                     self._fan_out.limited("repairs")
                     return
-                turns.setdefault(_Hole(channel, source, last), first)  # who asks again while it comes gets it once
-                self._go_on(peer)
+                turns.setdefault(_Gap(channel, source, last), first)  # who asks again while it comes gets it once
+                self._start_next_read(peer)
                 return
         super()._repair(peer, topic, author, epoch, first, last)
 
-    def _owes_repairs(self, peer: int) -> bool:
-        turns = self._errands[peer].turns if peer in self._errands else ()
-        return super()._owes_repairs(peer) or any(isinstance(turn, _Hole) for turn in turns)
+    def _has_pending_repairs(self, peer: int) -> bool:
+        turns = self._reads[peer].queue if peer in self._reads else ()
+        return super()._has_pending_repairs(peer) or any(isinstance(turn, _Gap) for turn in turns)
 
-    def drained(self, peer: int) -> None:
-        super().drained(peer)
-        if (errands := self._errands.get(peer)) is not None:
-            errands.refused = False
-            self._go_on(peer)
+    def on_drained(self, peer: int) -> None:
+        super().on_drained(peer)
+        if (errands := self._reads.get(peer)) is not None:
+            errands.queue_full = False
+            self._start_next_read(peer)
 
-    def end(self, channel: Channel, peer: int) -> None:
-        super().end(channel, peer)
-        if (errands := self._errands.get(peer)) is not None:
-            errands.starts.pop(channel, None)
+    def remove(self, channel: TopicState, peer: int) -> None:
+        super().remove(channel, peer)
+        if (errands := self._reads.get(peer)) is not None:
+            errands.seeks.pop(channel, None)
 
-    def gone(self, peer: int) -> None:
-        self._errands.pop(peer, None)
-        super().gone(peer)
+    def on_disconnected(self, peer: int) -> None:
+        self._reads.pop(peer, None)
+        super().on_disconnected(peer)
 
     # -- errands
 
-    def _go_on(self, peer: int) -> None:
-        errands = self._errands[peer]
-        while errands.turns and not (errands.busy or errands.refused or self._is_full(errands, peer)):
-            turn = next(iter(errands.turns))
-            channel = turn.channel if isinstance(turn, _Hole) else turn
-            topic = self._topic(channel, peer)
-            if topic and isinstance(turn, _Hole):
-                self._find(errands, peer, topic, turn)
+    def _start_next_read(self, peer: int) -> None:
+        errands = self._reads[peer]
+        while errands.queue and not (errands.busy or errands.queue_full or self._has_unsent_batch(errands, peer)):
+            turn = next(iter(errands.queue))
+            channel = turn.channel if isinstance(turn, _Gap) else turn
+            topic = self._readable_topic(channel, peer)
+            if topic and isinstance(turn, _Gap):
+                self._read_gap(errands, peer, topic, turn)
                 return
-            del errands.turns[turn]
-            if topic and channel in errands.starts:
+            del errands.queue[turn]
+            if topic and channel in errands.seeks:
                 self._seek(errands, peer, topic, channel)
-            elif topic and (cursor := channel.ring.past(peer)) and channel.leftover[peer] is None:
+            elif topic and (cursor := channel.ring.store_cursor(peer)) and channel.lagging[peer] is None:
                 self._read(errands, peer, topic, channel, cursor)
         self._answer_sync(peer)
 
-    def _topic(self, channel: Channel, peer: int) -> KeptTopic | None:
+    def _readable_topic(self, channel: TopicState, peer: int) -> StoredTopic | None:
         """None if it has ended, or the peer has paused it: then it asks again when it goes on."""
         living = self._fan_out.channels.get(channel.topic) is channel
-        return channel.kept if living and peer not in channel.paused else None
+        return channel.stored if living and peer not in channel.paused else None
 
-    def _is_full(self, errands: _Errands, peer: int) -> bool:
-        fed = errands.fed
-        return bool(fed and fed not in errands.starts and fed.leftover.get(peer) and self._topic(fed, peer))
+    def _has_unsent_batch(self, errands: _StoreReads, peer: int) -> bool:
+        fed = errands.last_read
+        return bool(fed and fed not in errands.seeks and fed.lagging.get(peer) and self._readable_topic(fed, peer))
 
-    def _errand(self, errands: _Errands, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
+    def _track_read(self, errands: _StoreReads, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
         def done(answer: T) -> None:
-            if self._errands.get(peer) is errands:
+            if self._reads.get(peer) is errands:
                 then(answer)
                 errands.busy = False
-                self._go_on(peer)
+                self._start_next_read(peer)
 
         errands.busy = True
         return done
 
-    def _seek(self, errands: _Errands, peer: int, topic: KeptTopic, channel: Channel) -> None:
-        start, errands.seeking = errands.starts.pop(channel), channel
+    def _seek(self, errands: _StoreReads, peer: int, topic: StoredTopic, channel: TopicState) -> None:
+        start, errands.seeking = errands.seeks.pop(channel), channel
         name, end = topic.name, topic.stored
 
-        def place(store: Reader) -> int:
+        def place(store: StoreReader) -> int:
             places = [end]
-            if start.mark is not None:
-                mark, low = start.mark
-                places.append(first_place(store, name, low, end, lambda run: run.mark >= mark))
-            for key, first in start.numbers.items():
-                places += [run.place + max(0, first - run.first) for run in store.find(name, *key, first, 1)]
+            if start.watermark is not None:
+                mark, low = start.watermark
+                places.append(find_first_index(store, name, low, end, lambda run: run.watermark >= mark))
+            for key, first in start.first_seqs.items():
+                places += [run.start + max(0, first - run.first) for run in store.find(name, *key, first, 1)]
             return min(places)
 
         def found(index: int) -> None:
             errands.seeking = None
-            if peer in channel.leftover and self._fan_out.channels.get(name) is channel:
-                channel.ring.move(peer, index, back=True)
+            if peer in channel.lagging and self._fan_out.channels.get(name) is channel:
+                channel.ring.move_cursor(peer, index, back=True)
                 self.feed(channel, peer)
-            self.drained(peer)  # its other topics may have waited for this one
+            self.on_drained(peer)  # its other topics may have waited for this one
 
-        self._kept.ask(place, self._errand(errands, peer, found))
+        self._store.query(place, self._track_read(errands, peer, found))
 
-    def _read(self, errands: _Errands, peer: int, topic: KeptTopic, channel: Channel, cursor: Cursor) -> None:
+    def _read(self, errands: _StoreReads, peer: int, topic: StoredTopic, channel: TopicState, cursor: Cursor) -> None:
         index, end = cursor.index, channel.ring.first_index
 
-        def found(runs: list[Run]) -> None:
-            if not self._topic(channel, peer):
+        def found(runs: list[StoredRun]) -> None:
+            if not self._readable_topic(channel, peer):
                 return
-            if channel.ring.past(peer) is cursor and cursor.index == index:
+            if channel.ring.store_cursor(peer) is cursor and cursor.index == index:
                 following = runs[-1].end if runs else max(end, topic.first)
-                if (feed := self._feed_from(channel, peer, topic, cursor, runs)).frames:
-                    channel.leftover[peer], errands.fed = feed, channel
-                channel.ring.move(peer, following)
+                if (feed := self._batch_from_runs(channel, peer, topic, cursor, runs)).frames:
+                    channel.lagging[peer], errands.last_read = feed, channel
+                channel.ring.move_cursor(peer, following)
                 if following - max(index, topic.first) > sum(run.events for run in runs):
-                    self.tell_heads(channel, peer)  # the engine has lost some: holes, which it asks for
+                    self.send_heads(channel, peer)  # the engine has lost some: holes, which it asks for
             self.feed(channel, peer)
 
-        self._kept.read(topic.name, index, self._errand(errands, peer, found))
+        self._store.read(topic.name, index, self._track_read(errands, peer, found))
 
-    def _feed_from(self, channel: Channel, peer: int, topic: KeptTopic, cursor: Cursor, runs: list[Run]) -> Feed:
+    def _batch_from_runs(
+        self, channel: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
+    ) -> ReadBatch:
         """Of what was removed ahead of it more is named than it missed, in doubt: what a subscriber has, it keeps."""
-        authors, now = channel.ring.authors, self._kept.now()
+        authors, now = channel.ring.sequences, self._store.now()
         frames: list[bytes] = []
         events = lost = 0
         if cursor.index < topic.first:
             for one in authors.all():
                 first = max(one.first, cursor.skip.get(one, 0) + 1)
                 if one.newest_index >= cursor.index and first <= one.removed:
-                    frames.append(lost_frame(topic.name, one.author, one.epoch, first, one.removed, topic.why))
+                    frames.append(
+                        lost_frame(topic.name, one.publisher, one.epoch, first, one.removed, topic.removal_reason)
+                    )
                     lost = min(lost + one.removed - first + 1, topic.first - cursor.index)
         for run in runs:
-            source = authors.get(run.author, run.epoch)
+            source = authors.get(run.publisher, run.epoch)
             first = max(run.first, cursor.skip.get(source, 0) + 1) if source else run.first
             if first > run.last:
                 continue
-            if why := run.why(now):
-                frames.append(lost_frame(topic.name, run.author, run.epoch, first, run.last, why))
+            if why := run.loss_reason(now):
+                frames.append(lost_frame(topic.name, run.publisher, run.epoch, first, run.last, why))
                 lost += run.last - first + 1
             else:
-                some, too_large = _sendable(topic, run, first, run.last, self._kept.max_frame_bytes)
+                some, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
                 frames += some
                 events, lost = events + len(some) - too_large, lost + too_large
         self._count_lost(channel, peer, lost)
-        return Feed(frames, events)
+        return ReadBatch(frames, events)
 
-    def _find(self, errands: _Errands, peer: int, topic: KeptTopic, hole: _Hole) -> None:
+    def _read_gap(self, errands: _StoreReads, peer: int, topic: StoredTopic, hole: _Gap) -> None:
         channel, source, _ = hole
-        where, first = (topic.name, source.author, source.epoch), errands.turns[hole]
-        begin, last = max(first, source.removed + 1), min(hole.last, channel.ring.oldest(source) - 1)
+        where, first = (topic.name, source.publisher, source.epoch), errands.queue[hole]
+        begin, last = max(first, source.removed + 1), min(hole.last, channel.ring.oldest_seq(source) - 1)
 
-        def found(runs: list[Run]) -> None:
+        def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            kept = self._kept
-            frames, events = _span(topic, source, first, until, kept.checked(runs), kept.now(), kept.max_frame_bytes)
-            if not self.tell(peer, [*self._begins(channel, source.author, source.epoch, first), *frames]):
-                errands.refused = True
+            kept = self._store
+            frames, events = _frames_for_range(
+                topic, source, first, until, kept.report_damaged(runs), kept.now(), kept.max_frame_bytes
+            )
+            if not self.try_send(peer, [*self._begin_frames(channel, source.publisher, source.epoch, first), *frames]):
+                errands.queue_full = True
                 return
-            del errands.turns[hole]
+            del errands.queue[hole]
             self._count_read(channel, events)
             self._count_lost(channel, peer, until - first + 1 - events)
             if until < hole.last:
                 self._repair(peer, *where, until + 1, hole.last)
 
-        self._kept.ask(lambda store: store.find(*where, begin, RUN_BYTES), self._errand(errands, peer, found))
+        self._store.query(
+            lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(errands, peer, found)
+        )
 
-    def _count_lost(self, channel: Channel, peer: int, count: int) -> None:
+    def _count_lost(self, channel: TopicState, peer: int, count: int) -> None:
         channel.counters.lost += count
         self._dropped(peer, count)
 
 
-def _sendable(topic: KeptTopic, run: Run, first: int, last: int, max_bytes: int) -> tuple[list[bytes], int]:
+def _sendable_frames(
+    topic: StoredTopic, run: StoredRun, first: int, last: int, max_bytes: int
+) -> tuple[list[bytes], int]:
     """Return a range of a run's frames, with a ``topic.lost`` for each above ``max_bytes``, and the number of those."""
     frames = run.frames[first - run.first : last - run.first + 1]
     if max(map(len, frames), default=0) <= max_bytes:
         return frames, 0
     sendable = [
-        frame if len(frame) <= max_bytes else lost_frame(topic.name, run.author, run.epoch, seq, seq, "frame_limit")
+        frame if len(frame) <= max_bytes else lost_frame(topic.name, run.publisher, run.epoch, seq, seq, "frame_limit")
         for seq, frame in enumerate(frames, first)
     ]
     return sendable, sum(len(frame) > max_bytes for frame in frames)
 
 
-def _span(
-    topic: KeptTopic, source: Source, first: int, last: int, runs: list[Run], now: float, max_bytes: int
+def _frames_for_range(
+    topic: StoredTopic, source: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
 ) -> tuple[list[bytes], int]:
     """Each number of a range as its event or named lost, in order; and how many are events."""
     frames: list[bytes] = []
@@ -284,16 +296,16 @@ def _span(
     def lose(until: int, why: str) -> None:
         nonlocal first
         if first <= (until := min(until, last)):
-            frames.append(lost_frame(topic.name, source.author, source.epoch, first, until, why))
+            frames.append(lost_frame(topic.name, source.publisher, source.epoch, first, until, why))
             first = until + 1
 
-    lose(source.removed, topic.why)
+    lose(source.removed, topic.removal_reason)
     for run in runs:
         lose(run.first - 1, "")
-        if why := run.why(now):
+        if why := run.loss_reason(now):
             lose(run.last, why)
         elif first <= last:
-            some, too_large = _sendable(topic, run, first, last, max_bytes)
+            some, too_large = _sendable_frames(topic, run, first, last, max_bytes)
             frames += some
             first, events = first + len(some), events + len(some) - too_large
     lose(last, "")

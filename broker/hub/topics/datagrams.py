@@ -12,21 +12,21 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from broker.errors import FrameError, TopicError
-from broker.hub.access.limits import Limits
+from broker.hub.access.limits import NodeLimits
+from broker.hub.component import Component
 from broker.hub.metrics.metrics import HubMetrics, TopicCounters
-from broker.hub.part import Part
 from broker.hub.session import Session
 from broker.protocol.codec import Message, decode, encode
-from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions, check_topic
+from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_topic
 from broker.protocol.wire import RESERVED_PREFIXES
 from broker.transport import Group, Transport
 
-__all__ = ["Datagrams"]
+__all__ = ["DatagramForwarder"]
 
 MAX_ROUTES: Final = 1_000
 """Topics whose subscribers are kept together; beyond it the one that was first goes, and is collected anew if need
 be."""
-REASONS: Final = ("stranger", "bad", "reserved", "bad_topic", "denied", "over_rate")
+REFUSAL_REASONS: Final = ("stranger", "bad", "reserved", "bad_topic", "denied", "over_rate")
 
 
 class _Route(NamedTuple):
@@ -37,16 +37,18 @@ class _Route(NamedTuple):
     counters: TopicCounters
 
 
-class Datagrams(Part):
+class DatagramForwarder(Component):
     """All datagrams by way of a hub."""
 
-    def __init__(self, transport: Transport, subscriptions: Subscriptions, limits: Limits, metrics: HubMetrics) -> None:
+    def __init__(
+        self, transport: Transport, subscriptions: SubscriptionTable, limits: NodeLimits, metrics: HubMetrics
+    ) -> None:
         self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
         self._routes: dict[str, _Route] = {}
-        self.refused = dict.fromkeys(REASONS, 0)
+        self.refused = dict.fromkeys(REFUSAL_REASONS, 0)
         """What came and was not passed on, by reason."""
 
-    def received(self, session: Session | None, payload: bytes) -> None:
+    def on_datagram(self, session: Session | None, payload: bytes) -> None:
         """One datagram. ``session`` is None for a connection that is no session, or none any more."""
         if session is None or session.closing:
             self.refused["stranger"] += 1
@@ -56,24 +58,26 @@ class Datagrams(Part):
         except FrameError:
             self.refused["bad"] += 1
             return
-        if (fault := self._fault(session, message.type)) is not None:
+        if (fault := self._refusal_reason(session, message.type)) is not None:
             self.refused[fault] += 1
             return
         route = self._route(message.type)
-        handed, left = route.group.datagram(_stamped(session.node_id, message, payload)) if len(route.group) else (0, 0)
+        handed, left = (
+            route.group.datagram(_stamp_publisher(session.node_id, message, payload)) if len(route.group) else (0, 0)
+        )
         route.counters.published += 1
         route.counters.originated += 1
         route.counters.delivered += handed
         route.counters.dropped += left
 
-    def gone(self, session: Session, code: int | None, reason: str) -> None:
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """A group would hold on to it until the topic's next datagram."""
         self._routes.clear()
 
     def stop(self) -> None:
         self._routes.clear()
 
-    def _fault(self, session: Session, topic: str) -> str | None:
+    def _refusal_reason(self, session: Session, topic: str) -> str | None:
         if topic.startswith(RESERVED_PREFIXES):
             return "reserved"
         if topic not in self._routes:
@@ -83,7 +87,7 @@ class Datagrams(Part):
                 return "bad_topic"
         if not session.grant.everything and not session.grant.may("publish", topic):
             return "denied"
-        return None if self._limits.datagram(session.node_id) else "over_rate"
+        return None if self._limits.allow_datagram(session.node_id) else "over_rate"
 
     def _route(self, topic: str) -> _Route:
         subscribers = self._subscriptions.match(topic)
@@ -99,7 +103,7 @@ class Datagrams(Part):
         return route
 
 
-def _stamped(node_id: str, message: Message, payload: bytes) -> bytes:
+def _stamp_publisher(node_id: str, message: Message, payload: bytes) -> bytes:
     """With its author, whoever it said that it was, and without a place in a sequence, which it has none in."""
     meta = message.meta or {}
     if meta.get("author") == node_id and "epoch" not in meta and "seq" not in meta:

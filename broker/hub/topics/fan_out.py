@@ -12,22 +12,22 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from broker.hub.topics.state import IngressHandler, TopicState
+from broker.protocol.topics.ring import AppendOutcome, Demoted, Disconnect
 from broker.runtime.clock import Clock
-from broker.hub.topics.channel import Channel, Intake
-from broker.protocol.topics.ring import Demoted, Disconnect, Outcome
 
 __all__ = ["ACK_DELAY", "FanOut"]
 
 log = logging.getLogger("broker.hub")
 
-ACK_EVENTS = 256
+MAX_UNACKED_EVENTS = 256
 """Unacknowledged events of one batch after which the acknowledgement goes out at once."""
 
 ACK_DELAY = 0.003
 """Seconds an acknowledgement may wait for more events, so that a trickle does not cost a message each."""
 
 
-class FanOut(Intake):
+class FanOut(IngressHandler):
     """The channels of a hub, in the order of their last event, and what of them is still to be sent: ``most_pending``
     events of each at most.
 
@@ -43,30 +43,30 @@ class FanOut(Intake):
         disconnect: Callable[[int, str], None],
         demoted: Callable[[int, str, int], None],
         limited: Callable[[str], None],
-        on_refused: Callable[[Channel, Sequence[int], int], None],
-        on_begun: Callable[[Channel], None],
+        on_refused: Callable[[TopicState, Sequence[int], int], None],
+        on_begun: Callable[[TopicState], None],
         on_flush: Callable[[], None],
         most_pending: int,
         most_bytes: int,
     ) -> None:
         self._on_refused, self._on_begun, self._on_flush = on_refused, on_begun, on_flush
-        self._clock, self.most_pending = clock, most_pending
+        self._clock, self.max_pending = clock, most_pending
         self._send, self.disconnect, self._demoted = send, disconnect, demoted
         self._most_bytes = most_bytes
         self.limited = limited
         """Told the name of a bound that was met."""
-        self.channels: dict[str, Channel] = {}
-        self.dirty: list[Channel] = []
-        self.ack_due: dict[str, Channel] = {}
+        self.channels: dict[str, TopicState] = {}
+        self.dirty: list[TopicState] = []
+        self.ack_due: dict[str, TopicState] = {}
         self.answers: dict[int, list[bytes]] = {}
         """By peer, what has to be said before anything newer."""
-        self.moved: dict[Channel, None] = {}
+        self.moved: dict[TopicState, None] = {}
         """Those that had events since the last mark (marks.py)."""
-        self.held: dict[Channel, None] = {}
+        self.held: dict[TopicState, None] = {}
         """Those that a reader holds up, whose patience runs."""
         self.bytes = 0
         """Of all rings."""
-        self._buffered: OrderedDict[Channel, None] = OrderedDict()
+        self._buffered: OrderedDict[TopicState, None] = OrderedDict()
         """The topics that have events in memory, in the order of their last event."""
 
     @property
@@ -74,21 +74,21 @@ class FanOut(Intake):
         """The rings hold more than the hub may."""
         return self.bytes > self._most_bytes
 
-    def account(self, channel: Channel) -> None:
+    def account(self, channel: TopicState) -> None:
         ring = channel.ring
-        self.bytes += ring.bytes - channel.accounted
-        channel.accounted = ring.bytes
+        self.bytes += ring.bytes - channel.accounted_bytes
+        channel.accounted_bytes = ring.bytes
         if ring.bytes:
             self._buffered[channel] = None
         else:
             self._buffered.pop(channel, None)
-        if ring.authors.forgotten != channel.forgotten:
-            channel.forgotten = ring.authors.forgotten
+        if ring.sequences.evicted_count != channel.accounted_forgotten:
+            channel.accounted_forgotten = ring.sequences.evicted_count
             self.limited("authors")
 
-    def remove(self, channel: Channel) -> None:
+    def remove(self, channel: TopicState) -> None:
         """Stop counting the events of a topic that was deleted."""
-        self.bytes -= channel.accounted
+        self.bytes -= channel.accounted_bytes
         self._buffered.pop(channel, None)
 
     def shed(self) -> None:
@@ -101,42 +101,42 @@ class FanOut(Intake):
             if excess <= 0:
                 break
             ring = channel.ring
-            while channel.accounted - ring.bytes < excess and ring.shed(len(ring) // 4 + 1):
+            while channel.accounted_bytes - ring.bytes < excess and ring.shed(len(ring) // 4 + 1):
                 pass
-            excess -= channel.accounted - ring.bytes
+            excess -= channel.accounted_bytes - ring.bytes
             visited.append(channel)
         for channel in visited:
-            self.mind(channel)
+            self.check_lagging(channel)
 
-    def take(self, channel: Channel, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
+    def ingest(self, channel: TopicState, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
         outcome = channel.ring.append(author, epoch, seq, frame)
         key = (author, epoch)
-        if channel.authors.get(key) != peer:
-            channel.remember_author(key, peer)
-        if outcome is Outcome.ACCEPTED:
+        if channel.publishers.get(key) != peer:
+            channel.remember_publisher(key, peer)
+        if outcome is AppendOutcome.ACCEPTED:
             if not channel.pending:
                 self.dirty.append(channel)
             channel.pending.append(frame)
             channel.unacked += 1
-            if len(channel.pending) >= self.most_pending:
+            if len(channel.pending) >= self.max_pending:
                 self.flush(channel)
         else:
             channel.counters.duplicates += 1
 
-    def flush(self, channel: Channel) -> None:
+    def flush(self, channel: TopicState) -> None:
         if self.answers:
             self._on_flush()
         pending, ring, counters = channel.pending, channel.ring, channel.counters
         if not pending:
             return
-        if ring.authors.begun:
+        if ring.sequences.late_starts:
             self._on_begun(channel)
         channel.pending = []
         self.moved[channel] = None
         if channel in self._buffered:
             self._buffered.move_to_end(channel)
-        members = len(channel.group)
-        refused = channel.group.send(pending) if members else []
+        members = len(channel.fan_out_set)
+        refused = channel.fan_out_set.send(pending) if members else []
         count, size = len(pending), sum(map(len, pending))
         channel.published += count
         channel.published_bytes += size
@@ -149,48 +149,48 @@ class FanOut(Intake):
         if refused:
             self._on_refused(channel, refused, ring.next_index - len(pending))
 
-    def acknowledge(self, channel: Channel) -> None:
-        if channel.unacked >= ACK_EVENTS:
+    def schedule_acks(self, channel: TopicState) -> None:
+        if channel.unacked >= MAX_UNACKED_EVENTS:
             self.send_acks(channel)
         elif channel.unacked:
             self.ack_due[channel.topic] = channel
 
-    def send_acks(self, channel: Channel) -> None:
+    def send_acks(self, channel: TopicState) -> None:
         self.ack_due.pop(channel.topic, None)
-        if channel.ring.held or channel.withheld:
+        if channel.ring.blocked or channel.acks_withheld:
             return  # withheld: this is what slows publishers down
-        channel.intake.acknowledged(channel.unacked)
+        channel.ingress.on_acknowledged(channel.unacked)
         channel.unacked = 0
         for head in channel.ring.newly_ackable():
             self.ack(channel, *head)
 
-    def ack(self, channel: Channel, author: str, epoch: str, seq: int) -> None:
-        peer = channel.authors.get((author, epoch))
+    def ack(self, channel: TopicState, author: str, epoch: str, seq: int) -> None:
+        peer = channel.publishers.get((author, epoch))
         if peer is None:
             return
         detail = {"topic": channel.topic, "epoch": epoch, "seq": seq}
-        if (window := channel.intake.window((author, epoch), seq)) is not None:
+        if (window := channel.ingress.window((author, epoch), seq)) is not None:
             detail["window"] = window
         if channel.durable:
             detail["durable"] = True
         self._send(peer, "topic.ack", detail)
 
-    def mind(self, channel: Channel) -> None:
+    def check_lagging(self, channel: TopicState) -> None:
         """What the ring has to say about its readers after it changed."""
         for effect in channel.ring.tick(self._clock.monotonic()):
             match effect:
                 case Demoted(reader):
-                    self._demoted(reader, channel.topic, channel.ring.behind(reader))
+                    self._demoted(reader, channel.topic, channel.ring.lag_of(reader))
                 case Disconnect(reader, pending):
                     self.disconnect(reader, f"{pending} events behind on {channel.topic}")
-        if channel.ring.held:
+        if channel.ring.blocked:
             self.held[channel] = None
         else:
             self.held.pop(channel, None)
         self.account(channel)
 
-    def released(self, channel: Channel) -> None:
+    def release_acks(self, channel: TopicState) -> None:
         """A reader moved or left: what it held up may go on."""
         if channel.unacked:
-            self.mind(channel)
+            self.check_lagging(channel)
             self.send_acks(channel)

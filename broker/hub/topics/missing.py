@@ -10,15 +10,15 @@ import logging
 from collections.abc import Sequence
 from typing import Final, Literal
 
+from broker.hub.cluster_state import Cluster
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.protocol.chunks import split_message
+from broker.protocol.topics.patterns import SubscriptionTable
+from broker.protocol.topics.retention import all_durable
+from broker.protocol.topics.trie import TopicTrie
+from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
-from broker.hub.cluster.realm import Realm
-from broker.hub.store.kept import Kept
-from broker.hub.topics.readers import Readers
-from broker.protocol.chunks import chunks
-from broker.protocol.topics.index import NameIndex
-from broker.protocol.topics.keeping import keeps_all
-from broker.protocol.topics.patterns import Subscriptions
-from broker.protocol.wire import HUB_TOPICS
 
 __all__ = ["LOG_INTERVAL", "REASONS", "MissingTopics", "Reason"]
 
@@ -32,7 +32,7 @@ REASONS: Final[dict[Reason, str]] = {
     "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
     "not_copied": "it is not copied from Redis (topics.most_topics is reached here, or topics.keep leaves it out)",
 }
-MAX_MISSING: Final = 50_000
+MAX_MISSING_TOPICS: Final = 50_000
 """Topics remembered by name, 13 MB of names at most. Beyond it, all topics of the reporting hub count as missing."""
 LOG_INTERVAL: Final = 60.0
 """Seconds between warnings about single topics."""
@@ -43,18 +43,18 @@ class MissingTopics:
 
     def __init__(
         self,
-        readers: Readers,
-        subscriptions: Subscriptions,
-        realm: Realm,
-        kept: Kept,
+        readers: LaggingSubscribers,
+        subscriptions: SubscriptionTable,
+        realm: Cluster,
+        kept: TopicStore,
         clock: Clock,
         max_frame_bytes: int,
     ) -> None:
-        self._readers, self._subscriptions, self._realm, self._kept = readers, subscriptions, realm, kept
+        self._lagging, self._subscriptions, self._cluster, self._store = readers, subscriptions, realm, kept
         self._clock, self._max_frame_bytes = clock, max_frame_bytes
         self._topics: dict[tuple[Reason, str], set[str]] = {}
         """By reason and topic, the hubs whose events are missing."""
-        self._indexes = {reason: NameIndex() for reason in REASONS}
+        self._indexes = {reason: TopicTrie() for reason in REASONS}
         self._hubs: dict[str, Reason] = {}
         """Hubs of which any topic may be missing."""
         self._log_after = clock.monotonic()
@@ -67,7 +67,7 @@ class MissingTopics:
         """Return whether events that match valid patterns may be missing for one reason."""
         if self.has_hub(reason) and any(self._affects(reason, pattern) for pattern in patterns):
             return True
-        return bool(self._topics) and any(map(self._indexes[reason].covered_by, patterns))
+        return bool(self._topics) and any(map(self._indexes[reason].topics_matching, patterns))
 
     def has_hub(self, reason: Reason) -> bool:
         """Return whether a reason concerns a whole hub."""
@@ -76,7 +76,7 @@ class MissingTopics:
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
         """Record that a hub's events on valid topics do not arrive, and notify their subscribers."""
         new = [topic for topic in dict.fromkeys(topics) if (reason, topic) not in self._topics]
-        if len(self._topics) + len(new) > MAX_MISSING:
+        if len(self._topics) + len(new) > MAX_MISSING_TOPICS:
             self.add_hub(hub, reason)
             return
         for topic in topics:
@@ -115,7 +115,7 @@ class MissingTopics:
             "events at hub %s do not reach this hub: %s. Subscribers of %s get the verdict unknown here",
             *(hub[:10], REASONS[reason], "all " + which),
         )
-        for peer in list(self._readers.marked):
+        for peer in list(self._lagging.last_watermarks):
             if patterns := [one for one in self._subscriptions.patterns(peer) if self._affects(reason, one)]:
                 self._notify(peer, patterns, reason)
 
@@ -126,13 +126,13 @@ class MissingTopics:
 
     def _affects(self, reason: Reason, pattern: str | None) -> bool:
         """Return whether a fault of a whole hub concerns a pattern; None stands for a stored topic."""
-        if pattern is not None and pattern.startswith(HUB_TOPICS):
+        if pattern is not None and pattern.startswith(HUB_TOPIC_PREFIXES):
             return False
-        copied = self._realm.one_store and reason != "not_copied"
-        return not (copied and (pattern is None or keeps_all(self._kept.rules, pattern)))
+        copied = self._cluster.shares_store and reason != "not_copied"
+        return not (copied and (pattern is None or all_durable(self._store.rules, pattern)))
 
     def _notify(self, peer: int, topics: list[str], reason: Reason) -> None:
         """Send a gap for some topics or patterns. A released spoke applies it to all its subscriptions."""
-        if peer in self._readers.marked:  # older spokes have no message for it
+        if peer in self._lagging.last_watermarks:  # older spokes have no message for it
             detail = {"gap": reason, "topics": topics}
-            self._readers.tell_ahead(peer, chunks("topic.begin", detail, self._max_frame_bytes, cut=("topics",)))
+            self._lagging.send_now(peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("topics",)))

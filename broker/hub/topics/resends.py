@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.runtime.clock import Clock
 from broker.hub.sessions import Sessions
-from broker.hub.topics.channel import Channel, Resend, begin_frame, lost_frame
 from broker.hub.topics.fan_out import FanOut
-from broker.hub.topics.readers import Readers
-from broker.protocol.messages import Pending, Progress
-from broker.protocol.topics.positions import Beginning
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import Resend, TopicState, begin_frame, lost_frame
+from broker.protocol.messages import PendingMessage, ProgressMessage
+from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.verdict import Repair
+from broker.runtime.clock import Clock
 
 __all__ = ["RESEND_TIMEOUT", "Resends"]
 
@@ -27,11 +27,11 @@ RESEND_TIMEOUT: Final = 3_600.0
 class Resends:
     """Records what publishers announce, and answers repair requests for it."""
 
-    def __init__(self, fan_out: FanOut, readers: Readers, sessions: Sessions, clock: Clock) -> None:
-        self._fan_out, self._readers, self._sessions, self._clock = fan_out, readers, sessions, clock
+    def __init__(self, fan_out: FanOut, readers: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
+        self._fan_out, self._lagging, self._sessions, self._clock = fan_out, readers, sessions, clock
 
     def record(
-        self, channel: Channel, peer: int, author: str, head: Progress, acked: int, *, only_source: bool
+        self, channel: TopicState, peer: int, author: str, head: ProgressMessage, acked: int, *, only_source: bool
     ) -> None:
         """Record a publisher's ``topic.head``, which the hub has answered with ``acked``.
 
@@ -40,7 +40,7 @@ class Resends:
         channel.resends.pop(key, None)
         if head.seq <= (received := channel.ring.newest(*key)):
             return
-        if len(channel.resends) >= channel.ring.authors.limits.current:
+        if len(channel.resends) >= channel.ring.sequences.limits.current:
             del channel.resends[next(iter(channel.resends))]
         first = min(head.first, head.seq + 1)
         channel.resends[key] = Resend(
@@ -64,26 +64,26 @@ class Resends:
             resend.received, resend.deadline = received, self._clock.monotonic() + RESEND_TIMEOUT
         first = max(first, received + 1)
         if first <= (end := min(last, resend.first - 1)):
-            if resend.only_source and channel.intake is self._fan_out:  # the members of a swarm may have them
-                self._report_lost(channel, peer, gap._replace(a=first, b=end), resend)
+            if resend.only_source and channel.ingress is self._fan_out:  # the members of a swarm may have them
+                self._report_lost(channel, peer, gap._replace(first=first, last=end), resend)
             first = end + 1
-        if channel.intake is not self._fan_out and key not in channel.intake.ahead():
+        if channel.ingress is not self._fan_out and key not in channel.ingress.heads_beyond_ring():
             # A publisher that goes over to the swarm sends acknowledged events again only if the hub asks for them.
             _, acked, _ = channel.announced[key]
             first = max(first, acked + 1)
         first, last = max(first, resend.acked + 1), min(last, resend.last)
-        if first <= last and peer in self._readers.understands_pending and self._is_sending(topic, resend):
-            self._readers.tell_ahead(peer, [Pending(topic, author, epoch, first, last).frame()])
+        if first <= last and peer in self._lagging.supports_pending and self._is_sending(topic, resend):
+            self._lagging.send_now(peer, [PendingMessage(topic, author, epoch, first, last).frame()])
 
     def _is_sending(self, topic: str, resend: Resend) -> bool:
         session = self._sessions.get(resend.peer)
         return session is not None and session.grant.may("publish", topic) and self._clock.monotonic() < resend.deadline
 
-    def _report_lost(self, channel: Channel, peer: int, gap: Repair, resend: Resend) -> None:
+    def _report_lost(self, channel: TopicState, peer: int, gap: Repair, resend: Resend) -> None:
         frames = [lost_frame(*gap)]
         if not resend.received:  # a subscriber that only assumed the sequence to begin earlier has lost nothing
-            start = Beginning(gap.author, gap.epoch, resend.first, resend.first - 1)
+            start = SequenceStart(gap.publisher, gap.epoch, resend.first, resend.first - 1)
             frames.insert(0, begin_frame(gap.topic, [start], asked=True))
-        if self._readers.tell(peer, frames):  # otherwise it asks again
-            channel.counters.lost += gap.b - gap.a + 1
-            self._sessions.lost(peer, gap.b - gap.a + 1)
+        if self._lagging.try_send(peer, frames):  # otherwise it asks again
+            channel.counters.lost += gap.last - gap.first + 1
+            self._sessions.count_lost(peer, gap.last - gap.first + 1)

@@ -10,12 +10,12 @@ from __future__ import annotations
 from itertools import count
 from typing import NamedTuple
 
-from broker.runtime.clock import Clock
-from broker.hub.part import Agenda, Part
-from broker.hub.topics.channel import Channel
+from broker.hub.component import Component, Scheduler
 from broker.hub.topics.fan_out import FanOut
-from broker.hub.topics.readers import Readers
-from broker.protocol.topics.patterns import SubscribeOptions, Subscriptions
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import TopicState
+from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable
+from broker.runtime.clock import Clock
 
 __all__ = ["Reservations"]
 
@@ -33,82 +33,84 @@ class _Reservation(NamedTuple):
     """What is left of its patience on each."""
 
 
-class Reservations(Part):
+class Reservations(Component):
     """All reservations that are kept."""
 
     def __init__(
         self,
         fan_out: FanOut,
-        readers: Readers,
-        subscriptions: Subscriptions,
-        agenda: Agenda,
+        readers: LaggingSubscribers,
+        subscriptions: SubscriptionTable,
+        agenda: Scheduler,
         clock: Clock,
-        topics: Part,
+        topics: Component,
     ) -> None:
-        self._agenda, self._clock, self._topics = agenda, clock, topics
-        self._fan_out, self._readers, self._subscriptions = fan_out, readers, subscriptions
-        self._held: dict[int, _Reservation] = {}
+        self._scheduler, self._clock, self._topics = agenda, clock, topics
+        self._fan_out, self._lagging, self._subscriptions = fan_out, readers, subscriptions
+        self._reservations: dict[int, _Reservation] = {}
         self._ids = count(-1, -1)
         """Below every peer's id."""
         self._expected_until = 0.0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._reservations)
 
-    def expect(self, seconds: float) -> None:
+    def expect_reconnects(self, seconds: float) -> None:
         """The hub was restarted: its subscribers come back within moments, and its memory is empty. Until then the
         rings do not overwrite what authors refill."""
         self._expected_until = self._clock.monotonic() + seconds
 
-    def topic_opened(self, channel: Channel, now: float) -> None:
+    def on_topic_opened(self, channel: TopicState, now: float) -> None:
         """A topic's first event."""
         if now < self._expected_until:
-            self._hold(_Reservation("", self._expected_until, {channel.topic: self._expected_until - now}), now)
+            self._add(_Reservation("", self._expected_until, {channel.topic: self._expected_until - now}), now)
 
-    def keep(self, peer: int, node_id: str) -> None:
+    def reserve(self, peer: int, node_id: str) -> None:
         """A connection broke. Who had used up its patience before has no more of it for having gone."""
         topics: dict[str, float] = {}
         for channel in self._fan_out.channels.values() if self._subscriptions.patterns(peer) else ():
             options = self._subscriptions.match(channel.topic).get(peer)
-            if peer in channel.by_gossip:
+            if peer in channel.gossip_subscribers:
                 continue  # it goes on hearing the others
             if options is not None and options.policy == "block":
-                left = channel.ring.patience_left(peer, options.patience)
+                left = channel.ring.budget_left(peer, options.max_block)
                 if left:
                     topics[channel.topic] = left
         if topics:
             now = self._clock.monotonic()
-            self._hold(_Reservation(node_id, now + max(topics.values()), topics), now)
+            self._add(_Reservation(node_id, now + max(topics.values()), topics), now)
 
-    def _hold(self, reservation: _Reservation, now: float) -> None:
-        if len(self._held) >= MAX_RESERVATIONS:
+    def _add(self, reservation: _Reservation, now: float) -> None:
+        if len(self._reservations) >= MAX_RESERVATIONS:
             self._fan_out.limited("places")
-            self._give_up(next(iter(self._held)))
-        self._agenda.touch(self)
+            self._release(next(iter(self._reservations)))
+        self._scheduler.schedule_flush(self)
         id = next(self._ids)
-        self._held[id] = reservation
+        self._reservations[id] = reservation
         for topic, patience in reservation.topics.items():
-            ring, options = self._fan_out.channels[topic].ring, SubscribeOptions(patience=patience)
-            ring.lag(id, ring.first_index, options, now)  # what was on its way to it is lost with the connection
+            ring, options = self._fan_out.channels[topic].ring, SubscribeOptions(max_block=patience)
+            ring.start_lagging(
+                id, ring.first_index, options, now
+            )  # what was on its way to it is lost with the connection
             ring.pause(id)
-            self._readers.channels[self._fan_out.channels[topic]] = None
+            self._lagging.topics[self._fan_out.channels[topic]] = None
 
-    def _give_up(self, id: int) -> None:
-        for topic in self._held.pop(id).topics:
+    def _release(self, id: int) -> None:
+        for topic in self._reservations.pop(id).topics:
             if (channel := self._fan_out.channels.get(topic)) is not None:
-                self._readers.end(channel, id)
-                self._fan_out.released(channel)
+                self._lagging.remove(channel, id)
+                self._fan_out.release_acks(channel)
 
-    def came_back(self, node_id: str) -> None:
+    def on_resubscribed(self, node_id: str) -> None:
         """It has subscribed again; its connection stands for it now."""
-        for id in [id for id, reservation in self._held.items() if reservation.node_id == node_id]:
-            self._give_up(id)
+        for id in [id for id, reservation in self._reservations.items() if reservation.node_id == node_id]:
+            self._release(id)
 
     def tick(self, now: float) -> None:
         """Gives up the reservations whose time has come. Other readers may be the ones that are waited for then."""
-        self._agenda.touch(self._topics)
-        for id in [id for id, reservation in self._held.items() if reservation.until <= now]:
-            self._give_up(id)
+        self._scheduler.schedule_flush(self._topics)
+        for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
+            self._release(id)
 
-    def settle(self, now: float) -> float | None:
-        return min(reservation.until for reservation in self._held.values()) if self._held else None
+    def flush(self, now: float) -> float | None:
+        return min(reservation.until for reservation in self._reservations.values()) if self._reservations else None

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-__all__ = ["MOST", "Bans", "banned", "decide", "merge", "numbered", "numbers", "trimmed"]
+__all__ = ["MAX_VERSION", "Bans", "banned", "merge", "parse_versions", "received_versions", "set_banned", "trimmed"]
 
-MOST: Final = 2**53
+MAX_VERSION: Final = 2**53
 """Of a number: what every JSON reader keeps."""
 
 Bans = Mapping[str, int]
@@ -29,7 +29,7 @@ def banned(bans: Bans) -> frozenset[str]:
     return frozenset(node_id for node_id, number in bans.items() if number % 2)
 
 
-def decide(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
+def set_banned(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
     """After a decision; the same when it says what is so already."""
     number = bans.get(node_id, 0)
     if bool(number % 2) == ban:
@@ -38,35 +38,35 @@ def decide(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
     return {**rest, node_id: number + 1}
 
 
-def merge(mine: Bans, others: Bans, most: int) -> dict[str, int]:
+def merge(mine: Bans, others: Bans, max_entries: int) -> dict[str, int]:
     """Of both the higher. ValueError when more than ``most`` are banned then; of those that are not, the oldest go."""
     found = dict(mine)
     for node_id, number in others.items():
         if number > found.get(node_id, 0):
             found.pop(node_id, None)
             found[node_id] = number
-    if len(banned(found)) > most:
-        raise ValueError(f"more than {most} NodeIds are banned")
-    return trimmed(found, most)
+    if len(banned(found)) > max_entries:
+        raise ValueError(f"more than {max_entries} NodeIds are banned")
+    return trimmed(found, max_entries)
 
 
-def trimmed(bans: Bans, most: int) -> dict[str, int]:
+def trimmed(bans: Bans, max_entries: int) -> dict[str, int]:
     """At most ``most`` that are not banned any more, the newest."""
     back = [node_id for node_id, number in bans.items() if not number % 2]
-    old = set(back[: max(len(back) - most, 0)])
+    old = set(back[: max(len(back) - max_entries, 0)])
     return {node_id: number for node_id, number in bans.items() if node_id not in old}
 
 
-def numbered(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
+def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
     """What a list of banned NodeIds says, if ``known`` are its numbers, and ``bans`` what is known here. ValueError
     when those are no numbers."""
     if known is None:
         return {one: bans.get(one, 0) + 1 - bans.get(one, 0) % 2 for one in names}
-    return numbers(known)
+    return parse_versions(known)
 
 
-def numbers(known: Any) -> dict[str, int]:
+def parse_versions(known: Any) -> dict[str, int]:
     """Those of decisions, by NodeId, as another hub or a file says them. ValueError when they are none."""
-    if not isinstance(known, dict) or not all(type(one) is int and 0 < one < MOST for one in known.values()):
+    if not isinstance(known, dict) or not all(type(one) is int and 0 < one < MAX_VERSION for one in known.values()):
         raise ValueError("the numbers of decisions are whole numbers from 1")
     return dict(known)

@@ -22,14 +22,14 @@ import orjson
 
 from broker.protocol.registration import MAX_OPERATION_ID, MAX_OPERATIONS
 
-__all__ = ["DOMAIN", "MAX_LIFE", "BadGrant", "Claims", "check", "make", "read"]
+__all__ = ["DOMAIN", "MAX_LIFETIME_MS", "BadGrant", "Claims", "check", "make", "read"]
 
 DOMAIN: Final = b"iroh-broker grant v1\0"
 """Begins what is signed: nothing else that a hub signs begins like it."""
-MAX_LIFE: Final = 3_600_000
+MAX_LIFETIME_MS: Final = 3_600_000
 """Milliseconds. A longer one is refused: a ban that could not be told would not count for so long."""
 MAX_SCOPES: Final = 1_000
-MAX_CLAIMS: Final = 524_288
+MAX_CLAIMS_LENGTH: Final = 524_288
 """Characters: the operations of one spoke, each as long as it may be, and half of a frame."""
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
@@ -57,7 +57,7 @@ class Claims:
     until: int
 
     @property
-    def life(self) -> int:
+    def lifetime_ms(self) -> int:
         """Milliseconds."""
         return self.until - self.issued
 
@@ -83,8 +83,8 @@ def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes]
     hub, text, signature = value.get("hub"), value.get("claims"), value.get("signature")
     if not isinstance(hub, str) or not isinstance(text, str) or not isinstance(signature, str):
         raise BadGrant("malformed", "a grant has hub, claims and signature, which are strings")
-    if len(text) > MAX_CLAIMS or not _SIGNATURE.fullmatch(signature):
-        raise BadGrant("malformed", f"claims have at most {MAX_CLAIMS} characters, a signature 128 hex digits")
+    if len(text) > MAX_CLAIMS_LENGTH or not _SIGNATURE.fullmatch(signature):
+        raise BadGrant("malformed", f"claims have at most {MAX_CLAIMS_LENGTH} characters, a signature 128 hex digits")
     if hub not in hubs:
         raise BadGrant("foreign", f"signed by {hub[:10]}, which is no hub of this spoke's realm")
     try:
@@ -93,7 +93,7 @@ def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes]
         raise BadGrant("malformed", "claims are not Unicode") from None
     if not verify(hub, signed, bytes.fromhex(signature)):
         raise BadGrant("forged", "the signature is not the hub's")
-    return _claims(text)
+    return _parse_claims(text)
 
 
 def check(claims: Claims, *, caller: str, callee: str, now: float) -> None:
@@ -102,13 +102,13 @@ def check(claims: Claims, *, caller: str, callee: str, now: float) -> None:
         raise BadGrant("other_caller", f"the grant is {claims.caller[:10]}'s, and {caller[:10]} shows it")
     if claims.callee != callee:
         raise BadGrant("other_callee", f"the grant is for calls to {claims.callee[:10]}, and this is {callee[:10]}")
-    if claims.life > MAX_LIFE:
-        raise BadGrant("too_long", f"a grant is for at most {MAX_LIFE / 1000:g} s")
+    if claims.lifetime_ms > MAX_LIFETIME_MS:
+        raise BadGrant("too_long", f"a grant is for at most {MAX_LIFETIME_MS / 1000:g} s")
     if not now < claims.until:
         raise BadGrant("expired", f"the grant ended {(now - claims.until) / 1000:.1f} s ago")
 
 
-def _claims(text: str) -> Claims:
+def _parse_claims(text: str) -> Claims:
     try:
         said = orjson.loads(text)
     except orjson.JSONDecodeError:
@@ -124,8 +124,8 @@ def _claims(text: str) -> Claims:
         } if (
             _NODE_ID.fullmatch(caller)
             and _NODE_ID.fullmatch(callee)
-            and _names(operations, MAX_OPERATIONS)
-            and _names(scopes, MAX_SCOPES)
+            and _are_names(operations, MAX_OPERATIONS)
+            and _are_names(scopes, MAX_SCOPES)
             and type(issued) is type(until) is int
         ):
             found = frozenset(operations)
@@ -136,5 +136,5 @@ def _claims(text: str) -> Claims:
             raise BadGrant("malformed", "claims need caller, callee, operations, scopes, issued and until")
 
 
-def _names(values: list[Any], most: int) -> bool:
-    return len(values) <= most and all(type(one) is str and 0 < len(one) <= MAX_OPERATION_ID for one in values)
+def _are_names(values: list[Any], max_count: int) -> bool:
+    return len(values) <= max_count and all(type(one) is str and 0 < len(one) <= MAX_OPERATION_ID for one in values)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Container
 from hashlib import sha256
 from typing import Any, Final, TypeGuard
 
-__all__ = ["TOKEN_PREFIX", "is_hex", "proven", "secret_of", "to_sign"]
+__all__ = ["TOKEN_PREFIX", "authenticate", "is_hex", "secret_of", "to_sign"]
 
 TOKEN_PREFIX: Final = "tok_"
 
@@ -36,7 +36,7 @@ def secret_of(token: object) -> bytes:
     return sha256(token.encode()).digest()
 
 
-def proven(
+def authenticate(
     login: Any,
     nonce: str,
     hosts: Container[str],

@@ -27,7 +27,7 @@ __all__ = [
     "MAX_ENTRIES",
     "Action",
     "Decision",
-    "Grant",
+    "Permissions",
     "Policy",
     "Scope",
     "check_operation_pattern",
@@ -37,9 +37,9 @@ __all__ = [
 MAX_ENTRIES: Final = 20_000
 """NodeIds in one list. Each change hands the lists to the extension: 6 us an entry, measured. So a ban takes a quarter
 of a second at worst. More belongs into a directory service."""
-MAX_REMEMBERED: Final = 4_096
+MAX_CACHED_DECISIONS: Final = 4_096
 """Decisions of one kind that a grant remembers; beyond it the memory starts anew."""
-MAX_SHOWN: Final = 80
+MAX_QUOTED_CHARACTERS: Final = 80
 """Characters of a peer's own text in a reason."""
 ADMIN: Final = "admin"
 """The scope that admins are stamped with, and that no config may define."""
@@ -74,7 +74,7 @@ def check_operation_pattern(pattern: str) -> None:
     right = all(map(_TOKEN.fullmatch, first)) and (last == ">" or _TOKEN.fullmatch(last))
     if not right or len(pattern) > MAX_TOPIC_BYTES:
         rule = "tokens joined by dots, '*' for one, a last '>' for the rest"
-        raise ValueError(f"{pattern[:MAX_SHOWN]!r} is not a pattern: {rule}")
+        raise ValueError(f"{pattern[:MAX_QUOTED_CHARACTERS]!r} is not a pattern: {rule}")
 
 
 class Decision(NamedTuple):
@@ -97,10 +97,10 @@ class Scope:
     subscribe: tuple[str, ...] = ()
 
 
-class Grant:
+class Permissions:
     """What one set of scopes allows. Decisions are remembered, within a bound: on the hot path they are a look-up."""
 
-    __slots__ = ("_known", "_patterns", "everything", "scopes")
+    __slots__ = ("_cache", "_patterns", "everything", "scopes")
 
     def __init__(self, scopes: tuple[str, ...], allowed: Iterable[Scope], *, everything: bool = False) -> None:
         self.scopes, self.everything = scopes, everything
@@ -110,18 +110,18 @@ class Grant:
             action: tuple(dict.fromkeys(pattern for scope in every for pattern in getattr(scope, action)))
             for action in actions
         }
-        self._known: dict[Action, dict[str, bool]] = {action: {} for action in actions}
+        self._cache: dict[Action, dict[str, bool]] = {action: {} for action in actions}
 
     def may(self, action: Action, name: str) -> bool:
         """``name`` is an operation or topic; for ``subscribe`` it may be a pattern."""
         if self.everything:
             return True
-        known = self._known[action]
+        known = self._cache[action]
         found = known.get(name)
         if found is None:
             if len(name) > MAX_TOPIC_BYTES:
                 return False  # no operation and no topic, and nothing to remember
-            if len(known) >= MAX_REMEMBERED:
+            if len(known) >= MAX_CACHED_DECISIONS:
                 known.clear()
             found = known[name] = contains(self._patterns[action], name)
         return found
@@ -129,8 +129,10 @@ class Grant:
     def denial(self, action: Action, name: str) -> str:
         """What the peer is told."""
         if not self.scopes:
-            return f"this NodeId has no scope, and needs one to {action} {name[:MAX_SHOWN]!r}"
-        return f"this NodeId's scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_SHOWN]!r}"
+            return f"this NodeId has no scope, and needs one to {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
+        return (
+            f"this NodeId's scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,19 +164,19 @@ class Policy:
             return Decision(True, "open to everyone")
         return Decision(False, "this NodeId is not on the hub's allow list")
 
-    def administers(self, node_id: str) -> bool:
+    def is_admin(self, node_id: str) -> bool:
         """Whether it may change admission."""
         return node_id in self.admins and node_id not in self.deny
 
     def scopes_of(self, node_id: str) -> tuple[str, ...]:
         """What the hub stamps as ``identity.scopes``."""
         mine = tuple(self.nodes.get(node_id, ())) or self.default
-        return (ADMIN, *mine) if self.administers(node_id) else mine
+        return (ADMIN, *mine) if self.is_admin(node_id) else mine
 
-    def grant(self, scopes: tuple[str, ...]) -> Grant:
+    def permissions(self, scopes: tuple[str, ...]) -> Permissions:
         """What these scopes, together, allow. A name that no scope has allows nothing."""
         everything = not self.scopes or ADMIN in scopes
-        return Grant(scopes, [self.scopes[name] for name in scopes if name in self.scopes], everything=everything)
+        return Permissions(scopes, [self.scopes[name] for name in scopes if name in self.scopes], everything=everything)
 
 
 def _node_ids(key: str, value: Iterable[Any]) -> frozenset[str]:

@@ -26,25 +26,25 @@ from broker.protocol.calls.caller import MAX_TIMEOUT, MAX_WINDOW, Send
 from broker.protocol.codec import new_tuple, request_id_of
 
 __all__ = [
-    "CODES",
-    "Answering",
-    "Cancel",
+    "ERROR_CODES",
+    "CallRefused",
+    "CancelCall",
     "CreditAdded",
     "Effect",
-    "Refused",
+    "IncomingCalls",
     "Send",
-    "Start",
-    "credit_of",
+    "StartCall",
     "error_detail",
-    "question_of",
-    "timeout_of",
+    "parse_credit",
+    "parse_request",
+    "parse_timeout",
 ]
 
 MAX_RUNNING = 1_024
 """Calls running in one spoke: what a hub asks of one. More are answered as busy, which callers may retry."""
 DEFAULT_WINDOW = 256
 
-CODES: frozenset[str] = frozenset(
+ERROR_CODES: frozenset[str] = frozenset(
     {
         "OPERATION_NOT_FOUND",
         "ACCESS_DENIED",
@@ -58,7 +58,7 @@ CODES: frozenset[str] = frozenset(
 """Codes of a call.error that this version knows. Others are passed on."""
 
 
-class Start(NamedTuple):
+class StartCall(NamedTuple):
     """Run an operation. ``timeout`` is seconds from now, None without a limit. ``stream`` is what the caller asked for:
     False: one answer, also from a subscription; None: by the operation's kind (a hub always leaves it to that)."""
 
@@ -69,11 +69,11 @@ class Start(NamedTuple):
     timeout: float | None
     window: int
     stream: bool | None
-    again: dict[str, Any] | None = None
+    resume: dict[str, Any] | None = None
     """It was asked over a direct connection before (docs/protocol.md, Spoke to spoke)."""
 
 
-class Cancel(NamedTuple):
+class CancelCall(NamedTuple):
     """Stop: nobody waits for this any more."""
 
     request_id: str
@@ -87,15 +87,15 @@ class CreditAdded(NamedTuple):
     n: int
 
 
-Effect: TypeAlias = Start | Cancel | CreditAdded | Send
+Effect: TypeAlias = StartCall | CancelCall | CreditAdded | Send
 
 
-class Answering:
+class IncomingCalls:
     """All incoming calls of one connection."""
 
     def __init__(self, *, max_running: int = MAX_RUNNING):
         self.stray = 0
-        self.credited = True
+        self.peer_gives_credit = True
         """Whether the peer gives credit. One of the specification's alone does not: its streams are bounded by the
         connection's queue only."""
         self._max_running = max_running
@@ -111,30 +111,30 @@ class Answering:
         """Items that :meth:`item` would give now; 0 for a call that has ended."""
         return self._credit.get(request_id, 0)
 
-    def requested(self, detail: Any) -> Start | Send | None:
+    def on_requested(self, detail: Any) -> StartCall | Send | None:
         """A call.requested of the peer: what :meth:`on` gives for it, if anything."""
         request_id = request_id_of(detail, "call.requested")
         if request_id in self._credit:
             self.stray += 1
             return None
         try:
-            operation, _, stream, again = question_of(detail)
-            timeout = timeout_of(detail, None, MAX_TIMEOUT)
-            credit = credit_of(detail) if "credit" in detail else None
+            operation, _, stream, again = parse_request(detail)
+            timeout = parse_timeout(detail, None, MAX_TIMEOUT)
+            credit = parse_credit(detail) if "credit" in detail else None
             if len(self._credit) >= self._max_running:
                 message = f"busy: {self._max_running} calls are running, which is the limit"
-                raise Refused("EXECUTION_ERROR", message, {"retryable": True})
-        except Refused as no:
+                raise CallRefused("EXECUTION_ERROR", message, {"retryable": True})
+        except CallRefused as no:
             return Send("call.error", error_detail(request_id, no.code, no.message, no.details))
         window = self._credit[request_id] = DEFAULT_WINDOW if credit is None else min(credit, MAX_WINDOW)
         identity = detail.get("identity")
         known = identity if type(identity) is dict else None
-        return new_tuple(Start, (request_id, operation, detail.get("input"), known, timeout, window, stream, again))
+        return new_tuple(StartCall, (request_id, operation, detail.get("input"), known, timeout, window, stream, again))
 
-    def on(self, type: str, detail: Any, now: float) -> list[Effect]:
+    def on_message(self, type: str, detail: Any, now: float) -> list[Effect]:
         """A call.requested, call.aborted or call.credit of the peer. FrameError 24 when it names no call."""
         if type == "call.requested":
-            effect = self.requested(detail)
+            effect = self.on_requested(detail)
             return [] if effect is None else [effect]
         request_id = request_id_of(detail, type)
         if request_id not in self._credit:
@@ -144,53 +144,53 @@ class Answering:
             case "call.aborted":
                 del self._credit[request_id]
                 reason = detail.get("reason")
-                return [Cancel(request_id, reason if isinstance(reason, str) else "aborted")]
+                return [CancelCall(request_id, reason if isinstance(reason, str) else "aborted")]
             case "call.credit":
-                return self._credited(request_id, detail.get("n"))
+                return self._add_credit(request_id, detail.get("n"))
             case _:
                 self.stray += 1
                 return []
 
     def respond(self, request_id: str, output: Any) -> list[Effect]:
         """The answer of a query or mutation, which ends it. Nothing when it had been cancelled."""
-        return self._last(request_id, "call.responded", {"requestId": request_id, "output": output})
+        return self._send_final(request_id, "call.responded", {"requestId": request_id, "output": output})
 
-    def ends(self, request_id: str) -> bool:
+    def end(self, request_id: str) -> bool:
         """The same for a program that makes the message itself: whether its last word is to be sent. It has ended."""
         return self._credit.pop(request_id, None) is not None
 
-    def item(self, request_id: str, output: Any) -> list[Effect] | None:
+    def send_item(self, request_id: str, output: Any) -> list[Effect] | None:
         """One item of a stream. None without credit: wait for CreditAdded. Nothing when it had been cancelled."""
         credit = self._credit.get(request_id)
         if credit is None:
             return []
-        if credit < 1 and self.credited:
+        if credit < 1 and self.peer_gives_credit:
             return None
         self._credit[request_id] = max(credit - 1, 0)
         return [Send("call.responded", {"requestId": request_id, "output": output})]
 
     def finish(self, request_id: str) -> list[Effect]:
         """The end of a stream. Nothing when it had been cancelled."""
-        return self._last(request_id, "call.completed", {"requestId": request_id})
+        return self._send_final(request_id, "call.completed", {"requestId": request_id})
 
     def fail(self, request_id: str, code: str, message: str, details: Any = None) -> list[Effect]:
         """The operation failed. Nothing when it had been cancelled."""
-        return self._last(request_id, "call.error", error_detail(request_id, code, message, details))
+        return self._send_final(request_id, "call.error", error_detail(request_id, code, message, details))
 
-    def hold(self) -> None:
+    def pause_streams(self) -> None:
         """The connection ended, and somebody may go on with what came by it: until he gives credit, streams wait."""
         self._credit = dict.fromkeys(self._credit, 0)
 
-    def lost(self, reason: str = "the connection was lost") -> list[Effect]:
+    def on_connection_lost(self, reason: str = "the connection was lost") -> list[Effect]:
         """The connection ended: everything stops."""
         ids = list(self._credit)
         self._credit.clear()
-        return [Cancel(request_id, reason) for request_id in ids]
+        return [CancelCall(request_id, reason) for request_id in ids]
 
-    def _last(self, request_id: str, type: str, detail: dict[str, Any]) -> list[Effect]:
+    def _send_final(self, request_id: str, type: str, detail: dict[str, Any]) -> list[Effect]:
         return [] if self._credit.pop(request_id, None) is None else [Send(type, detail)]
 
-    def _credited(self, request_id: str, more: Any) -> list[Effect]:
+    def _add_credit(self, request_id: str, more: Any) -> list[Effect]:
         if type(more) is not int or more < 1:
             self.stray += 1
             return []
@@ -200,7 +200,7 @@ class Answering:
         return [CreditAdded(request_id, added)] if added else []
 
 
-class Refused(Exception):
+class CallRefused(Exception):
     """A call.requested that can be answered, and is not accepted."""
 
     def __init__(self, code: str, message: str, details: dict[str, Any] | None = None):
@@ -208,19 +208,19 @@ class Refused(Exception):
         self.code, self.message, self.details = code, message, details
 
 
-def question_of(detail: dict[str, Any]) -> tuple[str, bool, bool | None, dict[str, Any] | None]:
+def parse_request(detail: dict[str, Any]) -> tuple[str, bool, bool | None, dict[str, Any] | None]:
     """The operation, and how it is asked: ``all``, ``stream`` and ``again``."""
     operation, roll, stream = detail.get("operationId"), detail.get("all"), detail.get("stream")
     if type(operation) is not str:
-        raise Refused("VALIDATION_ERROR", "operationId is not a string")
+        raise CallRefused("VALIDATION_ERROR", "operationId is not a string")
     if roll is not None and type(roll) is not bool:
-        raise Refused("VALIDATION_ERROR", "all is not a boolean")
+        raise CallRefused("VALIDATION_ERROR", "all is not a boolean")
     if stream is not None and type(stream) is not bool:
-        raise Refused("VALIDATION_ERROR", "stream is not a boolean")
-    return operation, roll is True, stream, _again_of(detail) if "again" in detail else None
+        raise CallRefused("VALIDATION_ERROR", "stream is not a boolean")
+    return operation, roll is True, stream, _parse_resume(detail) if "again" in detail else None
 
 
-def timeout_of(detail: dict[str, Any], now_ms: float | None, most: float) -> float | None:
+def parse_timeout(detail: dict[str, Any], now_ms: float | None, max_timeout: float) -> float | None:
     """Seconds from now, at most ``most``; None when nothing is said. Only who gives ``now_ms`` reads ``deadline``."""
     until, start = detail.get("timeoutMs"), 0.0
     if until is None and now_ms is not None:
@@ -228,22 +228,22 @@ def timeout_of(detail: dict[str, Any], now_ms: float | None, most: float) -> flo
     if until is None:
         return None
     if type(until) is not int and type(until) is not float:
-        raise Refused("VALIDATION_ERROR", "timeoutMs or deadline is not a number of milliseconds")
+        raise CallRefused("VALIDATION_ERROR", "timeoutMs or deadline is not a number of milliseconds")
     if not until > start:
-        raise Refused("TIMEOUT", "the deadline had passed when the call arrived")
+        raise CallRefused("TIMEOUT", "the deadline had passed when the call arrived")
     # Compared before it is subtracted: there are integers that no float holds.
-    return most if until >= start + most * 1000 else (until - start) / 1000
+    return max_timeout if until >= start + max_timeout * 1000 else (until - start) / 1000
 
 
-def credit_of(detail: dict[str, Any]) -> int | None:
+def parse_credit(detail: dict[str, Any]) -> int | None:
     """Responses that the caller takes before it gives call.credit; None: it does not know credit."""
     credit = detail.get("credit")
     if credit is None or (type(credit) is int and credit >= 0):
         return credit
-    raise Refused("VALIDATION_ERROR", "credit is not a whole number from 0")
+    raise CallRefused("VALIDATION_ERROR", "credit is not a whole number from 0")
 
 
-def _again_of(detail: dict[str, Any]) -> dict[str, Any] | None:
+def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:
     """Which call over a direct connection this is, asked once more: ``id`` of the spoke that was asked, ``connection``,
     ``requestId`` there and how many answers were ``heard``."""
     if (again := detail.get("again")) is None:
@@ -253,7 +253,7 @@ def _again_of(detail: dict[str, Any]) -> dict[str, Any] | None:
             heard >= 0
         ):
             return {"id": id, "connection": connection, "requestId": request_id, "heard": heard}
-    raise Refused("VALIDATION_ERROR", "again needs id, connection, requestId and heard")
+    raise CallRefused("VALIDATION_ERROR", "again needs id, connection, requestId and heard")
 
 
 def error_detail(request_id: str, code: str, message: str, details: Any = None) -> dict[str, Any]:

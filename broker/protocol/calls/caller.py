@@ -24,11 +24,21 @@ from broker.errors import ExecutionFailed
 from broker.protocol.codec import MAX_REQUEST_ID, new_tuple, request_id_of
 from broker.protocol.deadlines import Deadlines
 
-__all__ = ["Caller", "Effect", "Error", "Failed", "Finished", "Item", "Member", "Resolved", "Send"]
+__all__ = [
+    "CallFailed",
+    "CallResolved",
+    "Effect",
+    "ErrorInfo",
+    "OutgoingCalls",
+    "Responder",
+    "Send",
+    "StreamFinished",
+    "StreamItem",
+]
 
 MAX_CALLS = 1_024
 """Calls of one spoke in flight: what a hub takes of one caller."""
-MAX_ROLL_CALL = 65_536
+MAX_ROLL_CALL_ANSWERS = 65_536
 """Answers to one roll-call: more spokes than a hub holds."""
 DEFAULT_TIMEOUT = 30.0
 MAX_TIMEOUT = 3_600.0
@@ -37,28 +47,28 @@ DEFAULT_WINDOW = 256
 MAX_WINDOW = 65_536
 """Credit that a stream may hold: what it may have on its way to one slow reader. A larger window is taken as this, by
 hubs and answering spokes too."""
-SLACK = 512
+WINDOW_SLACK = 512
 """Items beyond the window before a stream is ended: the hub ends it at 256, so this is for one that does not."""
-GRACE = 2.0
+DEADLINE_GRACE = 2.0
 """Seconds after the deadline in which the hub's own TIMEOUT should have come."""
-NUMBER = (float, int)
+NUMBER_TYPES = (float, int)
 
 
-class Resolved(NamedTuple):
+class CallResolved(NamedTuple):
     """A call has its answer."""
 
     request_id: str
     output: Any
 
 
-class Member(NamedTuple):
+class Responder(NamedTuple):
     """Who answered a roll-call, or did not."""
 
     node_id: str
     name: str | None
 
 
-class Error(NamedTuple):
+class ErrorInfo(NamedTuple):
     """The arguments of ``broker.errors.call_error``."""
 
     code: str
@@ -66,24 +76,24 @@ class Error(NamedTuple):
     details: Any
 
 
-class Item(NamedTuple):
+class StreamItem(NamedTuple):
     """One response of a stream, or what one spoke answered to a roll-call: then ``sender`` says who, and ``error``
     is there when it failed."""
 
     request_id: str
     output: Any
-    sender: Member | None = None
-    error: Error | None = None
+    sender: Responder | None = None
+    error: ErrorInfo | None = None
 
 
-class Finished(NamedTuple):
+class StreamFinished(NamedTuple):
     """A stream or roll-call is over. ``missing``: who did not answer the roll-call."""
 
     request_id: str
-    missing: list[Member]
+    missing: list[Responder]
 
 
-class Failed(NamedTuple):
+class CallFailed(NamedTuple):
     """A call, stream or roll-call ended with an error: the arguments of ``broker.errors.call_error``."""
 
     request_id: str
@@ -99,37 +109,56 @@ class Send(NamedTuple):
     detail: dict[str, Any]
 
 
-Effect: TypeAlias = Resolved | Item | Finished | Failed | Send
+Effect: TypeAlias = CallResolved | StreamItem | StreamFinished | CallFailed | Send
 
 
-class _Outgoing:
-    __slots__ = ("granted", "live", "many", "most", "operation", "request_id", "roll", "sharp", "waiting", "window")
+class _OutgoingCall:
+    __slots__ = (
+        "exact_deadline",
+        "granted",
+        "is_roll_call",
+        "live",
+        "max_credit",
+        "multi_response",
+        "operation",
+        "request_id",
+        "unconsumed",
+        "window",
+    )
 
-    def __init__(self, request_id: str, operation: str, window: int, many: bool, roll: bool, sharp: bool):
+    def __init__(
+        self,
+        request_id: str,
+        operation: str,
+        window: int,
+        multi_response: bool,
+        is_roll_call: bool,
+        exact_deadline: bool,
+    ):
         self.request_id, self.operation = request_id, operation
-        self.window, self.many, self.roll = window, many, roll
-        self.live, self.sharp = True, sharp
-        self.waiting = 0
+        self.window, self.multi_response, self.is_roll_call = window, multi_response, is_roll_call
+        self.live, self.exact_deadline = True, exact_deadline
+        self.unconsumed = 0
         """Items that came and were not consumed."""
-        self.granted = self.most = window
+        self.granted = self.max_credit = window
         """Credit for items that have not come, and how much of it there may be."""
 
-    def room(self) -> int:
+    def credit_limit(self) -> int:
         """For how many items there may be credit now."""
-        return max(min(self.most, self.window - self.waiting), 0)
+        return max(min(self.max_credit, self.window - self.unconsumed), 0)
 
 
-class Caller:
+class OutgoingCalls:
     """All outgoing calls of one spoke."""
 
-    def __init__(self, *, max_calls: int = MAX_CALLS, grace: float = GRACE):
+    def __init__(self, *, max_calls: int = MAX_CALLS, grace: float = DEADLINE_GRACE):
         self.stray = 0
         self.last_deadline = math.inf
         """Of the newest call that has one."""
         self._max_calls = max_calls
         self._grace = grace
-        self._calls: dict[str, _Outgoing] = {}
-        self._deadlines: Deadlines[_Outgoing] = Deadlines()
+        self._calls: dict[str, _OutgoingCall] = {}
+        self._deadlines: Deadlines[_OutgoingCall] = Deadlines()
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -154,7 +183,7 @@ class Caller:
         all: bool = False,
         stream: bool = False,
         window: int = DEFAULT_WINDOW,
-        sharp: bool = False,
+        exact_deadline: bool = False,
     ) -> dict[str, Any]:
         """The detail of the call.requested to send. Without ``timeout`` a call has the default, and a stream none.
 
@@ -163,9 +192,9 @@ class Caller:
         """
         if not isinstance(operation, str):
             raise TypeError(f"which operation? Its id is a text, as in 'stock.get', and not {operation!r:.60}")
-        if not isinstance(timeout, NUMBER) and timeout is not None:
+        if not isinstance(timeout, NUMBER_TYPES) and timeout is not None:
             raise TypeError(f"timeout is a number, and not {timeout!r:.60}")
-        if not isinstance(window, NUMBER):
+        if not isinstance(window, NUMBER_TYPES):
             raise TypeError(f"window is a number, and not {window!r:.60}")
         if request_id in self._calls or not 0 < len(request_id) <= MAX_REQUEST_ID:
             raise ValueError(f"request id {request_id!r} is in use, or not of 1 to {MAX_REQUEST_ID} characters")
@@ -184,30 +213,30 @@ class Caller:
             window = detail["credit"] = min(window, MAX_WINDOW)
         if parent is not None:
             detail["parentRequestId"] = parent
-        call = _Outgoing(request_id, operation, window, stream or all, all, sharp)
+        call = _OutgoingCall(request_id, operation, window, stream or all, all, exact_deadline)
         if timeout is not None:
             milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
-            self.last_deadline = now + milliseconds / 1000 + (0.0 if sharp else self._grace)
+            self.last_deadline = now + milliseconds / 1000 + (0.0 if exact_deadline else self._grace)
             self._deadlines.add(self.last_deadline, call, len(self._calls))
         self._calls[request_id] = call
         return detail
 
-    def on(self, type: str, detail: Any, now: float) -> list[Effect]:
+    def on_message(self, type: str, detail: Any, now: float) -> list[Effect]:
         """A call.responded, .completed, .error or .aborted of the peer. FrameError 24 when it cannot name a call."""
         call = self._calls.get(request_id_of(detail, type))
         if call is None:
             self.stray += 1
             return []
         match type:
-            case "call.responded" if not call.many:
+            case "call.responded" if not call.multi_response:
                 self._end(call)
-                return [new_tuple(Resolved, (call.request_id, detail.get("output")))]
+                return [new_tuple(CallResolved, (call.request_id, detail.get("output")))]
             case "call.responded":
-                return self._item(call, detail)
+                return self._on_item(call, detail)
             case "call.completed":
-                return self._completed(call, detail)
+                return self._on_completed(call, detail)
             case "call.error":
-                return [self._fail(call, *_error_of(detail))]
+                return [self._fail(call, *_parse_error(detail))]
             case "call.aborted":
                 reason = detail.get("reason")
                 return [self._fail(call, "ABORTED", reason if isinstance(reason, str) else "aborted", None)]
@@ -215,20 +244,20 @@ class Caller:
                 self.stray += 1
                 return []
 
-    def consumed(self, request_id: str, n: int = 1) -> list[Effect]:
+    def on_consumed(self, request_id: str, n: int = 1) -> list[Effect]:
         """The program took ``n`` items of a stream: the credit to send, when half of the window is due."""
         call = self._calls.get(request_id)
-        if call is None or not call.many or call.roll:
+        if call is None or not call.multi_response or call.is_roll_call:
             return []
-        n = min(n, call.waiting)
-        call.waiting -= n
-        due = call.room() - call.granted
-        if not n or due * 2 < call.most:
+        n = min(n, call.unconsumed)
+        call.unconsumed -= n
+        due = call.credit_limit() - call.granted
+        if not n or due * 2 < call.max_credit:
             return []
         call.granted += due
         return [Send("call.credit", {"requestId": request_id, "n": due})]
 
-    def give_up(self, request_id: str, reason: str = "the caller gave up") -> list[Effect]:
+    def abort(self, request_id: str, reason: str = "the caller gave up") -> list[Effect]:
         """The program does not want it any more: the abort to send. Nothing when it has ended."""
         call = self._calls.get(request_id)
         if call is None:
@@ -236,71 +265,75 @@ class Caller:
         self._end(call)
         return [Send("call.aborted", {"requestId": request_id, "reason": reason})]
 
-    def moved(self, request_id: str, most: int) -> int:
+    def reroute_stream(self, request_id: str, max_credit: int) -> int:
         """A stream goes another way from here on, which takes ``most`` items at a time: the credit that it has there,
         beside the items that wait here."""
         call = self._calls[request_id]
-        call.most = min(max(most, 1), call.window)
-        call.granted = call.room()
+        call.max_credit = min(max(max_credit, 1), call.window)
+        call.granted = call.credit_limit()
         return call.granted
 
     def tick(self, now: float) -> list[Effect]:
         """Fails what the hub has left without a word since its deadline."""
         effects: list[Effect] = []
-        for call in self._deadlines.due(now):
-            why = "no answer in time" if call.sharp else "no answer, and no word from the hub about the deadline"
-            details = None if call.sharp else {"retryable": True}
+        for call in self._deadlines.pop_due(now):
+            why = (
+                "no answer in time" if call.exact_deadline else "no answer, and no word from the hub about the deadline"
+            )
+            details = None if call.exact_deadline else {"retryable": True}
             effects.append(self._fail(call, "TIMEOUT", f"{call.operation}: {why}", details))
             effects.append(Send("call.aborted", {"requestId": call.request_id, "reason": "deadline"}))
         return effects
 
     def next_deadline(self) -> float | None:
-        return self._deadlines.next()
+        return self._deadlines.next_due()
 
-    def lost(self, reason: str = "the connection was lost", *, spared: Container[str] = ()) -> list[Failed]:
+    def on_connection_lost(
+        self, reason: str = "the connection was lost", *, keep: Container[str] = ()
+    ) -> list[CallFailed]:
         """The connection ended: everything fails, retryable, but what was asked another way (``spared``)."""
         return [
             failed
             for request_id in list(self._calls)
-            if request_id not in spared
+            if request_id not in keep
             for failed in self.fail(request_id, reason)
         ]
 
-    def fail(self, request_id: str, reason: str) -> list[Failed]:
+    def fail(self, request_id: str, reason: str) -> list[CallFailed]:
         """One call fails, retryable. Nothing when it has ended."""
         if (call := self._calls.get(request_id)) is None:
             return []
         return [self._fail(call, "EXECUTION_ERROR", f"{call.operation}: {reason}", {"retryable": True})]
 
-    def _item(self, call: _Outgoing, detail: dict[str, Any]) -> list[Effect]:
+    def _on_item(self, call: _OutgoingCall, detail: dict[str, Any]) -> list[Effect]:
         output = detail.get("output")
-        call.waiting += 1
+        call.unconsumed += 1
         call.granted = max(call.granted - 1, 0)
-        if call.waiting > (MAX_ROLL_CALL if call.roll else call.window + SLACK):
+        if call.unconsumed > (MAX_ROLL_CALL_ANSWERS if call.is_roll_call else call.window + WINDOW_SLACK):
             message = f"{call.operation}: more items than its window lets wait"
             abort = Send("call.aborted", {"requestId": call.request_id, "reason": message})
             return [self._fail(call, "EXECUTION_ERROR", message, None), abort]
-        if not call.roll:
-            return [Item(call.request_id, output)]
-        sender, error = _who(detail.get("from")), detail.get("error")
+        if not call.is_roll_call:
+            return [StreamItem(call.request_id, output)]
+        sender, error = _parse_responder(detail.get("from")), detail.get("error")
         if sender is None:
             self.stray += 1
             return []
-        return [Item(call.request_id, output, sender, _error_of(error) if isinstance(error, dict) else None)]
+        return [StreamItem(call.request_id, output, sender, _parse_error(error) if isinstance(error, dict) else None)]
 
-    def _completed(self, call: _Outgoing, detail: dict[str, Any]) -> list[Effect]:
-        if not call.many:
+    def _on_completed(self, call: _OutgoingCall, detail: dict[str, Any]) -> list[Effect]:
+        if not call.multi_response:
             return [self._fail(call, "EXECUTION_ERROR", f"{call.operation} ended without an answer", None)]
         self._end(call)
         missing = detail.get("missing")
-        rows = [_who(row) for row in missing] if isinstance(missing, list) else []
-        return [Finished(call.request_id, [row for row in rows if row is not None])]
+        rows = [_parse_responder(row) for row in missing] if isinstance(missing, list) else []
+        return [StreamFinished(call.request_id, [row for row in rows if row is not None])]
 
-    def _fail(self, call: _Outgoing, code: str, message: str, details: Any) -> Failed:
+    def _fail(self, call: _OutgoingCall, code: str, message: str, details: Any) -> CallFailed:
         self._end(call)
-        return Failed(call.request_id, code, message, details)
+        return CallFailed(call.request_id, code, message, details)
 
-    def _end(self, call: _Outgoing) -> None:
+    def _end(self, call: _OutgoingCall) -> None:
         call.live = False
         del self._calls[call.request_id]
 
@@ -312,17 +345,17 @@ def _milliseconds(timeout: float) -> int:
     return max(1, round(min(timeout, MAX_TIMEOUT) * 1000))
 
 
-def _error_of(detail: dict[str, Any]) -> Error:
+def _parse_error(detail: dict[str, Any]) -> ErrorInfo:
     code, message = detail.get("code"), detail.get("message")
-    return Error(
+    return ErrorInfo(
         code if isinstance(code, str) and code else "UNKNOWN_ERROR",
         message if isinstance(message, str) else "the call failed without a message",
         detail.get("details"),
     )
 
 
-def _who(row: Any) -> Member | None:
+def _parse_responder(row: Any) -> Responder | None:
     if isinstance(row, dict) and isinstance(node_id := row.get("id"), str):
         name = row.get("name")
-        return Member(node_id, name if isinstance(name, str) else None)
+        return Responder(node_id, name if isinstance(name, str) else None)
     return None

@@ -35,23 +35,40 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from broker.errors import FrameError
-from broker.protocol.calls.answering import CODES, Refused, credit_of, error_detail, question_of, timeout_of
+from broker.protocol.calls.answering import (
+    ERROR_CODES,
+    CallRefused,
+    error_detail,
+    parse_credit,
+    parse_request,
+    parse_timeout,
+)
+from broker.protocol.calls.balancing import LoadBalancer, OperationRow, Provider
 from broker.protocol.calls.caller import MAX_WINDOW
-from broker.protocol.calls.choosing import Offerer, Offers, OperationRow
 from broker.protocol.codec import request_id_of
 from broker.protocol.deadlines import Deadlines
 from broker.protocol.registration import MAX_OPERATION_ID, Kind, Operation, Registration
 from broker.protocol.wire import CloseCode
 
-__all__ = ["HUB", "CallLimits", "CallTable", "Complain", "Effect", "Ended", "OperationRow", "Peer", "Send"]
+__all__ = [
+    "HUB",
+    "CallEnded",
+    "CallLimits",
+    "CallTable",
+    "Effect",
+    "OperationRow",
+    "Peer",
+    "SendHubError",
+    "SendToPeer",
+]
 
 MAX_REMEMBERED_ABORTS = 4_096
 """Aborted legs whose late children are refused: more than one batch of messages can hold on their way."""
-MAX_CODE = 64
+MAX_CODE_LENGTH = 64
 """Characters of an error code that is passed on; a longer one becomes UNKNOWN_ERROR."""
-MAX_REASON = 1_024
+MAX_REASON_LENGTH = 1_024
 """Characters of a reason that is passed on."""
-MAX_SHOWN = 80
+MAX_QUOTED_LENGTH = 80
 """Characters of a peer's own text in a message of ours."""
 
 Peer: TypeAlias = int
@@ -76,22 +93,22 @@ class CallLimits:
     slack: int = 256
     """Responses beyond the window before a stream is ended: room for a spoke that knows no credit and little to say."""
 
-    def check_room(self, caller: Spoke, spokes: list[Spoke], legs: int) -> None:
+    def check_capacity(self, caller: CallPeer, spokes: list[CallPeer], legs: int) -> None:
         """Refused, retryable, when a call to ``spokes`` is one too many beside the ``legs`` that there are."""
         most = self.in_flight_per_peer
         if len(caller.calls) >= most and caller.peer != HUB:
-            raise Refused("EXECUTION_ERROR", f"{most} calls of yours are in flight, which is the limit", _RETRYABLE)
+            raise CallRefused("EXECUTION_ERROR", f"{most} calls of yours are in flight, which is the limit", _RETRYABLE)
         if legs + len(spokes) > self.in_flight:
-            raise Refused("EXECUTION_ERROR", "the hub has as many calls in flight as it may", _RETRYABLE)
+            raise CallRefused("EXECUTION_ERROR", "the hub has as many calls in flight as it may", _RETRYABLE)
         # A roll-call asks everyone whatever they have to do, and is bounded by the sum above.
         if len(spokes) == 1 and len(spokes[0].legs) >= most and spokes[0].peer != HUB:
-            raise Refused(
+            raise CallRefused(
                 "EXECUTION_ERROR", "every spoke that offers it has as many calls in flight as it may", _RETRYABLE
             )
 
 
 @dataclass(slots=True)
-class Send:
+class SendToPeer:
     """A message for a peer; for ``HUB`` it is the hub's own business."""
 
     peer: Peer
@@ -100,7 +117,7 @@ class Send:
 
 
 @dataclass(slots=True)
-class Ended:
+class CallEnded:
     """A call ended. ``code`` is ``OK`` or a code of the wire's table; refused calls are told too, with no answerer."""
 
     operation: str
@@ -114,7 +131,7 @@ class Ended:
 
 
 @dataclass(slots=True)
-class Complain:
+class SendHubError:
     """A ``hub.error`` for a peer: it did something wrong that does not end its connection."""
 
     peer: Peer
@@ -123,43 +140,43 @@ class Complain:
     about: str | None
 
 
-Effect: TypeAlias = Send | Ended | Complain
+Effect: TypeAlias = SendToPeer | CallEnded | SendHubError
 
 
-class Spoke(Offerer):
+class CallPeer(Provider):
     """A connected peer: beside what it offers and the legs it was asked, the calls it made and their legs' number."""
 
-    __slots__ = ("asked", "calls", "live", "peer")
+    __slots__ = ("calls", "live", "outgoing_legs", "peer")
 
     def __init__(self, peer: Peer, node_id: str, name: str | None):
         super().__init__(node_id, name)
         self.peer = peer
         self.live = True
-        self.asked = 0
-        self.calls: dict[str, Call] = {}
+        self.outgoing_legs = 0
+        self.calls: dict[str, RoutedCall] = {}
         self.legs: dict[str, Leg] = {}
 
-    def who(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """As a roll-call names it."""
         return {"id": self.node_id, "name": self.name}
 
 
-class Call:
+class RoutedCall:
     """What a caller asked, under its own request id."""
 
     __slots__ = (
-        *("auto", "caller", "items", "kind", "legs", "live"),
+        *("auto_window", "caller", "windowed", "kind", "legs", "live"),
         *("missing", "operation", "parent", "request_id", "started", "streaming"),
     )
 
     def __init__(
         self,
-        caller: Spoke,
+        caller: CallPeer,
         request_id: str,
         operation: str,
         kind: Kind,
         started: float,
-        roll: bool,
+        is_roll_call: bool,
         stream: bool | None,
     ):
         self.caller, self.request_id = caller, request_id
@@ -168,48 +185,48 @@ class Call:
         self.live = True
         self.legs: dict[str, Leg] = {}
         self.parent: Leg | None = None
-        self.missing: list[Spoke] | None = [] if roll else None
+        self.missing: list[CallPeer] | None = [] if is_roll_call else None
         """Of a roll-call, those that will not answer any more. None for a call to one."""
-        self.streaming = not roll and (kind == "subscription" if stream is None else stream)
+        self.streaming = not is_roll_call and (kind == "subscription" if stream is None else stream)
         """Ends with call.completed."""
-        self.items = self.streaming and kind == "subscription"
+        self.windowed = self.streaming and kind == "subscription"
         """Streaming, from a subscription: any number of responses, under a window."""
-        self.auto = 0
+        self.auto_window = 0
         """The window that the hub itself keeps open, for a caller that knows no credit."""
 
-    def absent(self) -> list[dict[str, Any]]:
+    def missing_responders(self) -> list[dict[str, Any]]:
         """Of a roll-call, who has not answered: those that left, then those that are late."""
         late = [leg.spoke for leg in self.legs.values()]
-        return [spoke.who() for spoke in (*(self.missing or ()), *late)]
+        return [spoke.to_json() for spoke in (*(self.missing or ()), *late)]
 
-    def drop(self, leg: Leg) -> None:
+    def remove_leg(self, leg: Leg) -> None:
         """One leg less; the others go on."""
         del self.legs[leg.id], leg.spoke.legs[leg.id]
-        self.caller.asked -= 1
+        self.caller.outgoing_legs -= 1
 
 
 class Leg:
     """What one spoke was asked for a call, under an id of the hub's."""
 
-    __slots__ = ("allowance", "call", "children", "id", "spoke")
+    __slots__ = ("call", "children", "credit", "id", "spoke")
 
-    def __init__(self, id: str, call: Call, spoke: Spoke, allowance: int):
+    def __init__(self, id: str, call: RoutedCall, spoke: CallPeer, credit: int):
         self.id, self.call, self.spoke = id, call, spoke
-        self.allowance = allowance
-        self.children: dict[Call, None] | None = None
+        self.credit = credit
+        self.children: dict[RoutedCall, None] | None = None
         """Calls that were made under it, oldest first."""
 
-    def adopt(self, child: Call) -> None:
+    def add_child(self, child: RoutedCall) -> None:
         child.parent = self
         if self.children is None:
             self.children = {}
         self.children[child] = None
 
-    def grant(self, more: int, effects: list[Effect]) -> None:
+    def grant_credit(self, more: int, effects: list[Effect]) -> None:
         """Lets the spoke send that many responses more, and tells it."""
         if more > 0:
-            self.allowance += more
-            effects.append(Send(self.spoke.peer, "call.credit", {"requestId": self.id, "n": more}))
+            self.credit += more
+            effects.append(SendToPeer(self.spoke.peer, "call.credit", {"requestId": self.id, "n": more}))
 
 
 class CallTable:
@@ -223,9 +240,9 @@ class CallTable:
         self.limits = limits or CallLimits()
         self.stray = 0
         self._prefix = leg_prefix
-        self._peers: dict[Peer, Spoke] = {HUB: Spoke(HUB, "hub", "hub")}
-        self._offers: Offers[Spoke] = Offers()
-        self._deadlines: Deadlines[Call] = Deadlines()
+        self._peers: dict[Peer, CallPeer] = {HUB: CallPeer(HUB, "hub", "hub")}
+        self._balancer: LoadBalancer[CallPeer] = LoadBalancer()
+        self._deadlines: Deadlines[RoutedCall] = Deadlines()
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
         self.legs = 0
@@ -241,12 +258,12 @@ class CallTable:
         spoke = self._peers.get(peer)
         return len(spoke.legs) if spoke else 0
 
-    def asked(self, peer: Peer) -> int:
+    def outgoing_legs(self, peer: Peer) -> int:
         """Legs of this peer's calls that have not ended: a roll-call has one for each spoke that it asks."""
         spoke = self._peers.get(peer)
-        return spoke.asked if spoke else 0
+        return spoke.outgoing_legs if spoke else 0
 
-    def asks(self, peer: Peer, request_id: str) -> bool:
+    def has_call(self, peer: Peer, request_id: str) -> bool:
         """Whether this peer has a call under that id that has not ended."""
         spoke = self._peers.get(peer)
         return spoke is not None and request_id in spoke.calls
@@ -257,37 +274,37 @@ class CallTable:
         """Takes a peer in, or replaces what it offers. Calls in flight are not touched: they were accepted."""
         spoke = self._peers.get(peer)
         if spoke is None:
-            spoke = self._peers[peer] = Spoke(peer, node_id, name)
+            spoke = self._peers[peer] = CallPeer(peer, node_id, name)
         spoke.node_id, spoke.name = node_id, name
-        self._offers.replace(spoke, registration.operations)
+        self._balancer.replace(spoke, registration.operations)
 
-    def offered(self, peer: Peer) -> tuple[Operation, ...]:
+    def operations_of(self, peer: Peer) -> tuple[Operation, ...]:
         spoke = self._peers.get(peer)
         return tuple(spoke.operations.values()) if spoke else ()
 
-    def only_offerer(self, operation: str) -> Peer | None:
+    def sole_provider(self, operation: str) -> Peer | None:
         """None when nobody offers it, or several do."""
-        spokes = self._offers.all(operation)
+        spokes = self._balancer.providers_of(operation)
         return spokes[0].peer if len(spokes) == 1 else None
 
     def operations(self) -> list[OperationRow]:
         """Everything on offer, by operation id."""
-        return list(self._offers.rows())
+        return list(self._balancer.rows())
 
     def operations_from(self, first: str) -> Iterator[OperationRow]:
         """The same from an id on, as far as it is read before anything changes."""
-        return self._offers.rows(first)
+        return self._balancer.rows(first)
 
     # Messages of callers
 
-    def requested(
+    def on_requested(
         self,
         peer: Peer,
         identity: dict[str, Any],
         detail: Any,
         now: float,
         now_ms: float,
-        refused: Refused | None = None,
+        refused: CallRefused | None = None,
     ) -> list[Effect]:
         """``call.requested``: asks a spoke (or all), or answers at once why not. ``refused``: the hub has something
         against it, which is the answer."""
@@ -297,34 +314,34 @@ class CallTable:
             raise FrameError("call.requested before hub.register", close_code=CloseCode.BAD_MESSAGE)
         if request_id in caller.calls:
             message = f"requestId {request_id!r} belongs to a call that has not ended"
-            return [Complain(peer, "VALIDATION_ERROR", message, "call.requested")]
+            return [SendHubError(peer, "VALIDATION_ERROR", message, "call.requested")]
         try:
             if refused is not None:
                 raise refused
             return self._accept(caller, request_id, identity, detail, now, now_ms)
-        except Refused as no:
+        except CallRefused as no:
             operation = detail.get("operationId")
             named = operation[:MAX_OPERATION_ID] if isinstance(operation, str) else ""
-            ended = Ended(named, None, no.code, 0.0, peer, None, request_id)
-            return [Send(peer, "call.error", error_detail(request_id, no.code, no.message, no.details)), ended]
+            ended = CallEnded(named, None, no.code, 0.0, peer, None, request_id)
+            return [SendToPeer(peer, "call.error", error_detail(request_id, no.code, no.message, no.details)), ended]
 
-    def aborted(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
+    def on_aborted(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """``call.aborted``: a caller gives up its call, or a spoke gives up a leg (then the caller hears ABORTED)."""
         request_id = request_id_of(detail, "call.aborted")
         reason = detail.get("reason")
-        if not isinstance(reason, str) or len(reason) > MAX_REASON:
+        if not isinstance(reason, str) or len(reason) > MAX_REASON_LENGTH:
             reason = "aborted"
         effects: list[Effect] = []
         spoke = self._peers.get(peer)
         if spoke is not None and (call := spoke.calls.get(request_id)) is not None:
             self._abort(self._remove(call, "ABORTED", now, effects), reason, now, effects)
         elif spoke is not None and (leg := spoke.legs.get(request_id)) is not None:
-            self._leg_failed(leg, "ABORTED", reason, None, now, effects)
+            self._fail_leg(leg, "ABORTED", reason, None, now, effects)
         else:
             self.stray += 1
         return effects
 
-    def credit(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
+    def on_credit(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """``call.credit`` of a caller: passed on to the spoke, as far as the largest window allows."""
         request_id = request_id_of(detail, "call.credit")
         spoke = self._peers.get(peer)
@@ -334,77 +351,77 @@ class CallTable:
             self.stray += 1
         elif type(more := detail.get("n")) is not int or more < 1:
             self._fail(call, "VALIDATION_ERROR", "call.credit: n is not a whole number from 1", None, now, effects)
-        elif call.items:
-            call.auto = 0
+        elif call.windowed:
+            call.auto_window = 0
             (leg,) = call.legs.values()
-            leg.grant(min(more, self.limits.max_window - leg.allowance), effects)
+            leg.grant_credit(min(more, self.limits.max_window - leg.credit), effects)
         return effects
 
     # Messages of the spokes that were asked
 
-    def responded(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
+    def on_responded(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """``call.responded``: the first ends a call; each is an item of a stream, or one answer to a roll-call."""
-        leg = self._leg(peer, detail, "call.responded")
+        leg = self._find_leg(peer, detail, "call.responded")
         if leg is None:
             return []
         call = leg.call
         output = detail.get("output")
         effects: list[Effect] = []
         if call.missing is not None:
-            self._roll_answer(leg, {"output": output}, now, effects)
+            self._forward_roll_call_answer(leg, {"output": output}, now, effects)
             return effects
         caller, request_id = call.caller.peer, call.request_id
-        effects.append(Send(caller, "call.responded", {"requestId": request_id, "output": output}))
-        if call.items:
-            self._item(leg, now, effects)
+        effects.append(SendToPeer(caller, "call.responded", {"requestId": request_id, "output": output}))
+        if call.windowed:
+            self._count_item(leg, now, effects)
             return effects
         if call.streaming:
-            effects.append(Send(caller, "call.completed", {"requestId": request_id}))
+            effects.append(SendToPeer(caller, "call.completed", {"requestId": request_id}))
         if call.kind == "subscription":
             self._abort(self._remove(call, "OK", now, effects), "the caller took one answer", now, effects)
         else:
             self._remove(call, "OK", now, effects)
         return effects
 
-    def completed(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
+    def on_completed(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """``call.completed``: the end of a stream. A call that ends so without an answer has failed."""
-        leg = self._leg(peer, detail, "call.completed")
+        leg = self._find_leg(peer, detail, "call.completed")
         effects: list[Effect] = []
         if leg is None:
             return effects
         if leg.call.streaming:
-            effects.append(Send(leg.call.caller.peer, "call.completed", {"requestId": leg.call.request_id}))
+            effects.append(SendToPeer(leg.call.caller.peer, "call.completed", {"requestId": leg.call.request_id}))
             self._remove(leg.call, "OK", now, effects)
         else:
-            self._leg_failed(leg, "EXECUTION_ERROR", "the operation ended without an answer", None, now, effects)
+            self._fail_leg(leg, "EXECUTION_ERROR", "the operation ended without an answer", None, now, effects)
         return effects
 
-    def error(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
+    def on_error(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """``call.error``: passed on with its code, also one that we do not know; a malformed one is UNKNOWN_ERROR."""
-        leg = self._leg(peer, detail, "call.error")
+        leg = self._find_leg(peer, detail, "call.error")
         effects: list[Effect] = []
         if leg is None:
             return effects
         code, message = detail.get("code"), detail.get("message")
-        if not isinstance(code, str) or not 0 < len(code) <= MAX_CODE:
+        if not isinstance(code, str) or not 0 < len(code) <= MAX_CODE_LENGTH:
             code = "UNKNOWN_ERROR"
         if not isinstance(message, str):
             message = "the operation failed without a message"
-        self._leg_failed(leg, code, message, detail.get("details"), now, effects)
+        self._fail_leg(leg, code, message, detail.get("details"), now, effects)
         return effects
 
     # Departures, time, and what could not be sent
 
-    def gone(self, peer: Peer, now: float) -> list[Effect]:
+    def on_disconnected(self, peer: Peer, now: float) -> list[Effect]:
         """A connection ended: its calls end and their spokes are told; those who waited for it hear so at once."""
         spoke = self._peers.pop(peer, None)
         effects: list[Effect] = []
         if spoke is None:
             return effects
         spoke.live = False
-        self._offers.replace(spoke, ())
+        self._balancer.replace(spoke, ())
         if peer == HUB:
-            self._peers[HUB] = Spoke(HUB, spoke.node_id, spoke.name)
+            self._peers[HUB] = CallPeer(HUB, spoke.node_id, spoke.name)
         while spoke.calls:
             call = next(iter(spoke.calls.values()))
             self._abort(self._remove(call, "ABORTED", now, effects), "the caller has gone", now, effects)
@@ -413,25 +430,25 @@ class CallTable:
             leg = next(iter(spoke.legs.values()))
             if (missing := leg.call.missing) is not None:
                 missing.append(spoke)
-                self._roll_drop(leg, now, effects)
+                self._remove_roll_call_leg(leg, now, effects)
             else:
-                self._leg_failed(leg, "EXECUTION_ERROR", message, {"retryable": True}, now, effects)
+                self._fail_leg(leg, "EXECUTION_ERROR", message, {"retryable": True}, now, effects)
         return effects
 
     def tick(self, now: float) -> list[Effect]:
         """Ends what is due: TIMEOUT for a call; for a roll-call the names of those that are missing."""
         effects: list[Effect] = []
-        for call in self._deadlines.due(now):
+        for call in self._deadlines.pop_due(now):
             if call.missing is not None:
-                self._roll_end(call, "TIMEOUT", now, effects)
+                self._end_roll_call(call, "TIMEOUT", now, effects)
             else:
                 self._fail(call, "TIMEOUT", f"no answer within {now - call.started:.3g} s", None, now, effects)
         return effects
 
     def next_deadline(self) -> float | None:
-        return self._deadlines.next()
+        return self._deadlines.next_due()
 
-    def undeliverable(self, send: Send, reason: str, now: float, *, retryable: bool = True) -> list[Effect]:
+    def on_undeliverable(self, send: SendToPeer, reason: str, now: float, *, retryable: bool = True) -> list[Effect]:
         """What follows when ``send`` could not be sent: its peer's queue is full, or it is too large for a frame. Do it
         before what comes after ``send`` in its list."""
         effects: list[Effect] = []
@@ -441,49 +458,51 @@ class CallTable:
         request_id, details = send.detail["requestId"], {"retryable": retryable}
         error = {"code": "EXECUTION_ERROR", "message": reason, "details": details}
         if send.type == "call.requested" and (leg := spoke.legs.get(request_id)) is not None:
-            self._leg_failed(leg, "EXECUTION_ERROR", reason, details, now, effects)
+            self._fail_leg(leg, "EXECUTION_ERROR", reason, details, now, effects)
         elif send.type == "call.responded" and "from" in send.detail and send.detail.get("error") != error:
             answer = {"requestId": request_id, "error": error, "from": send.detail["from"]}
-            effects.append(Send(send.peer, "call.responded", answer))
+            effects.append(SendToPeer(send.peer, "call.responded", answer))
         elif send.type == "call.responded" and (call := spoke.calls.get(request_id)) is not None:
             self._fail(call, "EXECUTION_ERROR", reason, details, now, effects)
         elif send.type == "call.responded":
-            effects.append(Send(send.peer, "call.error", error_detail(request_id, "EXECUTION_ERROR", reason, details)))
+            effects.append(
+                SendToPeer(send.peer, "call.error", error_detail(request_id, "EXECUTION_ERROR", reason, details))
+            )
         return effects
 
     # How a call begins
 
     def _accept(
         self,
-        caller: Spoke,
+        caller: CallPeer,
         request_id: str,
         identity: dict[str, Any],
         detail: dict[str, Any],
         now: float,
         now_ms: float,
     ) -> list[Effect]:
-        operation, roll, stream, again = question_of(detail)
-        picked = None if roll or again else self._offers.pick(operation)
-        spokes = self._offering(operation, again) if picked is None else [picked]
+        operation, roll, stream, again = parse_request(detail)
+        picked = None if roll or again else self._balancer.pick(operation)
+        spokes = self._select_providers(operation, again) if picked is None else [picked]
         kind = spokes[0].operations[operation].kind
-        call = Call(caller, request_id, operation, kind, now, roll, stream)
+        call = RoutedCall(caller, request_id, operation, kind, now, roll, stream)
         asked = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
         window = 0
         if kind == "subscription":
-            window = asked["credit"] = self._window(call, detail)
+            window = asked["credit"] = self._initial_window(call, detail)
         if again is not None:
             asked["again"] = again
-        timeout = timeout_of(detail, now_ms, self.limits.max_timeout)
+        timeout = parse_timeout(detail, now_ms, self.limits.max_timeout)
         if timeout is None and not call.streaming:
             timeout = self.limits.default_timeout
-        parent = self._parent(caller, detail["parentRequestId"]) if "parentRequestId" in detail else None
-        self.limits.check_room(caller, spokes, self.legs)
+        parent = self._find_parent(caller, detail["parentRequestId"]) if "parentRequestId" in detail else None
+        self.limits.check_capacity(caller, spokes, self.legs)
 
         # Nothing refuses it from here on.
         caller.calls[request_id] = call
         self._calls += 1
         if parent is not None:
-            parent.adopt(call)
+            parent.add_child(call)
         if timeout is not None:
             self._deadlines.add(now + timeout, call, self._calls)
             asked["timeoutMs"] = int(timeout * 1000) or 1
@@ -492,49 +511,49 @@ class CallTable:
         for spoke in spokes:
             self._legs_made += 1
             self.legs += 1
-            caller.asked += 1
+            caller.outgoing_legs += 1
             id = asked["requestId"] = f"{self._prefix}{self._legs_made}"
             call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
-            effects.append(Send(spoke.peer, "call.requested", asked.copy() if roll else asked))
+            effects.append(SendToPeer(spoke.peer, "call.requested", asked.copy() if roll else asked))
         return effects
 
-    def _offering(self, operation: str, again: dict[str, Any] | None) -> list[Spoke]:
+    def _select_providers(self, operation: str, again: dict[str, Any] | None) -> list[CallPeer]:
         """Whom a roll-call asks; Refused says why there is nobody. ``again``: it was asked over a direct connection
         before, and nobody but that spoke knows whether it has run."""
-        offering = self._offers.all(operation)
+        offering = self._balancer.providers_of(operation)
         if again is not None:
             if asked := [one for one in offering if one.node_id == again["id"]]:
                 return asked[-1:]
-            message = f"the spoke that was asked for {operation[:MAX_SHOWN]} is not here; it may have done it"
-            raise Refused("EXECUTION_ERROR", message, _RETRYABLE)
+            message = f"the spoke that was asked for {operation[:MAX_QUOTED_LENGTH]} is not here; it may have done it"
+            raise CallRefused("EXECUTION_ERROR", message, _RETRYABLE)
         if not offering:
-            raise Refused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_SHOWN]}")
+            raise CallRefused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_QUOTED_LENGTH]}")
         if spokes := [spoke for spoke in offering if spoke.operations[operation].kind != "subscription"]:
             return spokes
-        raise Refused("VALIDATION_ERROR", f"{operation} is a subscription: it has no one answer for a roll-call")
+        raise CallRefused("VALIDATION_ERROR", f"{operation} is a subscription: it has no one answer for a roll-call")
 
-    def _window(self, call: Call, detail: dict[str, Any]) -> int:
+    def _initial_window(self, call: RoutedCall, detail: dict[str, Any]) -> int:
         """How many responses the spoke may send before it needs credit; notes who will give it."""
-        credit = credit_of(detail)
+        credit = parse_credit(detail)
         if not call.streaming:
             return 1
         if credit is None:
-            call.auto = credit = self.limits.window
+            call.auto_window = credit = self.limits.window
         return min(credit, self.limits.max_window)
 
-    def _parent(self, caller: Spoke, id: Any) -> Leg | None:
+    def _find_parent(self, caller: CallPeer, id: Any) -> Leg | None:
         """The leg that the caller names, if it has it. One that was aborted takes its late children with it."""
         if id is None:
             return None
         if not isinstance(id, str):
-            raise Refused("VALIDATION_ERROR", "parentRequestId is not a string")
+            raise CallRefused("VALIDATION_ERROR", "parentRequestId is not a string")
         if id in self._aborted:
-            raise Refused("ABORTED", "the parent call was aborted")
+            raise CallRefused("ABORTED", "the parent call was aborted")
         return caller.legs.get(id)
 
     # How a call goes on and ends
 
-    def _leg(self, peer: Peer, detail: Any, type: str) -> Leg | None:
+    def _find_leg(self, peer: Peer, detail: Any, type: str) -> Leg | None:
         """The leg that this peer, and no other, was asked under the id it names."""
         request_id = request_id_of(detail, type)
         spoke = self._peers.get(peer)
@@ -543,52 +562,54 @@ class CallTable:
             self.stray += 1
         return leg
 
-    def _item(self, leg: Leg, now: float, effects: list[Effect]) -> None:
+    def _count_item(self, leg: Leg, now: float, effects: list[Effect]) -> None:
         """Counts one response of a stream that has just been passed on."""
         call = leg.call
-        leg.allowance -= 1
-        if call.auto and leg.allowance <= call.auto // 2:
-            leg.grant(call.auto - leg.allowance, effects)
-        elif leg.allowance < -self.limits.slack:
+        leg.credit -= 1
+        if call.auto_window and leg.credit <= call.auto_window // 2:
+            leg.grant_credit(call.auto_window - leg.credit, effects)
+        elif leg.credit < -self.limits.slack:
             message = f"the spoke sent {self.limits.slack} responses more than it had credit for"
             self._fail(call, "EXECUTION_ERROR", message, None, now, effects)
 
-    def _fail(self, call: Call, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
+    def _fail(self, call: RoutedCall, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
         """Ends a call by the hub's own word: the caller hears the error, the spokes are told to stop."""
-        effects.append(Send(call.caller.peer, "call.error", error_detail(call.request_id, code, message, details)))
+        effects.append(
+            SendToPeer(call.caller.peer, "call.error", error_detail(call.request_id, code, message, details))
+        )
         self._abort(self._remove(call, code, now, effects), message, now, effects)
 
-    def _leg_failed(self, leg: Leg, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
+    def _fail_leg(self, leg: Leg, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
         """A leg has ended with an error, and has no need to be told."""
         call = leg.call
         error = error_detail(call.request_id, code, message, details)
         if call.missing is not None:
             del error["requestId"]
-            self._roll_answer(leg, {"error": error}, now, effects)
+            self._forward_roll_call_answer(leg, {"error": error}, now, effects)
         else:
-            effects.append(Send(call.caller.peer, "call.error", error))
-            self._remove(call, code if code in CODES else "UNKNOWN_ERROR", now, effects)
+            effects.append(SendToPeer(call.caller.peer, "call.error", error))
+            self._remove(call, code if code in ERROR_CODES else "UNKNOWN_ERROR", now, effects)
 
-    def _roll_answer(self, leg: Leg, answer: dict[str, Any], now: float, effects: list[Effect]) -> None:
+    def _forward_roll_call_answer(self, leg: Leg, answer: dict[str, Any], now: float, effects: list[Effect]) -> None:
         call = leg.call
-        answer = {"requestId": call.request_id, **answer, "from": leg.spoke.who()}
-        effects.append(Send(call.caller.peer, "call.responded", answer))
-        self._roll_drop(leg, now, effects)
+        answer = {"requestId": call.request_id, **answer, "from": leg.spoke.to_json()}
+        effects.append(SendToPeer(call.caller.peer, "call.responded", answer))
+        self._remove_roll_call_leg(leg, now, effects)
 
-    def _roll_drop(self, leg: Leg, now: float, effects: list[Effect]) -> None:
+    def _remove_roll_call_leg(self, leg: Leg, now: float, effects: list[Effect]) -> None:
         """Takes one leg out of its roll-call, which ends with the last."""
         call = leg.call
-        call.drop(leg)
+        call.remove_leg(leg)
         self.legs -= 1
         if not call.legs:
-            self._roll_end(call, "OK", now, effects)
+            self._end_roll_call(call, "OK", now, effects)
 
-    def _roll_end(self, call: Call, code: str, now: float, effects: list[Effect]) -> None:
-        detail = {"requestId": call.request_id, "missing": call.absent()}
-        effects.append(Send(call.caller.peer, "call.completed", detail))
+    def _end_roll_call(self, call: RoutedCall, code: str, now: float, effects: list[Effect]) -> None:
+        detail = {"requestId": call.request_id, "missing": call.missing_responders()}
+        effects.append(SendToPeer(call.caller.peer, "call.completed", detail))
         self._abort(self._remove(call, code, now, effects), "no answer by the deadline", now, effects)
 
-    def _remove(self, call: Call, code: str, now: float, effects: list[Effect]) -> dict[str, Leg]:
+    def _remove(self, call: RoutedCall, code: str, now: float, effects: list[Effect]) -> dict[str, Leg]:
         """Takes a call out of everything and says Ended. Returns its legs, to be aborted unless they had the last word:
         then calls made under them go on."""
         caller, request_id, answerer = call.caller, call.request_id, None
@@ -602,9 +623,11 @@ class CallTable:
         for leg in legs.values():
             del leg.spoke.legs[leg.id]
             self.legs -= 1
-            caller.asked -= 1
+            caller.outgoing_legs -= 1
             answerer = leg.spoke.peer if call.missing is None else None
-        effects.append(Ended(call.operation, call.kind, code, now - call.started, caller.peer, answerer, request_id))
+        effects.append(
+            CallEnded(call.operation, call.kind, code, now - call.started, caller.peer, answerer, request_id)
+        )
         return legs
 
     def _abort(self, legs: dict[str, Leg], reason: str, now: float, effects: list[Effect]) -> None:
@@ -613,12 +636,12 @@ class CallTable:
         ending = list(legs.values())
         for leg in ending:
             if leg.spoke.live:
-                effects.append(Send(leg.spoke.peer, "call.aborted", {"requestId": leg.id, "reason": reason}))
+                effects.append(SendToPeer(leg.spoke.peer, "call.aborted", {"requestId": leg.id, "reason": reason}))
                 self._remember_aborted(leg.id)
             for child in list(leg.children or ()):
                 if child.caller.live:
                     error = error_detail(child.request_id, "ABORTED", "the parent call was aborted", None)
-                    effects.append(Send(child.caller.peer, "call.error", error))
+                    effects.append(SendToPeer(child.caller.peer, "call.error", error))
                 ending += self._remove(child, "ABORTED", now, effects).values()
 
     def _remember_aborted(self, id: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ["Failures"]
+__all__ = ["FailedMoves"]
 
 BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
 """Seconds that a topic stays on streams after its first, second and later failures."""
@@ -22,7 +22,7 @@ class _Failure(NamedTuple):
     rate: float
 
 
-class Failures:
+class FailedMoves:
     """The failed moves to gossip of one hub, by topic."""
 
     def __init__(self) -> None:

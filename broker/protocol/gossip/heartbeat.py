@@ -9,27 +9,27 @@ from __future__ import annotations
 import math
 from typing import Final
 
-__all__ = ["BEAT", "LEAST", "HeadSchedule", "Heartbeat"]
+__all__ = ["HEARTBEAT_INTERVAL", "MIN_INTERVAL", "HeadSchedule", "HeartbeatSchedule"]
 
-BEAT: Final = 2.0
+HEARTBEAT_INTERVAL: Final = 2.0
 """Seconds: a spoke that hears nothing for five asks for fresh bootstrap."""
-LINGER: Final = 2.5 * BEAT
+HEARTBEAT_LINGER: Final = 2.5 * HEARTBEAT_INTERVAL
 """Seconds for which heartbeats go on after a change, so that the tree has settled when the swarm falls quiet."""
-LEAST: Final = 0.05
+MIN_INTERVAL: Final = 0.05
 """Seconds while few spokes settle, and the grid on which all of them are sent: many swarms of one hub beat at once."""
-SETTLING: Final = 0.25
-FEW: Final = 0.01
+MAX_CONVERGING_INTERVAL: Final = 0.25
+CONVERGING_INTERVAL_PER_MEMBER: Final = 0.01
 """Seconds while many settle, and what each member adds until then: a heartbeat is everywhere before the next, also
 where it had to be asked for (wire/tree.rs). A handful of members are each other's neighbours, and ask for nothing."""
-MEMBER: Final = 0.002
+EXTRA_INTERVAL_PER_MEMBER: Final = 0.002
 """Seconds more for each member: on one machine with all of them the first takes that long."""
 
-FIRST: Final = (1.0, 1.0, 2.0, 4.0)
+FIRST_HEAD_DELAYS: Final = (1.0, 1.0, 2.0, 4.0)
 """Seconds between an author's first heads: 1, 2, 4 and 8 s after the last event."""
-THEN: Final = 10.0
+HEAD_INTERVAL: Final = 10.0
 
 
-class Heartbeat:
+class HeartbeatSchedule:
     """The hub's, in one swarm: often while spokes wait to hear it, now and then while it is needed, and else never."""
 
     __slots__ = ("_next", "_until")
@@ -42,42 +42,46 @@ class Heartbeat:
         """When the next one is due; None in a quiet swarm."""
         return self._next if self._next <= self._until else None
 
-    def needed(self, now: float) -> None:
+    def extend(self, now: float) -> None:
         """The members have changed, or one of them depends on heartbeats: they go on for `LINGER`."""
-        self._next, self._until = max(self._next, now) if self.due is None else self._next, now + LINGER
+        self._next, self._until = max(self._next, now) if self.due is None else self._next, now + HEARTBEAT_LINGER
 
-    def told(self, now: float, members: int) -> None:
+    def on_invitation(self, now: float, members: int) -> None:
         """A spoke was told of the swarm."""
-        self.needed(now)
-        self._next = min(self._next, _settling(now, members))
+        self.extend(now)
+        self._next = min(self._next, _next_while_converging(now, members))
 
-    def tick(self, now: float, members: int, *, settling: bool) -> bool:
+    def tick(self, now: float, members: int, *, converging: bool) -> bool:
         """Whether to send it now. ``settling``: somebody waits for the next."""
         if self.due is None or now < self._next:
             return False
-        self._next = _settling(now, members) if settling else now + BEAT
+        self._next = _next_while_converging(now, members) if converging else now + HEARTBEAT_INTERVAL
         return True
 
 
-def _settling(now: float, members: int) -> float:
-    wait = min(max(LEAST, min(FEW * members, SETTLING)) + MEMBER * members, BEAT - LEAST)
-    return math.ceil((now + wait) / LEAST) * LEAST
+def _next_while_converging(now: float, members: int) -> float:
+    wait = min(
+        max(MIN_INTERVAL, min(CONVERGING_INTERVAL_PER_MEMBER * members, MAX_CONVERGING_INTERVAL))
+        + EXTRA_INTERVAL_PER_MEMBER * members,
+        HEARTBEAT_INTERVAL - MIN_INTERVAL,
+    )
+    return math.ceil((now + wait) / MIN_INTERVAL) * MIN_INTERVAL
 
 
 class HeadSchedule:
     """When an author tells its newest number, since a last event that was lost is seen by nothing else: soon, then
     ever more rarely, until the hub has acknowledged all and watches the members itself."""
 
-    __slots__ = ("_told", "due")
+    __slots__ = ("_sent", "due")
 
     def __init__(self) -> None:
         self.due: float | None = None
         """None: nothing was published yet."""
-        self._told = 0
+        self._sent = 0
 
-    def published(self, now: float) -> None:
+    def on_publish(self, now: float) -> None:
         """The newest number is another one."""
-        self._told, self.due = 0, now + FIRST[0]
+        self._sent, self.due = 0, now + FIRST_HEAD_DELAYS[0]
 
     def stop(self) -> None:
         """Nothing more is to be told until the next event."""
@@ -87,6 +91,6 @@ class HeadSchedule:
         """Whether to tell it now."""
         if self.due is None or now < self.due:
             return False
-        self._told += 1
-        self.due = now + (FIRST[self._told] if self._told < len(FIRST) else THEN)
+        self._sent += 1
+        self.due = now + (FIRST_HEAD_DELAYS[self._sent] if self._sent < len(FIRST_HEAD_DELAYS) else HEAD_INTERVAL)
         return True

@@ -30,58 +30,58 @@ from broker.protocol.messages import Mode
 
 __all__ = [
     "Admit",
+    "AllowListsChanged",
     "Banned",
-    "Changed",
+    "BootstrapRequested",
     "Dismiss",
     "Effect",
-    "Ended",
-    "Enter",
+    "EndSwarm",
     "Event",
-    "Finished",
-    "Gone",
+    "Invite",
+    "JoinGeneration",
     "Joined",
-    "Lagged",
-    "Leave",
+    "LeaveGeneration",
     "Linked",
+    "MemberDisconnected",
+    "MemberLagged",
     "ModeChanged",
     "NotJoined",
     "Overlay",
-    "PutBack",
+    "OverlayTick",
+    "ResumeStream",
     "Revoke",
-    "TakeOut",
-    "Tell",
-    "Tick",
-    "Wanted",
+    "StopStream",
+    "SwarmFinished",
 ]
 
-BOOTSTRAP: Final = 2
+BOOTSTRAP_PEERS: Final = 2
 """Members a spoke is told of besides the hub, and a hub comes in by. Each is asked to let it in, and has others let it
 in, who all let one go for it: with more, those who come together lose their neighbours faster than they find some
 (docs/decisions/0006)."""
-CANDIDATES: Final = 5
+CANDIDATE_PEERS: Final = 5
 """Spokes that a spoke is told of in place of the hub. It tries two, and the others when those fail."""
-FRESH: Final = 64
+BOOTSTRAP_POOL_SIZE: Final = 64
 """The bootstrap is drawn from so many that said last that they hear the swarm."""
-OVERLAP: Final = 0.5
+STREAM_OVERLAP: Final = 0.5
 """Seconds by both ways. A joiner's neighbours have it in their trees after some round trips."""
-MOVE: Final = 10.0
+MIGRATION_TIMEOUT: Final = 10.0
 """Seconds for a move to another generation or back to the stream; a spoke dials its new neighbours within 5."""
-SETTLES: Final = 10.0
+CONVERGENCE_TIMEOUT: Final = 10.0
 """Seconds in which a spoke that was told of the swarm comes to hear it, if it can."""
-WANT_INTERVAL: Final = 1.0
+MIN_INVITATION_INTERVAL: Final = 1.0
 """Seconds between answers to one spoke that wants bootstrap: it asks every two, and may not make the hub a mill."""
-SMALL: Final = 3
+SMALL_SWARM_SIZE: Final = 3
 """Spokes that can all be the hub's neighbours (gossip_ext/src/gossip/node.rs)."""
-ATTEMPTS: Final = 3
+MAX_JOIN_ATTEMPTS: Final = 3
 """Invitations in a row before a spoke is in reserve for the first time; later it gets one."""
-ATTEMPT: Final = 3.0
+JOIN_ATTEMPT_TIME: Final = 3.0
 """Seconds after an invitation in which a spoke is taken to be looking for neighbours."""
-FEW: Final = 10
+READY_RATIO: Final = 10
 """A swarm is ready when it has so many times as many members as are still joining."""
-BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
+REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
 """Seconds that a spoke waits on its stream before each attempt to rejoin. A slow member starts at the second value.
 A spoke that has been a member for as long as the last value starts again at the first."""
-KNEW: Final = 20_000
+MAX_INFORMED_NODES: Final = 20_000
 """NodeIds remembered as knowing this generation's id. Beyond it everybody counts as knowing it."""
 
 
@@ -92,7 +92,7 @@ class Admit:
 
     peer: int
     node_id: str
-    reads: bool
+    subscribes: bool
     kind: Literal["released", "spoke", "hub"] = "released"
 
 
@@ -104,7 +104,7 @@ class Linked:
 
 
 @dataclass(frozen=True, slots=True)
-class Lagged:
+class MemberLagged:
     """A member is ``slow``, or receives nothing (progress.py)."""
 
     peer: int
@@ -134,7 +134,7 @@ class NotJoined:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class BootstrapRequested:
     """It wants fresh bootstrap."""
 
     peer: int
@@ -148,7 +148,7 @@ class Revoke:
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class MemberDisconnected:
     """Its connection ended. It may still be in the swarm."""
 
     peer: int
@@ -161,22 +161,22 @@ class Banned:
     node_ids: frozenset[str]
     generation: int
     """The next one, used if one of them knew the present one."""
-    settled: bool = False
+    agreed: bool = False
     """The realm is at that generation already: it is used whoever knew what."""
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class AllowListsChanged:
     """Who may publish, or sign for others, is another list now."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class EndSwarm:
     """The topic goes back to streams."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tick:
+class OverlayTick:
     """Time has passed."""
 
 
@@ -185,20 +185,20 @@ Event = (
     | Joined
     | NotJoined
     | Linked
-    | Lagged
-    | Wanted
+    | MemberLagged
+    | BootstrapRequested
     | Revoke
-    | Gone
+    | MemberDisconnected
     | Banned
-    | Changed
+    | AllowListsChanged
     | ModeChanged
-    | Ended
-    | Tick
+    | EndSwarm
+    | OverlayTick
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class Invite:
     """``topic.swarm`` with the present id, to be joined by way of ``bootstrap`` (NodeIds); if ``reserve``,
     only while the spoke has no hub."""
 
@@ -215,68 +215,84 @@ class Dismiss:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeOut:
+class StopStream:
     """The stream leaves it out from now on."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
-class PutBack:
+class ResumeStream:
     """The stream feeds it again."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
-class Enter:
+class JoinGeneration:
     """The hub joins the swarm of this generation."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class LeaveGeneration:
     """The hub leaves it."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class SwarmFinished:
     """Nobody is in it any more: the machine can be thrown away."""
 
 
-Effect = Tell | Dismiss | TakeOut | PutBack | Enter | Leave | Finished
+Effect = Invite | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
 
 
-class _Member:
-    __slots__ = ("answer_at", "answered", "attempts", "back_at", "by_hub", "heard", "joined", "kind", "linked",
-                 "node_id", "out", "out_at", "reads", "retry_at", "settles_until", "strikes")  # fmt: skip
+class _OverlayMember:
+    __slots__ = (
+        "attempts",
+        "converges_by",
+        "hub_in_bootstrap",
+        "invite_at",
+        "invited_at",
+        "joined_at",
+        "joined_generation",
+        "kind",
+        "linked",
+        "node_id",
+        "resume_stream_at",
+        "retry_at",
+        "stop_stream_at",
+        "stream_stopped",
+        "strikes",
+        "subscribes",
+    )  # fmt: skip
 
     def __init__(self, admit: Admit) -> None:
-        self.node_id, self.reads, self.kind = admit.node_id, admit.reads, admit.kind
+        self.node_id, self.subscribes, self.kind = admit.node_id, admit.subscribes, admit.kind
         self.linked = False
         """Whether it has said that it has a neighbour that is no hub."""
-        self.by_hub = False
+        self.hub_in_bootstrap = False
         """Whether the hub was among its last bootstrap."""
         self.attempts = self.strikes = 0
         """Invitations in vain since it last joined or was in reserve, and times that it was in reserve."""
         self.retry_at: float | None = None
         """When it is invited again, while it is in reserve for failing or lagging."""
-        self.joined = 0
+        self.joined_generation = 0
         """The generation that it says it hears; 0: none."""
-        self.heard = 0.0
+        self.joined_at = 0.0
         """When it last said so."""
-        self.answered = float("-inf")
-        self.answer_at: float | None = None
+        self.invited_at = float("-inf")
+        self.invite_at: float | None = None
         """It has been told a moment ago and wants more: then it is told again."""
-        self.settles_until: float | None = None
+        self.converges_by: float | None = None
         """Set when it is first told of a swarm that it does not hear. One that never comes to hear it is told again and
         again, and may not keep the hub beating fast."""
-        self.out = False
-        self.out_at: float | None = None
-        self.back_at: float | None = None
+        self.stream_stopped = False
+        self.stop_stream_at: float | None = None
+        self.resume_stream_at: float | None = None
         """When a slow member is put back at the latest."""
 
 
@@ -290,7 +306,7 @@ class Overlay:
         generation: int,
         choose: Callable[[Sequence[str], int], list[str]],
         *,
-        unsure: bool = False,
+        inherited: bool = False,
         mode: Mode = "gossip",
     ) -> None:
         self.mode: Mode = mode
@@ -299,10 +315,10 @@ class Overlay:
         self.entered: list[int] = []
         """Generations whose swarm the hub is in, the present one last."""
         self.ending = False
-        self._members: dict[int, _Member] = {}
-        self._knew: set[str] = set()
-        self._all_knew = unsure
-        self._moved_at: float | None = None
+        self._members: dict[int, _OverlayMember] = {}
+        self._informed: set[str] = set()
+        self._all_informed = inherited
+        self._migration_deadline: float | None = None
         """When the last move has to be over."""
 
     def __len__(self) -> int:
@@ -313,25 +329,25 @@ class Overlay:
 
     # -- what is known
 
-    def knew(self, node_id: str) -> bool:
+    def may_know_id(self, node_id: str) -> bool:
         """Whether it may know the present id."""
-        return self._all_knew or node_id in self._knew
+        return self._all_informed or node_id in self._informed
 
-    def is_out(self, peer: int) -> bool:
+    def is_stream_stopped(self, peer: int) -> bool:
         """Whether the stream leaves it out."""
-        return (member := self._members.get(peer)) is not None and member.out
+        return (member := self._members.get(peer)) is not None and member.stream_stopped
 
     def members(self) -> list[int]:
         return list(self._members)
 
     def joined(self) -> list[int]:
         """Those that hear the present generation."""
-        return [peer for peer, one in self._members.items() if one.joined == self.generation]
+        return [peer for peer, one in self._members.items() if one.joined_generation == self.generation]
 
     @property
-    def listens(self) -> bool:
+    def has_receivers(self) -> bool:
         """Whether anybody hears a swarm of this topic: else what is put into it is in the way of heartbeats."""
-        return any(one.joined or one.out for one in self._members.values())
+        return any(one.joined_generation or one.stream_stopped for one in self._members.values())
 
     def kind(self, peer: int) -> str | None:
         """The `Admit.kind` of a member; None for any other peer."""
@@ -342,35 +358,41 @@ class Overlay:
         return [peer for peer, one in self._members.items() if one.linked] or self.joined()
 
     @property
-    def has_released(self) -> bool:
+    def has_legacy_members(self) -> bool:
         """Whether a spoke of a released version has joined. It leaves again unless it hears heartbeats."""
-        return any(one.kind == "released" and one.joined for one in self._members.values())
+        return any(one.kind == "released" and one.joined_generation for one in self._members.values())
 
-    def forming(self, now: float) -> bool:
+    def is_forming(self, now: float) -> bool:
         """Whether enough subscribers are about to join that it is worth waiting for them: more than one in `FEW`."""
-        readers = [one for one in self._members.values() if one.reads]
-        waiting = (one for one in readers if not one.joined and (one.linked or not one.attempts))
-        coming = sum(one.settles_until is not None and now < one.settles_until for one in waiting)
-        return coming * FEW > sum(bool(one.joined) for one in readers)
+        readers = [one for one in self._members.values() if one.subscribes]
+        waiting = (one for one in readers if not one.joined_generation and (one.linked or not one.attempts))
+        coming = sum(one.converges_by is not None and now < one.converges_by for one in waiting)
+        return coming * READY_RATIO > sum(bool(one.joined_generation) for one in readers)
 
-    def settles(self, now: float) -> bool:
+    def is_converging(self, now: float) -> bool:
         """Whether somebody who was told a moment ago, and can hear them, waits for heartbeats."""
         waiting = (
-            one for one in self._members.values() if one.joined != self.generation and (one.linked or one.by_hub)
+            one
+            for one in self._members.values()
+            if one.joined_generation != self.generation and (one.linked or one.hub_in_bootstrap)
         )
-        return any(one.settles_until is not None and now < one.settles_until for one in waiting)
+        return any(one.converges_by is not None and now < one.converges_by for one in waiting)
 
     @property
-    def readers(self) -> int:
+    def subscriber_count(self) -> int:
         """Members that subscribe: what the hub would have to send to by stream."""
-        return sum(one.reads for one in self._members.values())
+        return sum(one.subscribes for one in self._members.values())
 
     def next_due(self) -> float | None:
         """When a `Tick` has something to do."""
-        times = (at for one in self._members.values() for at in (one.out_at, one.back_at, one.answer_at, one.retry_at))
+        times = (
+            at
+            for one in self._members.values()
+            for at in (one.stop_stream_at, one.resume_stream_at, one.invite_at, one.retry_at)
+        )
         dues = [at for at in times if at is not None]
-        if self._moved_at is not None:
-            dues.append(self._moved_at)
+        if self._migration_deadline is not None:
+            dues.append(self._migration_deadline)
         return min(dues, default=None)
 
     # -- what happens
@@ -378,7 +400,7 @@ class Overlay:
     def begin(self) -> list[Effect]:
         """The hub enters the swarm."""
         self.entered.append(self.generation)
-        return [Enter(self.generation)]
+        return [JoinGeneration(self.generation)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         match event:
@@ -388,106 +410,108 @@ class Overlay:
                 if (member := self._members.get(peer)) is not None and not self._in_reserve(member):
                     member.linked = True
                 return []
-            case Lagged(peer, slow):
+            case MemberLagged(peer, slow):
                 return self._suspend(peer, now, slow=slow) if peer in self._members and not self.ending else []
             case ModeChanged(mode):
                 return self._change_mode(mode, now)
             case Joined(peer, generation):
-                return self._joined(peer, generation, now)
+                return self._on_joined(peer, generation, now)
             case NotJoined(peer):
-                return self._not_joined(peer)
-            case Wanted(peer):
-                return self._wanted(peer, now)
+                return self._on_not_joined(peer)
+            case BootstrapRequested(peer):
+                return self._on_bootstrap_requested(peer, now)
             case Revoke(peer):
                 return self._revoke(peer)
-            case Gone(peer):
-                return self._gone(peer)
+            case MemberDisconnected(peer):
+                return self._on_disconnected(peer)
             case Banned(node_ids, generation, settled):
-                return self._banned(node_ids, generation, now, settled=settled)
-            case Changed():
-                return [] if self.ending else self._tell_all(list(self._members), now)
-            case Ended():
+                return self._on_banned(node_ids, generation, now, agreed=settled)
+            case AllowListsChanged():
+                return [] if self.ending else self._invite_all(list(self._members), now)
+            case EndSwarm():
                 return self._end(now)
-            case Tick():
-                return self._tick(now)
+            case OverlayTick():
+                return self._on_tick(now)
 
     def admit(self, admitted: Sequence[Admit], now: float) -> list[Effect]:
         """Admits several at once, so that each can be the bootstrap of any other."""
         if self.ending:
             return []
-        small, new = len(self._members) <= SMALL, list[int]()
+        small, new = len(self._members) <= SMALL_SWARM_SIZE, list[int]()
         for admit in admitted:
             if (member := self._members.get(admit.peer)) is None:
-                self._members[admit.peer] = member = _Member(admit)
-                member.answered = now
+                self._members[admit.peer] = member = _OverlayMember(admit)
+                member.invited_at = now
                 new.append(admit.peer)
-            elif admit.reads and not member.reads:
+            elif admit.subscribes and not member.subscribes:
                 new += [admit.peer] if self._in_reserve(member) else []
-                member.reads = True
-                if member.joined == self.generation:
-                    member.out_at = now + OVERLAP
-        if small and len(self._members) > SMALL:  # they give up their place beside the hub unless they can forward
-            new += [peer for peer, one in self._members.items() if one.by_hub and one.kind == "spoke"]
-        return self._tell_all(new, now)
+                member.subscribes = True
+                if member.joined_generation == self.generation:
+                    member.stop_stream_at = now + STREAM_OVERLAP
+        if (
+            small and len(self._members) > SMALL_SWARM_SIZE
+        ):  # they give up their place beside the hub unless they can forward
+            new += [peer for peer, one in self._members.items() if one.hub_in_bootstrap and one.kind == "spoke"]
+        return self._invite_all(new, now)
 
-    def _joined(self, peer: int, generation: int, now: float) -> list[Effect]:
+    def _on_joined(self, peer: int, generation: int, now: float) -> list[Effect]:
         member = self._members.get(peer)
         if member is None:
             return []
         if generation != self.generation or self.ending:
-            return [Dismiss(peer)] if self.ending else [self._tell(peer, now)]
-        if not self.knew(member.node_id):
-            return [self._tell(peer, now)]  # it cannot have learnt of it from us
+            return [Dismiss(peer)] if self.ending else [self._invite(peer, now)]
+        if not self.may_know_id(member.node_id):
+            return [self._invite(peer, now)]  # it cannot have learnt of it from us
         if self._in_reserve(member):
             return []
-        fresh = member.joined != generation
-        member.joined, member.heard, member.attempts = generation, now, 0
+        fresh = member.joined_generation != generation
+        member.joined_generation, member.joined_at, member.attempts = generation, now, 0
         member.linked |= member.kind == "released"
-        if member.reads and not member.out and member.out_at is None:
-            member.out_at = now + OVERLAP
-        return self._moved() if fresh else []
+        if member.subscribes and not member.stream_stopped and member.stop_stream_at is None:
+            member.stop_stream_at = now + STREAM_OVERLAP
+        return self._check_migration() if fresh else []
 
-    def _not_joined(self, peer: int) -> list[Effect]:
+    def _on_not_joined(self, peer: int) -> list[Effect]:
         member = self._members.get(peer)
         if member is None:
             return []
-        if member.joined:
-            member.settles_until = None
-        member.joined, member.out_at, member.linked = 0, None, False
-        found = self._back(peer, member)
+        if member.joined_generation:
+            member.converges_by = None
+        member.joined_generation, member.stop_stream_at, member.linked = 0, None, False
+        found = self._resume_stream(peer, member)
         if self.ending:
             del self._members[peer]
-            found += self._finished()
+            found += self._finish_if_empty()
         return found
 
-    def _wanted(self, peer: int, now: float) -> list[Effect]:
+    def _on_bootstrap_requested(self, peer: int, now: float) -> list[Effect]:
         member = self._members.get(peer)
         if member is None or self.ending or (member.retry_at is not None and member.kind != "spoke"):
             return []
-        if now < member.answered + WANT_INTERVAL:
-            member.answer_at = member.answered + WANT_INTERVAL
+        if now < member.invited_at + MIN_INVITATION_INTERVAL:
+            member.invite_at = member.invited_at + MIN_INVITATION_INTERVAL
             return []
         if not self._in_reserve(member):
             member.attempts += 1
-            if member.attempts >= ATTEMPTS:
+            if member.attempts >= MAX_JOIN_ATTEMPTS:
                 return self._suspend(peer, now, slow=False)
         if member.kind == "spoke" and member.attempts:
             # Its first candidates may still be answering. More that are as untried would only load the relay.
-            return [self._invitation(peer, self._pools(now)[:2], now)]
-        return [self._tell(peer, now)]
+            return [self._invitation(peer, self._bootstrap_pools(now)[:2], now)]
+        return [self._invite(peer, now)]
 
     def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
         """Puts a spoke in reserve. One of a released version knows no reserve, and is only left without an answer."""
         member = self._members[peer]
-        if member.joined and now > member.heard + BACKOFF[-1]:
+        if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
             member.strikes = 0
-        member.strikes = min(max(member.strikes, slow) + 1, len(BACKOFF))
-        member.retry_at = now + BACKOFF[member.strikes - 1]
-        member.attempts, member.answer_at = ATTEMPTS - 1, None
-        if slow and member.out and member.kind == "spoke":
-            member.joined, member.linked, member.back_at = 0, False, now + MOVE
-        found = self._not_joined(peer) if member.back_at is None else []
-        return [*found, *([self._tell(peer, now)] if member.kind == "spoke" else []), *self._moved()]
+        member.strikes = min(max(member.strikes, slow) + 1, len(REJOIN_BACKOFF))
+        member.retry_at = now + REJOIN_BACKOFF[member.strikes - 1]
+        member.attempts, member.invite_at = MAX_JOIN_ATTEMPTS - 1, None
+        if slow and member.stream_stopped and member.kind == "spoke":
+            member.joined_generation, member.linked, member.resume_stream_at = 0, False, now + MIGRATION_TIMEOUT
+        found = self._on_not_joined(peer) if member.resume_stream_at is None else []
+        return [*found, *([self._invite(peer, now)] if member.kind == "spoke" else []), *self._check_migration()]
 
     def _change_mode(self, mode: Mode, now: float) -> list[Effect]:
         was_standby, self.mode = self.mode == "standby", mode
@@ -496,149 +520,157 @@ class Overlay:
             return found
         for peer, member in self._members.items():
             if mode == "standby":
-                found += self._back(peer, member)
-            elif was_standby and member.reads and member.joined == self.generation:
-                member.out_at, member.out = None, True
-                found.append(TakeOut(peer))
+                found += self._resume_stream(peer, member)
+            elif was_standby and member.subscribes and member.joined_generation == self.generation:
+                member.stop_stream_at, member.stream_stopped = None, True
+                found.append(StopStream(peer))
             if self._in_reserve(member):
-                member.joined, member.linked = 0, False
-        return found + self._tell_all([peer for peer, one in self._members.items() if one.kind == "spoke"], now)
+                member.joined_generation, member.linked = 0, False
+        return found + self._invite_all([peer for peer, one in self._members.items() if one.kind == "spoke"], now)
 
     def _revoke(self, peer: int) -> list[Effect]:
         member = self._members.pop(peer, None)
         if member is None:
             return []
-        return [Dismiss(peer), *self._moved()]
+        return [Dismiss(peer), *self._check_migration()]
 
-    def _gone(self, peer: int) -> list[Effect]:
+    def _on_disconnected(self, peer: int) -> list[Effect]:
         if self._members.pop(peer, None) is None:
             return []
-        return self._moved()
+        return self._check_migration()
 
-    def _banned(self, node_ids: frozenset[str], generation: int, now: float, *, settled: bool) -> list[Effect]:
+    def _on_banned(self, node_ids: frozenset[str], generation: int, now: float, *, agreed: bool) -> list[Effect]:
         found: list[Effect] = []
         for peer in [peer for peer, one in self._members.items() if one.node_id in node_ids]:
             member = self._members.pop(peer)
-            found += [*self._back(peer, member), Dismiss(peer)]
-        if self.ending or not (settled or any(map(self.knew, node_ids))):
-            return [*found, *self._moved()]
+            found += [*self._resume_stream(peer, member), Dismiss(peer)]
+        if self.ending or not (agreed or any(map(self.may_know_id, node_ids))):
+            return [*found, *self._check_migration()]
         self.generation = generation
-        self._knew, self._all_knew = set(), False
-        self._moved_at = now + MOVE
+        self._informed, self._all_informed = set(), False
+        self._migration_deadline = now + MIGRATION_TIMEOUT
         self.entered.append(generation)
-        found.append(Enter(generation))
+        found.append(JoinGeneration(generation))
         for member in self._members.values():
-            member.out_at = member.settles_until = None
-            member.answered, member.linked = now, False
-        found += self._tell_all(list(self._members), now)
+            member.stop_stream_at = member.converges_by = None
+            member.invited_at, member.linked = now, False
+        found += self._invite_all(list(self._members), now)
         while len(self.entered) > 2:
-            found.append(Leave(self.entered.pop(0)))
-        return [*found, *self._moved()]
+            found.append(LeaveGeneration(self.entered.pop(0)))
+        return [*found, *self._check_migration()]
 
     def _end(self, now: float) -> list[Effect]:
         if self.ending:
             return []
-        self.ending, self._moved_at = True, now + MOVE
+        self.ending, self._migration_deadline = True, now + MIGRATION_TIMEOUT
         for member in self._members.values():
-            member.out_at = member.answer_at = member.retry_at = None
-        return [*(Dismiss(peer) for peer in self._members), *self._finished()]
+            member.stop_stream_at = member.invite_at = member.retry_at = None
+        return [*(Dismiss(peer) for peer in self._members), *self._finish_if_empty()]
 
-    def _tick(self, now: float) -> list[Effect]:
+    def _on_tick(self, now: float) -> list[Effect]:
         found: list[Effect] = []
         due: list[int] = []
         for peer, member in self._members.items():
-            if member.out_at is not None and member.out_at <= now:
-                member.out_at, member.out = None, self.mode != "standby"
-                found += [TakeOut(peer)] if member.out else []
-            if member.back_at is not None and member.back_at <= now:
-                found += self._back(peer, member)
+            if member.stop_stream_at is not None and member.stop_stream_at <= now:
+                member.stop_stream_at, member.stream_stopped = None, self.mode != "standby"
+                found += [StopStream(peer)] if member.stream_stopped else []
+            if member.resume_stream_at is not None and member.resume_stream_at <= now:
+                found += self._resume_stream(peer, member)
             if member.retry_at is not None and member.retry_at <= now:
-                member.retry_at = member.settles_until = None
-                member.answered = member.answer_at = now
-            if member.answer_at is not None and member.answer_at <= now:
+                member.retry_at = member.converges_by = None
+                member.invited_at = member.invite_at = now
+            if member.invite_at is not None and member.invite_at <= now:
                 due.append(peer)
-        found += self._tell_all(due, now)
-        if self._moved_at is not None and self._moved_at <= now:
-            found += self._move_over()
+        found += self._invite_all(due, now)
+        if self._migration_deadline is not None and self._migration_deadline <= now:
+            found += self._finish_migration()
         return found
 
     # -- inside
 
-    def _in_reserve(self, member: _Member) -> bool:
-        only_publishes = not member.reads and self.mode != "gossip"
+    def _in_reserve(self, member: _OverlayMember) -> bool:
+        only_publishes = not member.subscribes and self.mode != "gossip"
         return member.kind == "spoke" and (member.retry_at is not None or only_publishes)
 
-    def _tell(self, peer: int, now: float) -> Effect:
-        return self._tell_all([peer], now)[0]
+    def _invite(self, peer: int, now: float) -> Effect:
+        return self._invite_all([peer], now)[0]
 
-    def _tell_all(self, peers: Sequence[int], now: float) -> list[Effect]:
-        pools = self._pools(now) if peers else ()
+    def _invite_all(self, peers: Sequence[int], now: float) -> list[Effect]:
+        pools = self._bootstrap_pools(now) if peers else ()
         return [self._invitation(peer, pools, now) for peer in peers]
 
-    def _pools(self, now: float) -> tuple[list[str], ...]:
+    def _bootstrap_pools(self, now: float) -> tuple[list[str], ...]:
         """NodeIds to draw a bootstrap from, the best first: the members that joined last, spokes that have found each
         other, and spokes that are looking for neighbours."""
         spokes = [one for one in self._members.values() if one.kind != "hub" and not self._in_reserve(one)]
-        joined = [one for one in spokes if one.joined == self.generation and (one.linked or len(self) <= SMALL)]
-        joined.sort(key=lambda one: (-one.heard, one.node_id))
-        linked = [one for one in spokes if one.linked and one.joined != self.generation]
-        looking = [one for one in spokes if one.kind == "spoke" and not one.linked and now < one.answered + ATTEMPT]
-        return tuple(list(dict.fromkeys(one.node_id for one in pool)) for pool in (joined[:FRESH], linked, looking))
+        joined = [
+            one
+            for one in spokes
+            if one.joined_generation == self.generation and (one.linked or len(self) <= SMALL_SWARM_SIZE)
+        ]
+        joined.sort(key=lambda one: (-one.joined_at, one.node_id))
+        linked = [one for one in spokes if one.linked and one.joined_generation != self.generation]
+        looking = [
+            one for one in spokes if one.kind == "spoke" and not one.linked and now < one.invited_at + JOIN_ATTEMPT_TIME
+        ]
+        return tuple(
+            list(dict.fromkeys(one.node_id for one in pool)) for pool in (joined[:BOOTSTRAP_POOL_SIZE], linked, looking)
+        )
 
-    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> Tell:
+    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> Invite:
         member = self._members[peer]
         reserve = self._in_reserve(member)
-        member.answered, member.answer_at = now, None
+        member.invited_at, member.invite_at = now, None
         if reserve:
-            member.settles_until = None
-        elif member.settles_until is None:
-            member.settles_until = now + SETTLES
-        if len(self._knew) >= KNEW:
-            self._all_knew = True
+            member.converges_by = None
+        elif member.converges_by is None:
+            member.converges_by = now + CONVERGENCE_TIMEOUT
+        if len(self._informed) >= MAX_INFORMED_NODES:
+            self._all_informed = True
         else:
-            self._knew.add(member.node_id)
-        member.by_hub = not reserve and (member.kind != "spoke" or len(self) <= SMALL)
-        count, others = BOOTSTRAP if member.by_hub else CANDIDATES, list[str]()
-        settled = member.joined == self.generation and member.linked and member.kind == "spoke"
-        for pool in () if settled else pools[:1] if member.by_hub else pools:
+            self._informed.add(member.node_id)
+        member.hub_in_bootstrap = not reserve and (member.kind != "spoke" or len(self) <= SMALL_SWARM_SIZE)
+        count, others = BOOTSTRAP_PEERS if member.hub_in_bootstrap else CANDIDATE_PEERS, list[str]()
+        settled = member.joined_generation == self.generation and member.linked and member.kind == "spoke"
+        for pool in () if settled else pools[:1] if member.hub_in_bootstrap else pools:
             if len(others) < count:
                 drawn = self._choose(pool, count + 1)
                 others += [one for one in drawn if one != member.node_id and one not in others]
-        return Tell(peer, (*([self._hub] if member.by_hub else []), *others[:count]), reserve)
+        return Invite(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
 
-    def _back(self, peer: int, member: _Member) -> list[Effect]:
-        if not member.out:
+    def _resume_stream(self, peer: int, member: _OverlayMember) -> list[Effect]:
+        if not member.stream_stopped:
             return []
-        member.out, member.back_at = False, None
-        return [PutBack(peer)]
+        member.stream_stopped, member.resume_stream_at = False, None
+        return [ResumeStream(peer)]
 
-    def _moved(self) -> list[Effect]:
+    def _check_migration(self) -> list[Effect]:
         """Whether the move to the present generation, or the end, is over before its time."""
         if self.ending:
-            return self._finished()
+            return self._finish_if_empty()
         moving = (one for one in self._members.values() if not self._in_reserve(one))
-        if self._moved_at is None or any(one.joined != self.generation for one in moving):
+        if self._migration_deadline is None or any(one.joined_generation != self.generation for one in moving):
             return []
-        return self._move_over()
+        return self._finish_migration()
 
-    def _move_over(self) -> list[Effect]:
-        self._moved_at = None
+    def _finish_migration(self) -> list[Effect]:
+        self._migration_deadline = None
         found: list[Effect] = []
         for peer, member in self._members.items():
-            if member.joined != self.generation or self.ending:
-                member.joined = 0
-                found += self._back(peer, member)
+            if member.joined_generation != self.generation or self.ending:
+                member.joined_generation = 0
+                found += self._resume_stream(peer, member)
         if self.ending:
             self._members.clear()
-            return [*found, *self._finished()]
-        found += [Leave(generation) for generation in self.entered[:-1]]
+            return [*found, *self._finish_if_empty()]
+        found += [LeaveGeneration(generation) for generation in self.entered[:-1]]
         del self.entered[:-1]
         return found
 
-    def _finished(self) -> list[Effect]:
+    def _finish_if_empty(self) -> list[Effect]:
         if self._members or not self.entered:
             return []
-        self._moved_at = None
-        left: list[Effect] = [Leave(generation) for generation in self.entered]
+        self._migration_deadline = None
+        left: list[Effect] = [LeaveGeneration(generation) for generation in self.entered]
         self.entered.clear()
-        return [*left, Finished()]
+        return [*left, SwarmFinished()]

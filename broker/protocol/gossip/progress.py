@@ -20,14 +20,14 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-__all__ = ["REPORT_BYTES", "REPORT_DELAY", "WINDOW", "Lagging", "Progress", "report_due"]
+__all__ = ["REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
 
 Key = tuple[str, str]
 """A publisher's NodeId and epoch."""
 
-WINDOW: Final = 2 * 1024 * 1024
+WINDOW_BYTES: Final = 2 * 1024 * 1024
 """Bytes; what a member can queue for one neighbour (gossip_ext/src/gossip/link.rs)."""
-REPORT_BYTES: Final = WINDOW // 4
+REPORT_BYTES: Final = WINDOW_BYTES // 4
 """A member reports at once when it has received so many bytes since its last report."""
 REPORT_DELAY: Final = 0.25
 """Seconds after which a member reports `BURST_BYTES` or more; also the time between the hub's checks."""
@@ -48,7 +48,7 @@ LEADERS: Final = 2
 """The first so many members to confirm a checkpoint stand for the hub's neighbours."""
 SLACK: Final = 1.5
 """Seconds that gossip may fall further behind streams than it was at the beginning of a burst."""
-STAKE: Final = 0.15
+BACKLOG_SLACK_SHARE: Final = 0.15
 """The part of what streams would still need that is added to that: the more there is, the more a wrong verdict
 costs."""
 SLACK_FACTOR: Final = 1.5
@@ -85,7 +85,7 @@ class _Checkpoint:
     leaders_at: float | None = None
     half_at: float | None = None
 
-    def count(self, now: float) -> None:
+    def update_times(self, now: float) -> None:
         """Notes the times at which enough members have confirmed."""
         if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
             self.leaders_at = now
@@ -94,7 +94,7 @@ class _Checkpoint:
 
 
 @dataclass(slots=True)
-class _Member:
+class _MemberProgress:
     """``next`` is the number of the first checkpoint that the member has not confirmed, ``moved_at`` when it last
     confirmed one, and ``repaired`` the bytes that it fetched as repairs since the swarm was last idle."""
 
@@ -105,12 +105,12 @@ class _Member:
     repaired: int = 0
 
 
-class Progress:
+class SwarmProgress:
     """The progress of the members of one swarm. ``uplink`` is the hub's, in bytes a second."""
 
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
-        self._members: dict[int, _Member] = {}
+        self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
         """Positions reported by members that are not followed yet. They do not report the same number again."""
         self._closed: deque[_Checkpoint] = deque()
@@ -134,10 +134,10 @@ class Progress:
         return self._open is None and not self._closed
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Bytes that may enter the swarm now."""
         oldest = self._closed[0] if self._closed else self._open
-        return WINDOW if oldest is None else WINDOW - (self._bytes - oldest.offset)
+        return WINDOW_BYTES if oldest is None else WINDOW_BYTES - (self._bytes - oldest.offset)
 
     @property
     def unsent(self) -> int:
@@ -161,7 +161,9 @@ class Progress:
         """Expects a member to receive everything that enters the swarm from now on."""
         if peer not in self._members:
             self._close()
-            self._members[peer] = _Member(node_id, self._first + len(self._closed), now, self._early.pop(peer, {}))
+            self._members[peer] = _MemberProgress(
+                node_id, self._first + len(self._closed), now, self._early.pop(peer, {})
+            )
 
     def unfollow(self, peer: int, now: float) -> None:
         """Expects nothing more of a member."""
@@ -170,12 +172,12 @@ class Progress:
             return
         for index in range(member.next - self._first, len(self._closed)):
             self._closed[index].waiting -= 1
-            self._closed[index].count(now)
+            self._closed[index].update_times(now)
         if not self._members:
             self._open = None
         self._forget_confirmed()
 
-    def reported(self, peer: int, key: Key, seq: int, now: float) -> None:
+    def on_report(self, peer: int, key: Key, seq: int, now: float) -> None:
         """Records the newest number of a sequence that the swarm has brought a member. It is kept until `unfollow`."""
         member = self._members.get(peer)
         positions = self._early.setdefault(peer, {}) if member is None else member.positions
@@ -187,7 +189,7 @@ class Progress:
             self._advance(member, now)
             self._forget_confirmed()
 
-    def repaired(self, peer: int, size: int) -> None:
+    def on_repair(self, peer: int, size: int) -> None:
         """Records that the hub has sent a member so many bytes as a repair."""
         if (member := self._members.get(peer)) is not None:
             member.repaired += size
@@ -231,13 +233,13 @@ class Progress:
         self._forget_confirmed()
         return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now))]
 
-    def too_slow(self, now: float) -> float | None:
+    def failing_rate(self, now: float) -> float | None:
         """Returns the bytes a second that gossip achieves if it does not help, else None."""
         late = next((one for one in self._closed if one.half_at is None), None)
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
         expected = self._expected(late)
-        at_stake = STAKE * max(self._streams_at - now, 0.0)
+        at_stake = BACKLOG_SLACK_SHARE * max(self._streams_at - now, 0.0)
         deadline = expected + at_stake + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
         if now < deadline and not self.mostly_repairs:
             return None
@@ -259,7 +261,7 @@ class Progress:
             self._closed.append(self._open)
             self._open = None
 
-    def _advance(self, member: _Member, now: float) -> None:
+    def _advance(self, member: _MemberProgress, now: float) -> None:
         """Confirms the checkpoints that a member's positions cover. The swarm does not bring it its own events."""
         while (index := member.next - self._first) < len(self._closed):
             checkpoint = self._closed[index]
@@ -272,7 +274,7 @@ class Progress:
             member.next, member.moved_at = member.next + 1, now
             checkpoint.waiting -= 1
             checkpoint.confirmed, checkpoint.spread_at = checkpoint.confirmed + 1, now
-            checkpoint.count(now)
+            checkpoint.update_times(now)
             if self._path_delay is None and checkpoint.half_at is not None and checkpoint.size >= BURST_BYTES:
                 self._path_delay = max(now - self._expected(checkpoint), 0.0)
 
@@ -286,7 +288,7 @@ class Progress:
             for member in self._members.values():
                 member.repaired = 0
 
-    def _lag(self, peer: int, member: _Member, now: float) -> Lagging | None:
+    def _lag(self, peer: int, member: _MemberProgress, now: float) -> Lagging | None:
         if (index := member.next - self._first) >= len(self._closed):
             return None
         checkpoint = self._closed[index]

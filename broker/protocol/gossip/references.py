@@ -12,61 +12,61 @@ from itertools import groupby
 from typing import Any, Final
 
 from broker.protocol.codec import Message
-from broker.protocol.topics.positions import origin
+from broker.protocol.topics.positions import parse_origin
 
-__all__ = ["Frame", "Reference", "References", "runs"]
+__all__ = ["EventReferences", "Frame", "Reference", "split_runs"]
 
-MOST: Final = 4_096
+MAX_REFERENCES: Final = 4_096
 """Events named that have not come: as many as an author may have unacknowledged."""
 
 Reference = tuple[int, bytes]
 """Size and hash of an event, as a batch names it."""
 Frame = bytes | Reference
 """An event in a batch."""
-Place = tuple[str, str, str, int]
+EventId = tuple[str, str, str, int]
 """Topic, author, epoch and number."""
 
 
-class References:
+class EventReferences:
     """``hash_of`` is the hash that batches use."""
 
     def __init__(self, hash_of: Callable[[bytes], bytes]) -> None:
         self._hash_of = hash_of
-        self.known: dict[Place, Reference] = {}
+        self.known: dict[EventId, Reference] = {}
         self.refused = 0
 
-    def name(self, place: Place, reference: Reference) -> None:
+    def add(self, event_id: EventId, reference: Reference) -> None:
         """A batch names it. Of two that name the same, the first counts."""
-        if place not in self.known:
-            if len(self.known) >= MOST:
+        if event_id not in self.known:
+            if len(self.known) >= MAX_REFERENCES:
                 del self.known[next(iter(self.known))]
-            self.known[place] = reference
+            self.known[event_id] = reference
 
-    def batch(self, topic: str, author: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
+    def add_batch(self, topic: str, author: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
         """What a batch only names."""
         if tuple in map(type, frames):
             for seq, frame in enumerate(frames, first_seq):
                 if isinstance(frame, tuple):
-                    self.name((topic, author, epoch, seq), frame)
+                    self.add((topic, author, epoch, seq), frame)
 
-    def holds(self, place: Place, frame: bytes) -> bool:
+    def verify(self, event_id: EventId, frame: bytes) -> bool:
         """Whether an event may be taken: it is the one that was named, or none was."""
-        reference = self.known.get(place)
+        reference = self.known.get(event_id)
         if reference is None:
             return True
         if (len(frame), self._hash_of(frame)) != reference:
             self.refused += 1
             return False
-        del self.known[place]
+        del self.known[event_id]
         return True
 
-    def right(self, message: Message, frame: bytes) -> bool:
+    def verify_message(self, message: Message, frame: bytes) -> bool:
         """The same of an event as it came by stream."""
-        place = origin(message.meta)
-        return place is None or self.holds((message.type, *place), frame)
+        place = parse_origin(message.meta)
+        return place is None or self.verify((message.type, *place), frame)
 
 
-def runs(first_seq: int, frames: Sequence[Frame]) -> Iterator[tuple[int, list[bytes]]]:
+def split_runs(first_seq: int, frames: Sequence[Frame]) -> Iterator[tuple[int, list[bytes]]]:
     """A batch's events as runs, with the number of each one's first; an empty run stands for one that is only named."""
     at = first_seq
     for kind, group in groupby(frames, type):

@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from broker.protocol.topics.keeping import keeps_all, keeps_some, rule_of
 from broker.protocol.topics.patterns import matches
-from broker.protocol.wire import HUB_TOPICS
+from broker.protocol.topics.retention import all_durable, any_durable, matching_rule
+from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
 __all__ = ["hides_events", "rules_for"]
 
 OTHER_TOKEN: Final = " "
 """Stands for any token that no pattern names."""
 
-Rules = Mapping[str, bool]
+DurabilityRules = Mapping[str, bool]
 
 
-def rules_for(rules: Rules, patterns: Sequence[str]) -> dict[str, bool]:
+def rules_for(rules: DurabilityRules, patterns: Sequence[str]) -> dict[str, bool]:
     """Return the rules that a group has to remember: none if all its topics are durable."""
-    return {} if all(keeps_all(rules, pattern) for pattern in patterns) else dict(rules)
+    return {} if all(all_durable(rules, pattern) for pattern in patterns) else dict(rules)
 
 
-def hides_events(old: Rules, new: Rules, pattern: str) -> bool:
+def hides_events(old: DurabilityRules, new: DurabilityRules, pattern: str) -> bool:
     """Return whether a topic of a pattern stops being durable, or none is durable before or after the change."""
-    if pattern.startswith(HUB_TOPICS):
+    if pattern.startswith(HUB_TOPIC_PREFIXES):
         return False
-    if not (keeps_some(old, pattern) and keeps_some(new, pattern)):
+    if not (any_durable(old, pattern) and any_durable(new, pattern)):
         return True
     if old == new:
         return False
@@ -39,8 +39,8 @@ def hides_events(old: Rules, new: Rules, pattern: str) -> bool:
     )
 
 
-def _is_durable(rules: Rules, topic: str) -> bool:
-    rule = rule_of(rules, topic)
+def _is_durable(rules: DurabilityRules, topic: str) -> bool:
+    rule = matching_rule(rules, topic)
     return rule is None or rules[rule]
 
 

@@ -14,114 +14,132 @@ import orjson
 from pydantic import FailFast, Field, StrictInt
 
 from broker.errors import TopicError
-from broker.protocol.chunks import MORE, chunks
+from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import Message, compact, decode, encode
-from broker.protocol.messages import Shape
-from broker.protocol.topics.keeping import MAX_KEY
-from broker.protocol.wire import DEAD
+from broker.protocol.messages import Schema
+from broker.protocol.topics.retention import MAX_KEY_CHARS
+from broker.protocol.wire import DEAD_LETTER_PREFIX
 
 __all__ = [
-    "MAX_AFTER", "MAX_AHEAD", "MAX_AT_ONCE", "MAX_PATTERNS", "MAX_WHY", "MAX_WILL", "REJOIN",
-    "Dealt", "Failure", "Id", "Join", "Presence", "Report", "Standing", "Work",
-    "check_name", "dead_letter", "describe_skipped", "key_of", "revived", "work_frames",
+    "MAX_CONCURRENCY",
+    "MAX_DELAY",
+    "MAX_PATTERNS",
+    "MAX_PREFETCH",
+    "MAX_REASON_LENGTH",
+    "MAX_WILL_BYTES",
+    "REJOIN",
+    "Delivery",
+    "EventId",
+    "Failure",
+    "GroupJoin",
+    "GroupStatus",
+    "MemberReport",
+    "Presence",
+    "Work",
+    "check_group_name",
+    "dead_letter",
+    "describe_skipped",
+    "key_of",
+    "unwrap_dead_letter",
+    "work_frames",
 ]  # fmt: skip
 
-MAX_AT_ONCE: Final = 1_000
-MAX_AHEAD: Final = 1_000
+MAX_CONCURRENCY: Final = 1_000
+MAX_PREFETCH: Final = 1_000
 """Events that wait at a member for their turn."""
 MAX_PATTERNS: Final = 64
 """Of one name."""
-MAX_AFTER: Final = 7 * 86_400.0
+MAX_DELAY: Final = 7 * 86_400.0
 """Seconds by which a member may put off the next try: as long as a topic is kept by default."""
-MAX_WHY: Final = 300
+MAX_REASON_LENGTH: Final = 300
 """Characters of the reason for a failure."""
-MAX_WILL: Final = 1_536
+MAX_WILL_BYTES: Final = 1_536
 """Bytes of a will as an event: the hub holds one for each NodeId, and as a text it fits the smallest frame."""
 REJOIN: Final = "REJOIN"
-WORK_BYTES: Final = 262_144
+MAX_WORK_BYTES: Final = 262_144
 """Of one ``topic.work``: a quarter of a connection's lane."""
-AROUND: Final = 512
+WORK_OVERHEAD_BYTES: Final = 512
 """More bytes than a ``topic.work`` has besides the text of its one event."""
 
-_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_GROUP_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 Count = Annotated[StrictInt, Field(ge=0, lt=2**53)]
-Word = Annotated[str, Field(max_length=64)]
-Key = Annotated[str, Field(max_length=MAX_KEY)]
+ShortId = Annotated[str, Field(max_length=64)]
+Key = Annotated[str, Field(max_length=MAX_KEY_CHARS)]
 
-Id = tuple[str, Count, Count]
+EventId = tuple[str, Count, Count]
 """An event to a name: topic, generation, place. Where places begin anew the generation is another, so that a late
 report is never taken for one about another event."""
 
 
-class Dealt(NamedTuple):
+class Delivery(NamedTuple):
     """An event for a member. ``tries`` have failed before; ``again``: somebody may have begun it."""
 
-    id: Id
-    tries: Count
-    again: bool
+    id: EventId
+    failed_attempts: Count
+    redelivered: bool
     text: str
 
 
 class Failure(NamedTuple):
     """``tries``: as it was dealt, so that a failure that is reported twice counts once."""
 
-    id: Id
-    tries: Count
-    why: Annotated[str, Field(max_length=MAX_WHY)]
-    after: Annotated[float, Field(ge=0, le=MAX_AFTER)] | None
+    id: EventId
+    failed_attempts: Count
+    reason: Annotated[str, Field(max_length=MAX_REASON_LENGTH)]
+    after: Annotated[float, Field(ge=0, le=MAX_DELAY)] | None
 
 
 @dataclass(frozen=True)
-class Join(Shape):
+class GroupJoin(Schema):
     """``store``, ``commit``: from `Standing`, of who has been a member before."""
 
     TYPE = "topic.join"
-    member: Word
+    member: ShortId
     name: str
     topics: Annotated[list[str], Field(min_length=1, max_length=MAX_PATTERNS, fail_fast=True)]
     since: Literal["start", "last"] | None = None
     in_order: Annotated[bool, Field(alias="inOrder")] = False
-    at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_AT_ONCE)] = 1
-    store: Word = ""
+    at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_CONCURRENCY)] = 1
+    store: ShortId = ""
     commit: Count = 0
 
 
 @dataclass(frozen=True)
-class Report(Shape):
+class MemberReport(Schema):
     """``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
     ``ahead``: how many it takes beyond those that it can begin; ``drains``: it takes none at all."""
 
     TYPE = "topic.handled"
-    member: Word
+    member: ShortId
     ref: Count
-    done: Annotated[list[Id], FailFast()] = field(default_factory=list)
+    done: Annotated[list[EventId], FailFast()] = field(default_factory=list)
     failed: Annotated[list[Failure], FailFast()] = field(default_factory=list)
-    holds: Annotated[list[tuple[Id, Key | None]], FailFast()] = field(default_factory=list)
+    holds: Annotated[list[tuple[EventId, Key | None]], FailFast()] = field(default_factory=list)
     only: bool = False
-    ahead: Annotated[int, Field(ge=0, le=MAX_AHEAD)] = 0
+    ahead: Annotated[int, Field(ge=0, le=MAX_PREFETCH)] = 0
     drains: bool = False
     leaves: bool = False
     more: bool = False
 
-    def frames(self, most: int) -> list[bytes]:
+    def frames(self, max_bytes: int) -> list[bytes]:
         detail = vars(self) | {"failed": list(map(tuple, self.failed))}
-        return chunks(self.TYPE, detail, most, cut=("done", "failed", "holds"), first=MORE)
+        return split_message(self.TYPE, detail, max_bytes, cut=("done", "failed", "holds"), first=MORE)
 
 
 @dataclass(frozen=True)
-class Work(Shape):
+class Work(Schema):
     """``heard``: the member's last report when it was dealt. ``part``: of the next event's text."""
 
     TYPE = "topic.work"
     member: str
     heard: int
-    events: Annotated[list[Dealt], FailFast()] = field(default_factory=list)
+    events: Annotated[list[Delivery], FailFast()] = field(default_factory=list)
     part: str = ""
 
 
 @dataclass(frozen=True)
-class Standing(Shape):
+class GroupStatus(Schema):
     """Reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
     ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection.
     ``commit``: how far the store is; ``unsure``: it has lost what nobody can name.
@@ -132,7 +150,7 @@ class Standing(Shape):
     TYPE = "topic.standing"
     member: str
     ref: int = 0
-    store: Word = ""
+    store: ShortId = ""
     silence: Annotated[float, Field(gt=0)] = 30.0
     waiting: int = 0
     lost: int = 0
@@ -146,18 +164,18 @@ class Standing(Shape):
 
 
 @dataclass(frozen=True)
-class Presence(Shape):
+class Presence(Schema):
     """``will``: the text of an event. Not ``online``: a goodbye."""
 
     TYPE = "hub.presence"
     online: bool = True
-    after: Annotated[float, Field(ge=0, le=MAX_AFTER)] = 10.0
-    will: Annotated[str, Field(max_length=MAX_WILL)] | None = None
+    after: Annotated[float, Field(ge=0, le=MAX_DELAY)] = 10.0
+    will: Annotated[str, Field(max_length=MAX_WILL_BYTES)] | None = None
 
 
-def check_name(name: object) -> None:
+def check_group_name(name: object) -> None:
     """It is one token of a topic, since its dead letters have one."""
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
+    if not isinstance(name, str) or not _GROUP_NAME.fullmatch(name):
         raise TopicError(f"name {name!r:.80}: 1 to 64 letters, digits, '_' and '-'", code="BAD_NAME")
 
 
@@ -171,16 +189,18 @@ def describe_skipped(group: str, count: int) -> str:
 
 def key_of(meta: dict[str, Any] | None) -> str | None:
     key = meta.get("key") if meta else None
-    return key[:MAX_KEY] if isinstance(key, str) else None
+    return key[:MAX_KEY_CHARS] if isinstance(key, str) else None
 
 
-def work_frames(member: str, heard: int, events: Iterable[Dealt], most: int) -> Iterator[bytes]:
+def work_frames(member: str, last_report: int, events: Iterable[Delivery], max_bytes: int) -> Iterator[bytes]:
     """Events travel as texts, in parts if need be: one may be as large and as deep as a message can be."""
 
     def frame(**what: Any) -> bytes:
-        return compact(orjson.dumps({"type": Work.TYPE, "detail": {"member": member, "heard": heard, **what}}))
+        return compact(orjson.dumps({"type": Work.TYPE, "detail": {"member": member, "heard": last_report, **what}}))
 
-    room = (min(most, WORK_BYTES) - AROUND) // 4  # a character of JSON text takes 4 bytes at most inside a string
+    room = (
+        min(max_bytes, MAX_WORK_BYTES) - WORK_OVERHEAD_BYTES
+    ) // 4  # a character of JSON text takes 4 bytes at most inside a string
     rows: list[tuple[Any, ...]] = []
     size = 0
     for id, tries, again, text in events:
@@ -190,7 +210,7 @@ def work_frames(member: str, heard: int, events: Iterable[Dealt], most: int) -> 
         cuts = range(0, len(text), room)
         yield from (frame(part=text[at : at + room]) for at in cuts[:-1])
         rows.append((id, tries, again, text[cuts[-1] :]))
-        size += len(text) + AROUND // 4
+        size += len(text) + WORK_OVERHEAD_BYTES // 4
     if rows:
         yield frame(events=rows)
 
@@ -198,18 +218,22 @@ def work_frames(member: str, heard: int, events: Iterable[Dealt], most: int) -> 
 def dead_letter(name: str, frame: bytes, tries: int, why: str, own: dict[str, Any], most: int) -> bytes | None:
     """The event once more, on the name's topic of dead letters and with the hub's ``own`` author, epoch and seq. None
     for another name's dead letter: two names would hand it to and fro."""
-    topic, detail, meta = revived(name, decode(frame))
-    if topic.startswith(DEAD):
+    topic, detail, meta = unwrap_dead_letter(name, decode(frame))
+    if topic.startswith(DEAD_LETTER_PREFIX):
         return None
     rest = {key: value for key, value in (meta or {}).items() if key != "ttl"}
     dead = {"topic": topic, **{key: rest.get(key) for key in own}, "tries": tries, "why": why}
-    letter = encode(DEAD + name, detail, {**rest, **own, "dead": dead})
-    return letter if len(letter) <= most else encode(DEAD + name, None, {**own, "dead": {**dead, "cut": True}})
+    letter = encode(DEAD_LETTER_PREFIX + name, detail, {**rest, **own, "dead": dead})
+    return (
+        letter
+        if len(letter) <= most
+        else encode(DEAD_LETTER_PREFIX + name, None, {**own, "dead": {**dead, "cut": True}})
+    )
 
 
-def revived(name: str, event: Message) -> Message:
+def unwrap_dead_letter(name: str, event: Message) -> Message:
     """A dead letter of this name as the event that it was; any other event as it is."""
-    if event.type == DEAD + name:
+    if event.type == DEAD_LETTER_PREFIX + name:
         rest = dict(event.meta or {})
         match rest.pop("dead", None):
             case {"topic": str(topic), "author": author, "epoch": epoch, "seq": seq}:

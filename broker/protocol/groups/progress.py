@@ -18,32 +18,32 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from broker.protocol.codec import decode
-from broker.protocol.topics.keeping import ttl_of
+from broker.protocol.topics.retention import ttl_of
 
-__all__ = ["Loss", "Places", "Progress", "Stored", "Track", "Tried", "Wanted"]
+__all__ = ["Attempts", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "StoredRun", "TopicProgress"]
 
-READ_AHEAD: Final = 8 * 1024 * 1024
+READ_AHEAD_BYTES: Final = 8 * 1024 * 1024
 """Bytes that a name has read and not yet looked at, shared among the topics that it is behind in; and one run."""
 MAX_LOSSES: Final = 8
 """The newest losses are kept by topic and reason; all are counted."""
 
 
-class Stored(NamedTuple):
+class StoredRun(NamedTuple):
     """Events that follow each other from ``place`` on. ``at``, ``expires``: seconds since 1970; 0 for never."""
 
-    place: int
+    start: int
     at: float
     expires: float
     frames: list[bytes]
 
 
-class Tried(NamedTuple):
+class Attempts(NamedTuple):
     """``due``: when the next try is, ``delay`` seconds after the last."""
 
-    tries: int = 0
+    failures: int = 0
     due: float = 0.0
     delay: float = 0.0
-    why: str = ""
+    reason: str = ""
 
 
 class Loss(NamedTuple):
@@ -52,7 +52,7 @@ class Loss(NamedTuple):
     events: int
 
 
-class Places:
+class IndexRanges:
     """A set of numbers as the edges of its ranges: it has those from ``edges[0]`` to before ``edges[1]``, and so on."""
 
     __slots__ = ("edges",)
@@ -68,12 +68,12 @@ class Places:
             low, high = bisect_left(self.edges, begin), bisect_right(self.edges, end)
             self.edges[low:high] = [edge for edge, at in ((begin, low), (end, high)) if at % 2 == 0]
 
-    def skip(self, place: int) -> int:
+    def first_missing(self, place: int) -> int:
         """The first number from ``place`` on that it lacks."""
         at = bisect_right(self.edges, place)
         return self.edges[at] if at % 2 else place
 
-    def lacks(self, begin: int, end: int) -> int:
+    def count_missing(self, begin: int, end: int) -> int:
         """How many from ``begin`` to before ``end``."""
         if begin >= end:
             return 0
@@ -83,49 +83,49 @@ class Places:
 
 
 @dataclass(slots=True, eq=False)
-class Track:
+class TopicProgress:
     """A name in one topic."""
 
     topic: str
     generation: int
-    settled: Places
+    settled: IndexRanges
     end: int = 0
     """The place after the last one that is due."""
-    dealt: int = 0
+    dispatched: int = 0
     """No member has seen an event from this place on."""
     first: int = 0
-    why: str = ""
+    removal_reason: str = ""
     """The store has nothing before ``first``, for this reason."""
-    tried: dict[int, Tried] = field(default_factory=dict)
-    out: set[int] = field(default_factory=set)
+    attempts: dict[int, Attempts] = field(default_factory=dict)
+    in_flight: set[int] = field(default_factory=set)
     """Places that members have."""
     read: int = 0
     """What is before it has been looked at."""
-    runs: deque[Stored] = field(default_factory=deque)
+    runs: deque[StoredRun] = field(default_factory=deque)
     size: int = 0
 
 
-class Wanted(NamedTuple):
+class StoreRead(NamedTuple):
     """A read: the store has everything from ``place`` to before ``end``, or it is lost."""
 
-    track: Track
-    place: int
+    track: TopicProgress
+    start: int
     end: int
 
 
-class Progress:
+class GroupProgress:
     """See the module. ``changed`` and ``retried`` say what is to be stored; who stores it clears them."""
 
     def __init__(self) -> None:
-        self.tracks: dict[str, Track] = {}
+        self.tracks: dict[str, TopicProgress] = {}
         self.waiting = 0
         """Events that are not settled."""
         self.failed = 0
         """Those of them with a failed try."""
         self.lost = 0
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
-        self.changed: dict[str, None] = {}
-        self.retried: dict[tuple[str, int], None] = {}
+        self.changed_topics: dict[str, None] = {}
+        self.changed_attempts: dict[tuple[str, int], None] = {}
         self.behind: dict[str, float] = {}
         """Topics with more to look at, and when the next of it was stored."""
         self._unknown: dict[str, None] = {}
@@ -135,159 +135,163 @@ class Progress:
 
     # Topics.
 
-    def add(self, track: Track) -> None:
+    def add(self, track: TopicProgress) -> None:
         self.tracks[track.topic] = track
-        self.waiting += track.settled.lacks(0, track.end)
-        self.changed[track.topic] = None
-        self._line_up(track)
+        self.waiting += track.settled.count_missing(0, track.end)
+        self.changed_topics[track.topic] = None
+        self._reschedule(track)
 
-    def grow(self, track: Track, end: int, runs: Sequence[Stored] = (), *, attended: bool = False) -> None:
+    def grow(
+        self, track: TopicProgress, end: int, runs: Sequence[StoredRun] = (), *, has_members: bool = False
+    ) -> None:
         """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
         before, track.end = track.end, max(end, track.end)
-        self.waiting += track.settled.lacks(before, end)
+        self.waiting += track.settled.count_missing(before, end)
         if sum(self._settle_clears(track, run) for run in runs):
             runs = ()  # or a group without members would look behind
-        following = track.runs[-1].place + len(track.runs[-1].frames) if track.runs else track.read
-        if runs and runs[0].place == following:
-            self._keep(track, runs, attended=attended)
+        following = track.runs[-1].start + len(track.runs[-1].frames) if track.runs else track.read
+        if runs and runs[0].start == following:
+            self._buffer(track, runs, has_members=has_members)
         elif track.topic not in self.behind:
-            self._line_up(track)
+            self._reschedule(track)
 
-    def skip(self, track: Track, until: int) -> None:
+    def skip(self, track: TopicProgress, until: int) -> None:
         """What comes after its end and before ``until`` is not due."""
         track.settled.add(track.end, until)
         self.grow(track, until)
-        self.changed[track.topic] = None
+        self.changed_topics[track.topic] = None
 
-    def remove(self, track: Track, first: int, why: str) -> None:
+    def remove(self, track: TopicProgress, first: int, why: str) -> None:
         """The store has given up what is before ``first``."""
-        track.first, track.why = first, why
+        track.first, track.removal_reason = first, why
         self.lose(track, 0, first, why)
         if track.read < first:
             self._restart(track, first)
 
-    def drop(self, track: Track) -> None:
+    def drop(self, track: TopicProgress) -> None:
         """The topic has ended. Reports about it will name nothing, so what members have counts as lost too."""
-        track.out.clear()
+        track.in_flight.clear()
         self.remove(track, track.end, "size")
         del self.tracks[track.topic]
-        self.changed[track.topic] = None
+        self.changed_topics[track.topic] = None
 
     # Outcomes.
 
-    def settle(self, track: Track, place: int) -> None:
+    def settle(self, track: TopicProgress, place: int) -> None:
         if place not in track.settled:
             track.settled.add(place, place + 1)
             self.waiting -= 1
-            self.changed[track.topic] = None
-            self._forget_tries(track, place)
+            self.changed_topics[track.topic] = None
+            self._forget_attempts(track, place)
 
-    def fail(self, track: Track, place: int, tried: Tried) -> None:
-        self.failed += place not in track.tried
-        track.tried[place] = tried
-        self.retried[track.topic, place] = None
+    def fail(self, track: TopicProgress, place: int, tried: Attempts) -> None:
+        self.failed += place not in track.attempts
+        track.attempts[place] = tried
+        self.changed_attempts[track.topic, place] = None
 
-    def lose(self, track: Track, begin: int, end: int, why: str) -> None:
+    def lose(self, track: TopicProgress, begin: int, end: int, why: str) -> None:
         """All of these places that are neither settled nor with a member."""
         span, count = range(begin, min(end, track.end)), 0
-        for until in [*sorted(_among(span, track.out)), span.stop]:
-            count += track.settled.lacks(begin, until)
+        for until in [*sorted(_intersect(span, track.in_flight)), span.stop]:
+            count += track.settled.count_missing(begin, until)
             track.settled.add(begin, until)
             begin = until + 1
         if not count:
             return
-        for place in _among(span, track.tried):
+        for place in _intersect(span, track.attempts):
             if place in track.settled:
-                self._forget_tries(track, place)
+                self._forget_attempts(track, place)
         self.waiting -= count
         self.lost += count
-        self.changed[track.topic] = None
+        self.changed_topics[track.topic] = None
         if self.losses and self.losses[-1][:2] == (track.topic, why):
             count += self.losses.pop().events
         self.losses.append(Loss(track.topic, why, count))
 
-    def _settle_clears(self, track: Track, run: Stored) -> int:
+    def _settle_clears(self, track: TopicProgress, run: StoredRun) -> int:
         """Settle the events that only clear a last value (``ttl=0`` and an empty detail), and return their number.
 
         They are never delivered and carry nothing, so their expiry is no loss."""
         if not 0 < run.expires <= run.at:
             return 0
         waiting = self.waiting
-        for place, frame in zip(range(run.place, track.end), run.frames, strict=False):
+        for place, frame in zip(range(run.start, track.end), run.frames, strict=False):
             _, detail, meta = decode(frame)
             if ttl_of(meta or {}) == 0 and detail in (None, "", [], {}):
                 self.settle(track, place)
         return waiting - self.waiting
 
-    def _forget_tries(self, track: Track, place: int) -> None:
-        if track.tried.pop(place, None) is not None:
+    def _forget_attempts(self, track: TopicProgress, place: int) -> None:
+        if track.attempts.pop(place, None) is not None:
             self.failed -= 1
-            self.retried[track.topic, place] = None
+            self.changed_attempts[track.topic, place] = None
 
     # Reading.
 
-    def wanted(self, *, hungry: bool) -> Wanted | None:
+    def next_read(self, *, wants_more: bool) -> StoreRead | None:
         """What to read, one at a time. ``hungry``: a member would take more."""
-        track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if hungry else None
-        return None if track is None or track.runs else Wanted(track, track.read, track.end)
+        track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if wants_more else None
+        return None if track is None or track.runs else StoreRead(track, track.read, track.end)
 
-    def took(self, wanted: Wanted, runs: Sequence[Stored], until: int, *, attended: bool) -> None:
+    def on_read(self, wanted: StoreRead, runs: Sequence[StoredRun], until: int, *, has_members: bool) -> None:
         """What the store has from the wanted place to before ``until``."""
         track, place, _ = wanted
         if self.tracks.get(track.topic) is not track or place != track.read or track.runs:
             return
         for run in runs:
-            self.lose(track, place, run.place, "damaged")
-            place = run.place + len(run.frames)
+            self.lose(track, place, run.start, "damaged")
+            place = run.start + len(run.frames)
         self.lose(track, place, until, "damaged")
-        if runs := [run for run in runs if run.place < track.end]:
-            track.read = runs[0].place
-            self._keep(track, runs, attended=attended, needed=track.topic in self.behind)
+        if runs := [run for run in runs if run.start < track.end]:
+            track.read = runs[0].start
+            self._buffer(track, runs, has_members=has_members, needed=track.topic in self.behind)
         else:
             self._restart(track, until)
 
-    def next(self) -> tuple[Track, Stored] | None:
+    def next_run(self) -> tuple[TopicProgress, StoredRun] | None:
         """The run to look at now, if it is at hand."""
         if self._unknown or (track := self._oldest()) is None or not track.runs:
             return None
         run = track.runs.popleft()
-        self._count(track, -sum(map(len, run.frames)))
-        track.read = min(run.place + len(run.frames), track.end)
+        self._add_size(track, -sum(map(len, run.frames)))
+        track.read = min(run.start + len(run.frames), track.end)
         self._settle_clears(track, run)
-        self._line_up(track)
-        return track, run._replace(frames=run.frames[: track.read - run.place])
+        self._reschedule(track)
+        return track, run._replace(frames=run.frames[: track.read - run.start])
 
     def unload(self) -> None:
         """Whatever is not settled will be looked at again."""
         for track in self.tracks.values():
             self._restart(track, 0)
 
-    def _keep(self, track: Track, runs: Sequence[Stored], *, attended: bool, needed: bool = False) -> None:
-        share = READ_AHEAD // (len(self.behind) + len(self._unknown) + 1)
+    def _buffer(
+        self, track: TopicProgress, runs: Sequence[StoredRun], *, has_members: bool, needed: bool = False
+    ) -> None:
+        share = READ_AHEAD_BYTES // (len(self.behind) + len(self._unknown) + 1)
         if not track.runs:
             self._queue(track.topic, runs[0].at)
-        for run in runs if attended else ():
+        for run in runs if has_members else ():
             size = sum(map(len, run.frames))
-            if (track.size + size > share or self._size + size > READ_AHEAD) and (track.runs or not needed):
+            if (track.size + size > share or self._size + size > READ_AHEAD_BYTES) and (track.runs or not needed):
                 break
             track.runs.append(run)
-            self._count(track, size)
+            self._add_size(track, size)
 
-    def _count(self, track: Track, size: int) -> None:
+    def _add_size(self, track: TopicProgress, size: int) -> None:
         track.size += size
         self._size += size
 
-    def _restart(self, track: Track, place: int) -> None:
+    def _restart(self, track: TopicProgress, place: int) -> None:
         track.runs.clear()
-        self._count(track, -track.size)
+        self._add_size(track, -track.size)
         track.read = min(place, track.end)
-        self._line_up(track)
+        self._reschedule(track)
 
-    def _line_up(self, track: Track) -> None:
+    def _reschedule(self, track: TopicProgress) -> None:
         if track.runs:
             self._queue(track.topic, track.runs[0].at)
             return
-        track.read = track.settled.skip(track.read)
+        track.read = track.settled.first_missing(track.read)
         self.behind.pop(track.topic, None)
         if track.read < track.end:
             self._unknown[track.topic] = None
@@ -301,7 +305,7 @@ class Progress:
         if len(self._order) > 2 * len(self.behind) + 16:
             self._order = sorted((at, topic) for topic, at in self.behind.items())
 
-    def _oldest(self) -> Track | None:
+    def _oldest(self) -> TopicProgress | None:
         while self._order:
             at, topic = self._order[0]
             if self.behind.get(topic) == at:
@@ -310,6 +314,6 @@ class Progress:
         return None
 
 
-def _among(span: range, places: set[int] | dict[int, Tried]) -> list[int]:
+def _intersect(span: range, places: set[int] | dict[int, Attempts]) -> list[int]:
     """What is in both, by a look at the smaller."""
     return [one for one in span if one in places] if len(span) < len(places) else [one for one in places if one in span]

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from broker.protocol.reports.positions import MAX_AGE
-from broker.protocol.topics.index import NameIndex
+from broker.protocol.topics.trie import TopicTrie
 
 __all__ = ["MAX_DEPARTURES", "MAX_PATTERNS", "UNSUBSCRIBE_GRACE", "Departure", "Departures"]
 
@@ -32,7 +32,7 @@ class Departures:
         self._capacity, self._size = capacity, 0
         self._by_node: OrderedDict[str, dict[str, Departure]] = OrderedDict()
         self._by_pattern: dict[str, set[str]] = {}
-        self._patterns = NameIndex()
+        self._patterns = TopicTrie()
 
     def __len__(self) -> int:
         return self._size
@@ -40,11 +40,11 @@ class Departures:
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._by_node
 
-    def unsubscribed(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+    def on_unsubscribe(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
         """Record patterns that a connected spoke gave up. Returns the number of entries evicted."""
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
 
-    def disconnected(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+    def on_disconnect(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
         """Record the patterns of a closed connection, and those just given up. Returns the number evicted."""
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, one in known.items() if one.at > now - UNSUBSCRIBE_GRACE]
@@ -66,7 +66,7 @@ class Departures:
     def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
         """Return the latest departure of each NodeId that subscribed to a topic."""
         found: dict[str, Departure] = {}
-        for pattern in self._patterns.covering(topic):
+        for pattern in self._patterns.patterns_matching(topic):
             for node_id in self._by_pattern[pattern]:
                 one = self._by_node[node_id][pattern]
                 if one.expires > now and one.at >= found.get(node_id, one).at:
@@ -77,7 +77,7 @@ class Departures:
         """Return whether a NodeId has an ended subscription to a topic."""
         known = self._by_node.get(node_id)
         return known is not None and any(
-            pattern in known and known[pattern].expires > now for pattern in self._patterns.covering(topic)
+            pattern in known and known[pattern].expires > now for pattern in self._patterns.patterns_matching(topic)
         )
 
     def expire(self, now: float) -> None:

@@ -7,11 +7,20 @@ from typing import Annotated, Final, NamedTuple
 
 from pydantic import Field, StrictInt
 
-from broker.protocol.messages import Name, Number, Seq, Shape
+from broker.protocol.messages import Name, Number, Schema, Seq
 from broker.protocol.topics.patterns import MAX_TOPIC_BYTES
 from broker.protocol.topics.tracker import MAX_SEQ
 
-__all__ = ["MAX_LOST_RANGES", "MAX_ROWS", "MAX_SAMPLES", "RECEIPTS", "REPORTS", "Counts", "Report", "SequenceReport"]
+__all__ = [
+    "MAX_LOST_RANGES",
+    "MAX_ROWS",
+    "MAX_SAMPLES",
+    "RECEIPTS",
+    "REPORTS",
+    "Counts",
+    "SequenceReport",
+    "SubscriberReport",
+]
 
 REPORTS: Final = "reports/1"
 """The capability of a spoke that sends reports, and of a hub that accepts them and answers ``hub.receipts``."""
@@ -55,7 +64,7 @@ class SequenceReport(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Report(Shape):
+class SubscriberReport(Schema):
     """``clock`` is the sender's Unix time in ms; ``skipped`` counts changes that its backlog had no room for."""
 
     TYPE = "topic.report"

@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
 from broker.protocol.topics.tracker import Range, add_range
 
-__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "Position", "PositionTable", "SequenceKey"]
+__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "ReportedPosition", "SequenceKey"]
 
 MAX_POSITIONS: Final = 100_000
 """Pairs of subscriber and sequence."""
@@ -23,7 +23,7 @@ SequenceKey = tuple[str, str, str]
 Outcome = Literal["received", "missed", "late"]
 
 
-class Position(NamedTuple):
+class ReportedPosition(NamedTuple):
     """One subscriber's state in one sequence."""
 
     subscribed_from: int
@@ -32,7 +32,7 @@ class Position(NamedTuple):
     """Events up to here that are not in ``received`` will not arrive."""
     received: tuple[Range, ...]
 
-    def merged(self, row: SequenceReport) -> Position:
+    def merged(self, row: SequenceReport) -> ReportedPosition:
         """Return this position with a report added. What was once received stays received."""
         received, start = list(self.received), row.first
         for a, b in (*sorted(row.lost), (row.last + 1, row.last + 1)):
@@ -40,7 +40,7 @@ class Position(NamedTuple):
                 add_range(received, start, end)
             start = max(start, b + 1)
         newest = tuple(received[-MAX_LOST_RANGES - 1 :])
-        return Position(min(self.subscribed_from, row.first), max(self.settled, row.last), newest)
+        return ReportedPosition(min(self.subscribed_from, row.first), max(self.settled, row.last), newest)
 
     def outcome(self, first: int, last: int) -> Outcome | None:
         """Return what became of the events ``first`` to ``last``, or None if they may still arrive."""
@@ -55,7 +55,7 @@ class _Subscriber:
     __slots__ = ("positions", "reported_at")
 
     def __init__(self) -> None:
-        self.positions: OrderedDict[SequenceKey, Position] = OrderedDict()
+        self.positions: OrderedDict[SequenceKey, ReportedPosition] = OrderedDict()
         self.reported_at = 0.0
 
 
@@ -69,7 +69,7 @@ class PositionTable:
     def __len__(self) -> int:
         return self._size
 
-    def get(self, node_id: str, key: SequenceKey) -> Position | None:
+    def get(self, node_id: str, key: SequenceKey) -> ReportedPosition | None:
         subscriber = self._subscribers.get(node_id)
         return None if subscriber is None else subscriber.positions.get(key)
 
@@ -86,7 +86,7 @@ class PositionTable:
         subscriber.reported_at = now
         key = row[:3]
         if (known := subscriber.positions.get(key)) is None:
-            known = Position(1 if returning else row.first, 0, ())
+            known = ReportedPosition(1 if returning else row.first, 0, ())
             self._size += 1
         subscriber.positions[key] = known.merged(row)
         subscriber.positions.move_to_end(key)

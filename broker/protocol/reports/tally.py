@@ -12,11 +12,11 @@ from broker.protocol.reports.message import MAX_LOST_RANGES, MAX_SAMPLES, Counts
 from broker.protocol.topics.tracker import Range
 from broker.protocol.topics.verdict import Verdict
 
-__all__ = ["BURST", "QUIET", "Arrivals", "Reading", "Schedule", "Tally"]
+__all__ = ["MAX_REPORT_BURST", "QUIET_DELAY", "Arrivals", "ReportSchedule", "SequenceView", "Tally"]
 
-QUIET: Final = 0.05
+QUIET_DELAY: Final = 0.05
 """Seconds without an event after which a report is sent."""
-BURST: Final = 4
+MAX_REPORT_BURST: Final = 4
 """Reports that may be sent in quick succession. After that there is one per interval."""
 
 
@@ -50,7 +50,7 @@ class Arrivals:
             self.next_sample += self._stride
 
 
-class Reading(NamedTuple):
+class SequenceView(NamedTuple):
     """One subscription's view of a sequence."""
 
     verdict: Verdict
@@ -109,7 +109,7 @@ class Tally:
         """Make the next call of `rows` repeat the positions."""
         self._positions = []
 
-    def rows(self, readings: Mapping[str, Reading], arrivals: Arrivals) -> list[SequenceReport]:
+    def rows(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> list[SequenceReport]:
         """Return a row for each distinct position of the subscriptions, or nothing if nothing has changed."""
         counts = self._counts(readings, arrivals)
         positions = list(dict.fromkeys(reading.position() for reading in readings.values()))
@@ -121,7 +121,7 @@ class Tally:
         first = SequenceReport(*key, *positions[0], counts, tuple(arrivals.latency))
         return [first, *(SequenceReport(*key, *position, Counts(), ()) for position in positions[1:])]
 
-    def _counts(self, readings: Mapping[str, Reading], arrivals: Arrivals) -> Counts:
+    def _counts(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> Counts:
         """Count for the spoke as a whole: of several subscriptions, the largest change."""
         before, self._totals = self._totals, {}
         new = repaired = lost = 0
@@ -151,7 +151,7 @@ class Tally:
         return Counts(by_stream, stream_bytes, by_gossip, gossip_bytes, repaired, dropped, lost)
 
 
-class Schedule:
+class ReportSchedule:
     """Decides when to report: after a quiet moment, and on average at most once per ``interval`` seconds."""
 
     __slots__ = ("_allowed_at", "_interval", "_waiting_since", "last_arrival")
@@ -165,10 +165,10 @@ class Schedule:
         """Return when the pending changes should be reported."""
         if self._waiting_since is None:
             self._waiting_since = now
-        return max(self._allowed_at, min(self.last_arrival + QUIET, self._waiting_since + self._interval))
+        return max(self._allowed_at, min(self.last_arrival + QUIET_DELAY, self._waiting_since + self._interval))
 
     def done(self, now: float, *, sent: bool) -> None:
         """Record that the pending changes were examined, and whether that produced a report."""
         self._waiting_since = None
         if sent:
-            self._allowed_at = max(self._allowed_at, now - (BURST - 1) * self._interval) + self._interval
+            self._allowed_at = max(self._allowed_at, now - (MAX_REPORT_BURST - 1) * self._interval) + self._interval

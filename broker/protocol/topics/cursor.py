@@ -12,45 +12,55 @@ from typing import NamedTuple
 
 from broker.protocol.topics.patterns import Peer, SubscribeOptions
 
-__all__ = ["Batch", "Cursor", "Demoted", "Disconnect", "Head", "Lost", "Outcome", "Source", "Span"]
+__all__ = [
+    "AppendOutcome",
+    "Cursor",
+    "Demoted",
+    "Disconnect",
+    "LostSpan",
+    "ReadResult",
+    "RepairResult",
+    "RingSequence",
+    "SequenceHead",
+]
 
 
-class Outcome(Enum):
+class AppendOutcome(Enum):
     ACCEPTED = "accepted"
     DUPLICATE = "duplicate"
 
 
-class Head(NamedTuple):
+class SequenceHead(NamedTuple):
     """The newest number of an author in an epoch."""
 
-    author: str
+    publisher: str
     epoch: str
     seq: int
 
 
-class Lost(NamedTuple):
+class LostSpan(NamedTuple):
     """A range that a reader does not get any more, both ends included."""
 
-    author: str
+    publisher: str
     epoch: str
-    a: int
-    b: int
+    first: int
+    last: int
 
 
-class Span(NamedTuple):
+class RepairResult(NamedTuple):
     """What the ring has of a range, and what of it nobody has any more. What neither names is not known yet."""
 
     frames: list[bytes]
     missing: list[tuple[int, int]]
 
 
-class Batch(NamedTuple):
+class ReadResult(NamedTuple):
     """What `Ring.read` gives. Send ``lost`` before ``frames``. ``indexes[i]`` is the place of ``frames[i]`` in the
     ring: what a connection refuses can be given back by `Ring.lag` from there. ``too_slow``: so many of the lost events
     left the ring while it was a reader, the others before."""
 
     frames: list[bytes]
-    lost: list[Lost]
+    lost: list[LostSpan]
     caught_up: bool
     indexes: Sequence[int]
     too_slow: int = 0
@@ -59,34 +69,46 @@ class Batch(NamedTuple):
 class Demoted(NamedTuple):
     """A ``block`` reader has spent its patience: it is overtaken from now on, until it has caught up."""
 
-    reader: Peer
+    peer: Peer
 
 
 class Disconnect(NamedTuple):
     """A reader with policy ``disconnect`` was overtaken, with ``pending`` events unread."""
 
-    reader: Peer
+    peer: Peer
     pending: int
 
 
-class Source:
+class RingSequence:
     """One (author, epoch). ``indexes`` are its entries in the ring, ``last`` is the newest one that has left it;
     ``acked`` is what its author may have been told. Of a kept topic the store has the numbers after ``removed`` and up
     to ``stored``; the newest came after the hub's ``mark``."""
 
-    __slots__ = ("acked", "author", "dirty", "epoch", "first", "indexes", "last", "mark", "newest", "removed", "stored")
+    __slots__ = (
+        "acked",
+        "dirty",
+        "epoch",
+        "first",
+        "indexes",
+        "last_evicted_index",
+        "newest",
+        "publisher",
+        "removed",
+        "stored",
+        "watermark",
+    )
 
     def __init__(self, author: str, epoch: str, first: int) -> None:
-        self.author, self.epoch, self.first = author, epoch, first
+        self.publisher, self.epoch, self.first = author, epoch, first
         self.newest = self.acked = self.stored = self.removed = first - 1
         self.dirty = False
         self.indexes: deque[int] = deque()
-        self.last, self.mark = -1, 0
+        self.last_evicted_index, self.watermark = -1, 0
 
     @property
     def newest_index(self) -> int:
         """Where its newest event is, or was."""
-        return self.indexes[-1] if self.indexes else self.last
+        return self.indexes[-1] if self.indexes else self.last_evicted_index
 
 
 class Cursor:
@@ -95,49 +117,49 @@ class Cursor:
     ``past``: it is before the ring of a kept topic, and reads the store."""
 
     __slots__ = (
+        "blocked_for",
+        "blocking_since",
         "caught_up",
         "demoted",
         "index",
         "lost",
-        "marks",
         "options",
+        "overtaken_at",
         "passed_bytes",
         "passed_events",
-        "past",
         "paused",
-        "since",
+        "reads_store",
         "skip",
-        "spent",
     )
 
     def __init__(self, index: int, options: SubscribeOptions) -> None:
         self.index, self.options = index, options
-        self.marks: dict[Source, int] | None = None
-        self.skip: dict[Source, int] = {}
-        self.lost: list[Lost] = []
-        self.paused = self.demoted = self.caught_up = self.past = False
-        self.spent = 0.0
-        self.since: float | None = None
+        self.overtaken_at: dict[RingSequence, int] | None = None
+        self.skip: dict[RingSequence, int] = {}
+        self.lost: list[LostSpan] = []
+        self.paused = self.demoted = self.caught_up = self.reads_store = False
+        self.blocked_for = 0.0
+        self.blocking_since: float | None = None
         self.passed_events = self.passed_bytes = 0
 
     @property
-    def inside(self) -> bool:
+    def in_ring(self) -> bool:
         """Whether the ring has what it reads next."""
-        return self.marks is None and not self.past
+        return self.overtaken_at is None and not self.reads_store
 
     @property
     def blocks(self) -> bool:
         """Whether the ring waits for it."""
-        return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.inside
+        return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.in_ring
 
     @property
-    def patience_left(self) -> float:
-        return max(0.0, self.options.patience - self.spent) if self.blocks else 0.0
+    def budget_left(self) -> float:
+        return max(0.0, self.options.max_block - self.blocked_for) if self.blocks else 0.0
 
-    def refresh(self, now: float) -> None:
+    def refill_budget(self, now: float) -> None:
         """Give its patience back."""
-        self.spent = 0.0
+        self.blocked_for = 0.0
         self.passed_events = self.passed_bytes = 0
         self.caught_up = False
-        if self.since is not None:
-            self.since = now
+        if self.blocking_since is not None:
+            self.blocking_since = now

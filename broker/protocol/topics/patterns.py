@@ -17,19 +17,19 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
 from broker.errors import TopicError
-from broker.protocol.wire import HUB_TOPICS, RESERVED_PREFIXES
+from broker.protocol.wire import HUB_TOPIC_PREFIXES, RESERVED_PREFIXES
 
 __all__ = [
-    "MAX_PATIENCE",
+    "MAX_BLOCK_SECONDS",
     "MAX_PATTERNS_PER_PEER",
     "MAX_STARS",
     "MAX_TOKENS",
     "MAX_TOPIC_BYTES",
+    "PatternRefCounts",
     "Peer",
     "Policy",
-    "References",
     "SubscribeOptions",
-    "Subscriptions",
+    "SubscriptionTable",
     "check_pattern",
     "check_topic",
     "is_reserved",
@@ -50,9 +50,9 @@ MAX_PATTERNS_PER_PEER: Final = 10_000
 """About 2 MB of trie a peer at the usual length of a name."""
 MAX_REFERENCES: Final = 100_000
 """Patterns that one spoke counts references for: ten hubs' worth of patterns."""
-MAX_PATIENCE: Final = 60.0
+MAX_BLOCK_SECONDS: Final = 60.0
 """Seconds. What one subscriber may ask for is time taken from every publisher of the topic."""
-MATCH_CACHE: Final = 4_096
+MAX_CACHED_MATCHES: Final = 4_096
 """Topics whose subscribers are remembered between events; dropped at every change of a subscription."""
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+")
@@ -67,10 +67,10 @@ def is_reserved(name: str) -> bool:
 
 def check_topic(name: object) -> None:
     """Raise :class:`TopicError` unless events may be published under ``name``."""
-    name = _sized(name, "topic", "BAD_TOPIC")
+    name = _check_size(name, "topic", "BAD_TOPIC")
     if _TOPIC.fullmatch(name):
         if is_reserved(name):
-            raise TopicError(_reserved(name), code="RESERVED_TOPIC")
+            raise TopicError(_reserved_message(name), code="RESERVED_TOPIC")
         return
     for token in name.split("."):
         if token in ("*", ">"):
@@ -81,7 +81,7 @@ def check_topic(name: object) -> None:
 
 def check_pattern(pattern: object) -> None:
     """Raise :class:`TopicError` unless ``pattern`` may be subscribed to."""
-    pattern = _sized(pattern, "pattern", "BAD_PATTERN")
+    pattern = _check_size(pattern, "pattern", "BAD_PATTERN")
     tokens = pattern.split(".")
     for token in tokens[:-1]:
         if token == ">":
@@ -92,15 +92,15 @@ def check_pattern(pattern: object) -> None:
     if tokens.count("*") > MAX_STARS:
         why = f"pattern {pattern!r} has more than {MAX_STARS} '*'; a '>' at its end stands for any number of tokens"
         raise TopicError(why, code="BAD_PATTERN")
-    if is_reserved(pattern) and not pattern.startswith(HUB_TOPICS):
-        raise TopicError(_reserved(pattern), code="RESERVED_TOPIC")
+    if is_reserved(pattern) and not pattern.startswith(HUB_TOPIC_PREFIXES):
+        raise TopicError(_reserved_message(pattern), code="RESERVED_TOPIC")
 
 
-def _reserved(name: str) -> str:
+def _reserved_message(name: str) -> str:
     return f"{name!r} is reserved: names that start with call. hub. topic. or __ belong to the protocol"
 
 
-def _sized(name: object, what: str, code: str) -> str:
+def _check_size(name: object, what: str, code: str) -> str:
     if not isinstance(name, str) or not name:
         raise TopicError(f"a {what} is a string that is not empty", code=code)
     if len(name) > MAX_TOPIC_BYTES:
@@ -120,7 +120,7 @@ def _check_token(token: str, name: str, what: str, code: str) -> None:
 def matches(pattern: str, topic: str) -> bool:
     """Whether a valid ``pattern`` covers a valid ``topic``."""
     wanted, tokens = pattern.split("."), topic.split(".")
-    if wanted[0] != "hub" and topic.startswith(HUB_TOPICS):
+    if wanted[0] != "hub" and topic.startswith(HUB_TOPIC_PREFIXES):
         return False
     if wanted[-1] == ">":
         wanted.pop()
@@ -135,37 +135,37 @@ class SubscribeOptions:
     """What is done for a subscriber that cannot keep up. ``patience`` (seconds) counts for ``block`` alone."""
 
     policy: Policy = "block"
-    patience: float = 2.0
+    max_block: float = 2.0
 
     def __post_init__(self) -> None:
         if self.policy not in get_args(Policy):
             raise ValueError(f"policy {self.policy!r}: one of {', '.join(get_args(Policy))}")
-        if not 0 <= self.patience <= MAX_PATIENCE:
-            raise ValueError(f"patience {self.patience!r}: seconds from 0 to {MAX_PATIENCE:g}")
+        if not 0 <= self.max_block <= MAX_BLOCK_SECONDS:
+            raise ValueError(f"patience {self.max_block!r}: seconds from 0 to {MAX_BLOCK_SECONDS:g}")
 
-    def merged(self, other: SubscribeOptions) -> SubscribeOptions:
+    def stricter(self, other: SubscribeOptions) -> SubscribeOptions:
         """The stricter of two: ``block`` over ``drop_oldest`` over ``disconnect``, then the longer patience."""
-        mine, theirs = (_STRICTNESS[self.policy], self.patience), (_STRICTNESS[other.policy], other.patience)
+        mine, theirs = (_STRICTNESS[self.policy], self.max_block), (_STRICTNESS[other.policy], other.max_block)
         return self if mine >= theirs else other
 
 
 @dataclass(slots=True)
-class _Node:
+class _TrieNode:
     """One token of the trie. ``here``: patterns that end at it; ``rest``: patterns that go on with ``>``."""
 
-    below: dict[str, _Node] = field(default_factory=dict)
-    here: dict[Peer, SubscribeOptions] = field(default_factory=dict)
-    rest: dict[Peer, SubscribeOptions] = field(default_factory=dict)
+    children: dict[str, _TrieNode] = field(default_factory=dict)
+    exact: dict[Peer, SubscribeOptions] = field(default_factory=dict)
+    tail: dict[Peer, SubscribeOptions] = field(default_factory=dict)
 
-    def empty(self) -> bool:
-        return not (self.below or self.here or self.rest)
+    def is_empty(self) -> bool:
+        return not (self.children or self.exact or self.tail)
 
 
-class Subscriptions:
+class SubscriptionTable:
     """The hub's table of who subscribed to what: a trie by tokens."""
 
     def __init__(self) -> None:
-        self._root = _Node()
+        self._root = _TrieNode()
         self._patterns: dict[Peer, dict[str, SubscribeOptions]] = {}
         self._counts: dict[str, int] = {}
         self._cache: dict[str, Mapping[Peer, SubscribeOptions]] = {}
@@ -187,8 +187,8 @@ class Subscriptions:
         rest = tokens[-1] == ">"
         node = self._root
         for token in tokens[:-1] if rest else tokens:
-            node = node.below.setdefault(token, _Node())
-        (node.rest if rest else node.here)[peer] = options
+            node = node.children.setdefault(token, _TrieNode())
+        (node.tail if rest else node.exact)[peer] = options
         self._cache.clear()
         return new
 
@@ -212,14 +212,14 @@ class Subscriptions:
         path = [self._root]
         steps = tokens[:-1] if rest else tokens
         for token in steps:
-            path.append(path[-1].below[token])
-        del (path[-1].rest if rest else path[-1].here)[peer]
+            path.append(path[-1].children[token])
+        del (path[-1].tail if rest else path[-1].exact)[peer]
         for parent, token, child in zip(path[-2::-1], reversed(steps), path[:0:-1], strict=True):
-            if not child.empty():
+            if not child.is_empty():
                 break
-            del parent.below[token]
+            del parent.children[token]
 
-    def drop(self, peer: Peer) -> list[str]:
+    def remove_peer(self, peer: Peer) -> list[str]:
         """Forget a peer; returns the patterns it had."""
         patterns = self.patterns(peer)
         for pattern in patterns:
@@ -242,12 +242,12 @@ class Subscriptions:
         found = self._cache.get(topic)
         if found is None:
             found = self._collect(topic)
-            if len(self._cache) >= MATCH_CACHE:
+            if len(self._cache) >= MAX_CACHED_MATCHES:
                 self._cache.clear()
             self._cache[topic] = found
         return found
 
-    def covering(self, peer: Peer, topic: str) -> int:
+    def count_matching(self, peer: Peer, topic: str) -> int:
         """How many of a peer's patterns match ``topic``."""
         return sum(peer in holders for holders in _walk(self._root, topic.split(".")))
 
@@ -256,29 +256,29 @@ class Subscriptions:
         for holders in _walk(self._root, topic.split(".")):
             for peer, options in holders.items():
                 known = found.get(peer)
-                found[peer] = options if known is None else known.merged(options)
+                found[peer] = options if known is None else known.stricter(options)
         return found
 
 
-def _walk(root: _Node, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOptions]]:
+def _walk(root: _TrieNode, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOptions]]:
     level = [root]
     if tokens[0] == "hub" and tokens[1:]:
-        level, tokens = [root.below.get("hub", _Node())], tokens[1:]
+        level, tokens = [root.children.get("hub", _TrieNode())], tokens[1:]
     for token in tokens:
-        below: list[_Node] = []
+        below: list[_TrieNode] = []
         for node in level:
-            if node.rest:
-                yield node.rest
-            if (exact := node.below.get(token)) is not None:
+            if node.tail:
+                yield node.tail
+            if (exact := node.children.get(token)) is not None:
                 below.append(exact)
-            if (star := node.below.get("*")) is not None:
+            if (star := node.children.get("*")) is not None:
                 below.append(star)
         level = below
     for node in level:
-        yield node.here
+        yield node.exact
 
 
-class References:
+class PatternRefCounts:
     """A spoke's count of local listeners by pattern: the first subscribes at the hub, the last one unsubscribes."""
 
     def __init__(self) -> None:

@@ -25,37 +25,37 @@ from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
 
 __all__ = [
-    "RETAINED_BYTES",
-    "RETAINED_EVENTS",
-    "UNACKED_BYTES",
-    "UNACKED_EVENTS",
+    "MAX_RETAINED_EVENTS",
+    "MAX_RETAINED_TOPIC_BYTES",
+    "MAX_UNACKED_EVENTS",
+    "MAX_UNACKED_TOPIC_BYTES",
     "Publication",
     "PublicationLimits",
-    "Resume",
+    "ResumeResult",
 ]
 
-UNACKED_EVENTS: Final = 4_096
+MAX_UNACKED_EVENTS: Final = 4_096
 """Some ten times the hub's acknowledgement interval: a publisher in full flight never waits for a prompt hub."""
-UNACKED_BYTES: Final = 8 * 1024 * 1024
-RETAINED_EVENTS: Final = 65_536
+MAX_UNACKED_TOPIC_BYTES: Final = 8 * 1024 * 1024
+MAX_RETAINED_EVENTS: Final = 65_536
 """The same as a hub's ring, so that a refill can restore all that the ring held of this author."""
-RETAINED_BYTES: Final = 16 * 1024 * 1024
+MAX_RETAINED_TOPIC_BYTES: Final = 16 * 1024 * 1024
 MAX_EVENT_BYTES: Final = 1_048_576
 """The wire's frame limit (codec.MAX_FRAME_BYTES)."""
-GIVEN_UP: Final = b""
+DISCARDED: Final = b""
 """In the place of an event that the hub does not take."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublicationLimits:
-    unacked_events: int = UNACKED_EVENTS
-    unacked_bytes: int = UNACKED_BYTES
-    retained_events: int = RETAINED_EVENTS
-    retained_bytes: int = RETAINED_BYTES
+    unacked_events: int = MAX_UNACKED_EVENTS
+    unacked_bytes: int = MAX_UNACKED_TOPIC_BYTES
+    retained_events: int = MAX_RETAINED_EVENTS
+    retained_bytes: int = MAX_RETAINED_TOPIC_BYTES
     max_event_bytes: int = MAX_EVENT_BYTES
 
 
-class Resume(NamedTuple):
+class ResumeResult(NamedTuple):
     """What to send again, without what was given up. ``first`` is the first number that is held (that of the next event
     when there is none); ``gone`` is the range between what the hub has and ``first``, or None."""
 
@@ -76,17 +76,17 @@ class Publication:
         "_retained_bytes",
         "_sizes",
         "_unacked_bytes",
-        "author",
         "epoch",
-        "given",
+        "gossiped_offline",
         "next_seq",
+        "publisher",
         "topic",
     )
 
     def __init__(self, topic: str, author: str, epoch: str, limits: PublicationLimits | None = None) -> None:
-        self.topic, self.author, self.epoch = topic, author, epoch
+        self.topic, self.publisher, self.epoch = topic, author, epoch
         self.next_seq = 1
-        self.given: int | None = None
+        self.gossiped_offline: int | None = None
         """While there is nobody to acknowledge: up to which number others have had the events."""
         self._limits = limits or PublicationLimits()
         self._max_event_bytes = self._limits.max_event_bytes
@@ -128,8 +128,8 @@ class Publication:
     @property
     def full(self) -> bool:
         """Whether to wait before the next `publish`: for an acknowledgement, or until others have had more."""
-        limits, settled = self._limits, max(self._acked, self._first - 1, self.given or 0)
-        makes_room = self.given is not None and self._first <= settled
+        limits, settled = self._limits, max(self._acked, self._first - 1, self.gossiped_offline or 0)
+        makes_room = self.gossiped_offline is not None and self._first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
             self._unacked_bytes >= limits.unacked_bytes and not makes_room
         )
@@ -141,7 +141,7 @@ class Publication:
         id: str | None = None,
         *,
         traceparent: str | None = None,
-        more: dict[str, Any] | None = None,
+        extra_meta: dict[str, Any] | None = None,
     ) -> bytes:
         """Number an event and keep it; returns the message to send (no length header). ``more``: for its meta.
 
@@ -150,15 +150,15 @@ class Publication:
         if self.full:
             raise RuntimeError(f"topic {self.topic!r}: publish() while full; wait for an acknowledgement")
         seq = self.next_seq
-        meta: dict[str, Any] = {"author": self.author, "epoch": self.epoch, "seq": seq}
+        meta: dict[str, Any] = {"author": self.publisher, "epoch": self.epoch, "seq": seq}
         if id is not None:
             meta["id"] = id
         if ts_ms is not None:
             meta["ts"] = ts_ms
         if traceparent is not None:
             meta["traceparent"] = traceparent
-        if more:
-            meta |= more
+        if extra_meta:
+            meta |= extra_meta
         frame = encode(self.topic, detail, meta)
         size = len(frame)
         if size > self._max_event_bytes:
@@ -167,13 +167,13 @@ class Publication:
         self._sizes.append(size)
         self._unacked_bytes += size
         self.next_seq = seq + 1
-        if self.given is not None:
-            self._make_room()
+        if self.gossiped_offline is not None:
+            self._evict_gossiped()
         return frame
 
-    def _make_room(self) -> None:
+    def _evict_gossiped(self) -> None:
         """Lets go of the oldest beyond what is kept of acknowledged ones: so much a hub that comes back may get."""
-        limits, settled = self._limits, max(self._acked, self.given or 0)
+        limits, settled = self._limits, max(self._acked, self.gossiped_offline or 0)
         while self._first <= settled and (
             len(self._frames) > limits.retained_events
             or self._retained_bytes + self._unacked_bytes > limits.retained_bytes
@@ -194,7 +194,7 @@ class Publication:
             limit=limit,
         )
 
-    def limit(self, max_event_bytes: int) -> list[tuple[int, int]]:
+    def set_max_event_bytes(self, max_event_bytes: int) -> list[tuple[int, int]]:
         """This hub takes no larger event. Returns (seq, size) of those that were numbered for another hub, are not
         acknowledged, and are given up now."""
         self._max_event_bytes = max_event_bytes
@@ -204,20 +204,20 @@ class Publication:
         for at, frame in enumerate(self._frames):
             if (size := len(frame)) <= max_event_bytes:
                 continue
-            self._frames[at] = GIVEN_UP
+            self._frames[at] = DISCARDED
             if self._first + at > self._acked:
                 gone.append((self._first + at, size))
                 self._sizes[at - len(self._frames)] = 0
                 self._unacked_bytes -= size
             else:
                 self._retained_bytes -= size
-        self._pass_given_up()
+        self._skip_discarded()
         return gone
 
-    def _pass_given_up(self) -> None:
+    def _skip_discarded(self) -> None:
         """The hub acknowledges no number that it never gets."""
         while self._first <= self._acked + 1 < self.next_seq and (
-            self._frames[self._acked + 1 - self._first] is GIVEN_UP
+            self._frames[self._acked + 1 - self._first] is DISCARDED
         ):
             self._sizes.popleft()
             self._acked += 1
@@ -232,7 +232,7 @@ class Publication:
         self._acked = seq
         self._unacked_bytes -= size
         self._retained_bytes += size
-        self._pass_given_up()
+        self._skip_discarded()
         self.trim(self._limits.retained_bytes)
         return settled
 
@@ -245,18 +245,18 @@ class Publication:
             self._retained_bytes -= len(self._frames.popleft())
             self._first += 1
 
-    def resume(self, acked_seq: int) -> Resume:
+    def resume(self, acked_seq: int) -> ResumeResult:
         """The hub said after a (re)connect that it has up to ``acked_seq`` (0: nothing): what to send it again.
 
         A number beyond the newest cannot be about this epoch; it is ignored and nothing is sent.
         """
         if acked_seq >= self.next_seq:
-            return Resume([], self.next_seq, None)
+            return ResumeResult([], self.next_seq, None)
         self.ack(acked_seq)
         first = max(acked_seq + 1, self._first)
         gone = (acked_seq + 1, first - 1) if first > acked_seq + 1 else None
-        frames = [frame for frame in islice(self._frames, first - self._first, None) if frame is not GIVEN_UP]
-        return Resume(frames, first, gone)
+        frames = [frame for frame in islice(self._frames, first - self._first, None) if frame is not DISCARDED]
+        return ResumeResult(frames, first, gone)
 
     def runs(self, a: int, b: int, max_bytes: int | None = None) -> list[tuple[int, list[bytes]]]:
         """What is held of ``a..b``, as runs of consecutive numbers with the first of each; the oldest ``max_bytes`` of
@@ -264,8 +264,8 @@ class Publication:
         runs: list[tuple[int, list[bytes]]] = []
         a, b = max(a, self._first), min(b, self.next_seq - 1)
         left, end = max_bytes, 0
-        for seq, frame in enumerate(self._held(a, b), a):
-            if frame is GIVEN_UP:
+        for seq, frame in enumerate(self._slice(a, b), a):
+            if frame is DISCARDED:
                 continue
             if left is not None:
                 if left < len(frame) and runs:
@@ -278,7 +278,7 @@ class Publication:
             end = seq + 1
         return runs
 
-    def _held(self, a: int, b: int) -> list[bytes]:
+    def _slice(self, a: int, b: int) -> list[bytes]:
         """A deque is walked from its nearer end: what is sent is at the far one, beside thousands that are kept."""
         if a > b:
             return []
@@ -292,5 +292,5 @@ class Publication:
         """The detail of ``topic.head``: the newest number, and the oldest that can still be sent again. If the
         newest events were given up, ``last`` is the newest that can."""
         head = {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self._first}
-        given_up = sum(1 for _ in takewhile(lambda frame: frame is GIVEN_UP, reversed(self._frames)))
+        given_up = sum(1 for _ in takewhile(lambda frame: frame is DISCARDED, reversed(self._frames)))
         return head | {"last": self.next_seq - 1 - given_up} if given_up else head

@@ -29,13 +29,31 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from broker.protocol.topics.positions import Origin, Positions, Since, check_seq, further, named, origin, parse_since
-from broker.protocol.topics.tracker import COMING, HELD_TOTAL, MAX_SEQ, PATIENT, WAITS, Budget, Range, Tracker
+from broker.protocol.topics.positions import (
+    Origin,
+    Positions,
+    Since,
+    check_seq,
+    extra_epoch_key,
+    iter_positions,
+    parse_origin,
+    parse_since,
+)
+from broker.protocol.topics.tracker import (
+    ANNOUNCED_REPAIR_DELAY,
+    IN_TRANSIT,
+    MAX_HELD_TOTAL,
+    MAX_SEQ,
+    REPAIR_WAITS,
+    Range,
+    ReorderBudget,
+    Tracker,
+)
 from broker.protocol.topics.verdict import Repair, Summary, Verdict
 
 __all__ = [
+    "MAX_REPAIR_REQUESTS",
     "MAX_SEQ",
-    "REPAIRS",
     "Origin",
     "Positions",
     "Repair",
@@ -44,17 +62,17 @@ __all__ = [
     "Since",
     "Summary",
     "Verdict",
-    "origin",
+    "parse_origin",
     "parse_since",
 ]
 
-TRACKERS: Final = 16_384
+MAX_TRACKERS: Final = 16_384
 """A thousand authors on sixteen topics; about 1 KB each while nothing is missing."""
-REPAIRS: Final = 256
+MAX_REPAIR_REQUESTS: Final = 256
 """Questions of one `wanted`: one batch of small frames. The rest is due at once again."""
-REMEMBERED: Final = 65_536
+MAX_PARKED: Final = 65_536
 """Sequences put away for lack of trackers, as a position alone. Beyond it they are forgotten; the verdict says so."""
-POSITIONS_BYTES: Final = 512 * 1024
+MAX_POSITIONS_BYTES: Final = 512 * 1024
 """Half a frame. What is left out of a positions object is sent again by the hub and dropped here as a duplicate."""
 T = TypeVar("T")
 Key = tuple[str, str, str]
@@ -62,12 +80,12 @@ Key = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SequenceLimits:
-    trackers: int = TRACKERS
-    remembered: int = REMEMBERED
-    held_total: int = HELD_TOTAL
+    trackers: int = MAX_TRACKERS
+    parked: int = MAX_PARKED
+    held_total: int = MAX_HELD_TOTAL
 
 
-class _Place(NamedTuple):
+class _Parked(NamedTuple):
     """Where a sequence was that has no tracker now: ``sure`` if nothing before it is lost or forgotten, ``known`` the
     newest number heard of. Its gaps were asked for ``asks`` times, and are due again at ``due``: resetting that
     count whenever the sequence is tracked again would request them for ever."""
@@ -75,7 +93,7 @@ class _Place(NamedTuple):
     next: int
     sure: bool
     known: int
-    asks: int
+    requests: int
     due: float
 
 
@@ -94,37 +112,37 @@ class Sequences(Generic[T]):
         limits: SequenceLimits | None = None,
         now: float = 0.0,
         *,
-        patience: Mapping[str, float] = MappingProxyType({}),
+        repair_delays: Mapping[str, float] = MappingProxyType({}),
         max_held_bytes: float = math.inf,
         size_of: Callable[[T], int] = lambda _item: 0,
     ) -> None:
-        self._limits, self._patience = limits or SequenceLimits(), patience
+        self._limits, self._repair_delays = limits or SequenceLimits(), repair_delays
         self._trackers: dict[Key, Tracker] = {}
-        self._budget = Budget(self._limits.held_total, max_held_bytes, size_of)
-        self._open: dict[Key, Tracker] = {}
+        self._budget = ReorderBudget(self._limits.held_total, max_held_bytes, size_of)
+        self._with_gaps: dict[Key, Tracker] = {}
         self._changed: dict[Key, Tracker] = {}
         self._base: int | None = None
-        self._resumed = self._had_former = isinstance(since, Mapping)
-        self._put_away: dict[Key, _Place] = {}
-        self._past = Summary(0, 0, 0, 0, 0, 0, 0, 0)
-        self._unfinished: dict[Key, None] = {}
+        self._resumed = self._from_positions = isinstance(since, Mapping)
+        self._parked: dict[Key, _Parked] = {}
+        self._parked_totals = Summary(0, 0, 0, 0, 0, 0, 0, 0)
+        self._parked_with_gaps: dict[Key, None] = {}
         """Sequences that were put away with a gap, oldest first. `wanted` tracks them again when there is room."""
-        self._names = False
+        self._hub_reports_starts = False
         if since == "start":
             self._base = 0
         elif isinstance(since, int):
             self._base = max(0, since - 1)
         elif isinstance(since, Mapping):
             self._base = 0
-            for topic, (author, epoch, seq) in named(since):
-                self._begin((topic, author, epoch), seq + 1, now)
+            for topic, (author, epoch, seq) in iter_positions(since):
+                self._track((topic, author, epoch), seq + 1, now)
 
     def __len__(self) -> int:
         return len(self._trackers)
 
     # -- events
 
-    def event(
+    def on_event(
         self, topic: str, author: str, epoch: str, seq: int, item: T, now: float, *, new: bool = False
     ) -> list[T]:
         """One event. Returns what can be delivered now: ``[item]``, or nothing for a duplicate and behind a hole.
@@ -139,13 +157,13 @@ class Sequences(Generic[T]):
             return [item]
         check_seq(seq, 1)
         if tracker is None:
-            tracker = self._first(key, seq, now, new=new)
-        tracker.patience = self._patience.get(topic, 0.0)
-        out: list[T] = tracker.take(seq, item, now)
-        self._note(key, tracker)
+            tracker = self._track_first_seen(key, seq, now, new=new)
+        tracker.repair_delay = self._repair_delays.get(topic, 0.0)
+        out: list[T] = tracker.on_event(seq, item, now)
+        self._mark_changed(key, tracker)
         return out
 
-    def run(
+    def on_run(
         self, topic: str, author: str, epoch: str, first_seq: int, items: Sequence[T], now: float, *, new: bool = False
     ) -> Sequence[T]:
         """Events ``first_seq``, ``first_seq + 1``, ... of one author: `event` for each, at the price of one."""
@@ -155,19 +173,19 @@ class Sequences(Generic[T]):
             return []
         if tracker is None:
             check_seq(first_seq, 1)
-            tracker = self._first(key, first_seq, now, new=new)
+            tracker = self._track_first_seen(key, first_seq, now, new=new)
         end = first_seq + count
         if tracker.next == tracker.top + 1 and first_seq <= tracker.next < end <= MAX_SEQ:
             again = tracker.next - first_seq
             for seq in range(first_seq, tracker.next):
-                tracker.take(seq, None, now)
+                tracker.on_event(seq, None, now)
             tracker.next, tracker.top = end, end - 1
             tracker.received += count - again
             tracker.touched = now
             return items[again:] if again else items
         out: list[T] = []
         for seq, item in enumerate(items, first_seq):
-            out += self.event(topic, author, epoch, seq, item, now)
+            out += self.on_event(topic, author, epoch, seq, item, now)
         return out
 
     def begin(self, topic: str, author: str, epoch: str, first_seq: int, now: float) -> None:
@@ -175,15 +193,15 @@ class Sequences(Generic[T]):
         check_seq(first_seq, 1)
         key = (topic, author, epoch)
         if key not in self._trackers:
-            self._begin(key, first_seq, now)
+            self._track(key, first_seq, now)
 
     # -- what the hub says about them
 
-    def told(self) -> None:
+    def expect_starts(self) -> None:
         """From now on the hub names each sequence that does not begin at 1."""
-        self._base, self._names = 0, True
+        self._base, self._hub_reports_starts = 0, True
 
-    def listed(
+    def on_start(
         self,
         topic: str,
         author: str,
@@ -207,113 +225,113 @@ class Sequences(Generic[T]):
         tracker = self._trackers.get(key)
         out: list[T] = []
         if tracker is None:
-            tracker = self._begin(key, 1 if missed else first, now, heard=newest + 1)
-            tracker.former = missed and tracker.assumed and self._had_former
-            tracker.assumed = missed and tracker.assumed and first > 1
+            tracker = self._track(key, 1 if missed else first, now, heard=newest + 1)
+            tracker.may_have_been_read = missed and tracker.start_assumed and self._from_positions
+            tracker.start_assumed = missed and tracker.start_assumed and first > 1
             if new:
                 tracker.catchup = max(newest, tracker.catchup)
-        elif tracker.assumed and (asked or not missed):
-            out = tracker.begins(first, now)
+        elif tracker.start_assumed and (asked or not missed):
+            out = tracker.confirm_start(first, now)
             tracker.unsure |= missed and tracker.start > 1
         tracker.doubted = False
-        patience = self._patience.get(topic, 0.0)
-        due = COMING if coming and not patience else now + (patience or PATIENT)
+        patience = self._repair_delays.get(topic, 0.0)
+        due = IN_TRANSIT if coming and not patience else now + (patience or ANNOUNCED_REPAIR_DELAY)
         tracker.announce(newest, now, due, early=patience > 0)
-        self._note(key, tracker)
+        self._mark_changed(key, tracker)
         return out
 
     @property
-    def whole(self) -> bool:
+    def is_gapless(self) -> bool:
         """Nothing is missing that may yet come."""
-        return not self._open and not self._unfinished
+        return not self._with_gaps and not self._parked_with_gaps
 
-    def sent(self, now: float) -> None:
+    def on_hub_caught_up(self, now: float) -> None:
         """The hub has sent all that it had."""
-        for tracker in self._open.values():
-            tracker.sent(now)
-        for key in self._unfinished:
-            if self._put_away[key].due == COMING:
-                self._put_away[key] = self._put_away[key]._replace(due=now + PATIENT)
+        for tracker in self._with_gaps.values():
+            tracker.on_hub_caught_up(now)
+        for key in self._parked_with_gaps:
+            if self._parked[key].due == IN_TRANSIT:
+                self._parked[key] = self._parked[key]._replace(due=now + ANNOUNCED_REPAIR_DELAY)
 
-    def doubt(self, but: Container[Key]) -> None:
+    def doubt_all(self, confirmed: Container[Key]) -> None:
         """The hub cannot say of all sequences how far they are: of those that it has not named now nobody knows."""
         for key, tracker in self._trackers.items():
-            if key not in but:
+            if key not in confirmed:
                 tracker.doubted = True
                 self._changed[key] = tracker
 
-    def announced(self, topic: str, author: str, epoch: str, seq: int, now: float) -> None:
+    def on_swarm_head(self, topic: str, author: str, epoch: str, seq: int, now: float) -> None:
         """The swarm says that the author's newest number is ``seq``. What comes before it has been sent already, so it
         is asked for as a gap is."""
         check_seq(seq, 0)
         key = (topic, author, epoch)
         tracker = self._trackers.get(key)
         if tracker is None:
-            tracker = self._begin(key, (self._base or 0) + 1, now, heard=seq + 1)
-        patience = self._patience.get(topic, 0.0)
+            tracker = self._track(key, (self._base or 0) + 1, now, heard=seq + 1)
+        patience = self._repair_delays.get(topic, 0.0)
         tracker.announce(seq, now, now + patience, early=patience > 0)
-        self._note(key, tracker)
+        self._mark_changed(key, tracker)
 
-    def head(self, topic: str, author: str, epoch: str, seq: int, now: float, *, baseline: bool = False) -> None:
+    def on_head(self, topic: str, author: str, epoch: str, seq: int, now: float, *, baseline: bool = False) -> None:
         """The author's newest number is ``seq``. ``baseline``: said in answer to the first subscribe."""
         check_seq(seq, 0)
         key = (topic, author, epoch)
         tracker = self._trackers.get(key)
         if tracker is not None:
-            tracker.announce(seq, now, now + PATIENT)
+            tracker.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
         elif baseline and self._base is None:
-            tracker = self._begin(key, seq + 1, now, heard=seq + 1)
+            tracker = self._track(key, seq + 1, now, heard=seq + 1)
         else:
-            tracker = self._begin(key, (self._base or 0) + 1, now, heard=seq + 1)
+            tracker = self._track(key, (self._base or 0) + 1, now, heard=seq + 1)
             if self._base is not None and not self._resumed:
                 tracker.catchup = max(seq, tracker.catchup)
-            tracker.announce(seq, now, now + PATIENT)
-        self._note(key, tracker)
+            tracker.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
+        self._mark_changed(key, tracker)
 
-    def lost(self, topic: str, author: str, epoch: str, a: int, b: int, now: float) -> list[T]:
+    def on_lost(self, topic: str, author: str, epoch: str, a: int, b: int, now: float) -> list[T]:
         """Nobody has ``a..b`` any more. Returns the items that waited for it."""
         check_seq(a, 1)
         check_seq(b, a)
         key = (topic, author, epoch)
         tracker = self._trackers.get(key)
         if tracker is None:
-            tracker = self._first(key, a, now)
+            tracker = self._track_first_seen(key, a, now)
         out: list[T] = tracker.lose(a, b, now)
-        self._note(key, tracker)
+        self._mark_changed(key, tracker)
         return out
 
-    def dropped(self, topic: str, author: str, epoch: str, seq: int) -> None:
+    def on_dropped(self, topic: str, author: str, epoch: str, seq: int) -> None:
         """An item that was given out here was thrown away before its user saw it: named lost."""
         key = (topic, author, epoch)
         if (tracker := self._trackers.get(key)) is not None:
             tracker.drop(seq)
-            self._note(key, tracker)
+            self._mark_changed(key, tracker)
 
-    def left_out(self, topic: str, author: str, epoch: str, seq: int, now: float, *, new: bool = False) -> None:
+    def on_overflow(self, topic: str, author: str, epoch: str, seq: int, now: float, *, new: bool = False) -> None:
         """An event came for which there is no room here: a hole, to be had again. Not to be passed over in silence: of
         an author not heard of before, the next event would begin the sequence."""
         check_seq(seq, 1)
         key = (topic, author, epoch)
-        tracker = self._trackers.get(key) or self._first(key, seq, now, new=new)
-        tracker.refuse(seq, now)
-        self._note(key, tracker)
+        tracker = self._trackers.get(key) or self._track_first_seen(key, seq, now, new=new)
+        tracker.on_overflow(seq, now)
+        self._mark_changed(key, tracker)
 
     # -- connection and time
 
-    def resumed(self, now: float, *, anew: bool = True) -> None:
+    def on_resubscribe(self, now: float, *, reconnected: bool = True) -> None:
         """Call at every reconnect, before the hub's answers to the new subscribe (with `positions`) are handled; not
         ``anew`` at a new subscribe over the same connection, where questions were heard: if that happens again and
         again, what nobody has is lost all the same."""
         self._resumed = True
         if self._base is None:
             self._base = 0
-        for tracker in self._open.values():
-            tracker.patient(now + PATIENT, anew=anew)
-        for key in self._unfinished if anew else ():
-            self._put_away[key] = self._put_away[key]._replace(asks=0, due=now + PATIENT)
+        for tracker in self._with_gaps.values():
+            tracker.delay_repairs(now + ANNOUNCED_REPAIR_DELAY, reconnected=reconnected)
+        for key in self._parked_with_gaps if reconnected else ():
+            self._parked[key] = self._parked[key]._replace(requests=0, due=now + ANNOUNCED_REPAIR_DELAY)
 
     def positions(
-        self, max_bytes: float = POSITIONS_BYTES, topics: Container[str] | None = None
+        self, max_bytes: float = MAX_POSITIONS_BYTES, topics: Container[str] | None = None
     ) -> dict[str, dict[str, tuple[str, int]]]:
         """The ``since`` object: how far each author is settled. The oldest epoch with a hole speaks for its author."""
         chosen: dict[tuple[str, str], tuple[str, Tracker]] = {}
@@ -321,7 +339,7 @@ class Sequences(Generic[T]):
             if topics is not None and topic not in topics:
                 continue
             known = chosen.get((topic, author))
-            if known is None or not known[1].holes:
+            if known is None or not known[1].gaps:
                 chosen[topic, author] = (epoch, tracker)
         found: dict[str, dict[str, tuple[str, int]]] = {}
         for (topic, author), (epoch, tracker) in chosen.items():
@@ -331,12 +349,12 @@ class Sequences(Generic[T]):
             found.setdefault(topic, {})[author] = (epoch, tracker.next - 1)
         return found
 
-    def taken(self, unread: Mapping[Key, int], marked: float) -> dict[str, dict[str, tuple[str, int]]]:
+    def consumed_positions(self, unread: Mapping[Key, int], marked: float) -> dict[str, dict[str, tuple[str, int]]]:
         """Positions for a program to keep, which has yet to read some sequences from the ``unread`` numbers on. The
         oldest epoch that it has not finished speaks for its author. Others stand beside it, unless they are finished
         and have been silent since the time ``marked``: for those a mark speaks."""
-        unfinished = {key: self._put_away[key].next for key in self._unfinished}
-        unfinished |= {key: tracker.next for key, tracker in self._open.items()}
+        unfinished = {key: self._parked[key].next for key in self._parked_with_gaps}
+        unfinished |= {key: tracker.next for key, tracker in self._with_gaps.items()}
         unfinished |= unread
         following = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
         speakers: dict[tuple[str, str], Key] = {}
@@ -348,63 +366,63 @@ class Sequences(Generic[T]):
             topic, author, epoch = key
             speaks = speakers[topic, author] == key
             if speaks or key in unfinished or self._trackers[key].touched > marked:
-                found.setdefault(topic, {})[author if speaks else further(author, epoch)] = epoch, seq - 1
+                found.setdefault(topic, {})[author if speaks else extra_epoch_key(author, epoch)] = epoch, seq - 1
         return found
 
-    def wanted(self, now: float, *, on: bool = False) -> list[Repair]:
+    def due_repairs(self, now: float, *, unlimited: bool = False) -> list[Repair]:
         """The holes to ask for now: a gap when its topic's patience is over (in a stream: at once), an announced one
         after a second, then at growing intervals. ``on``: without an end, where nobody is asked who could know that a
         thing is lost, and `expire` is not called."""
-        while (key := self._next_to_restore()) is not None and self._put_away[key].due <= now:
+        while (key := self._next_to_restore()) is not None and self._parked[key].due <= now:
             self._restore(key, now)
         repairs: list[Repair] = []
-        for key, tracker in self._open.items():
-            room = REPAIRS - len(repairs)
+        for key, tracker in self._with_gaps.items():
+            room = MAX_REPAIR_REQUESTS - len(repairs)
             if not room:
                 break
-            repairs += (Repair(*key, a, b) for a, b in tracker.ask(now, room, on=on))
+            repairs += (Repair(*key, a, b) for a, b in tracker.due_repairs(now, room, unlimited=unlimited))
         return repairs
 
     def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
         """An event is arriving in chunks: it is not asked for before ``due``."""
-        if (tracker := self._open.get((topic, author, epoch))) is not None:
+        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
             tracker.postpone(seq, due)
 
     def keep_asking(self, topic: str, author: str, epoch: str) -> None:
         """The holes of a sequence are asked of somebody who is known to answer, so they do not expire now."""
-        if (tracker := self._open.get((topic, author, epoch))) is not None:
+        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
             tracker.keep_asking()
 
     def expect(self, topic: str, author: str, epoch: str, a: int, b: int) -> None:
         """Restart the time after which the gaps in ``a..b`` are given up."""
-        if (tracker := self._open.get((topic, author, epoch))) is not None:
+        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
             tracker.expect(a, b)
 
     def expire(self, now: float) -> list[T]:
         """Give up holes that were asked for in vain: they are lost. Returns the items that waited for them."""
         out: list[T] = []
-        for key, tracker in list(self._open.items()):
+        for key, tracker in list(self._with_gaps.items()):
             out += tracker.expire(now)
-            self._note(key, tracker)
+            self._mark_changed(key, tracker)
         return out
 
     def next_due(self) -> float | None:
         """When `wanted` and `expire` have something to do."""
-        if not (self._open or self._unfinished):  # it is asked after each batch
+        if not (self._with_gaps or self._parked_with_gaps):  # it is asked after each batch
             return None
-        dues = [one.due() for one in self._open.values()]
+        dues = [one.next_due() for one in self._with_gaps.values()]
         if (key := self._next_to_restore()) is not None:
-            dues.append(self._put_away[key].due)
-        return min((due for due in dues if due is not None and due != COMING), default=None)
+            dues.append(self._parked[key].due)
+        return min((due for due in dues if due is not None and due != IN_TRANSIT), default=None)
 
     # -- the truth
 
-    def ahead(self) -> Iterator[tuple[str, str, int]]:
+    def heads_with_gaps(self) -> Iterator[tuple[str, str, int]]:
         """Author, epoch and the newest number known of sequences that have holes."""
-        for (_, author, epoch), tracker in self._open.items():
+        for (_, author, epoch), tracker in self._with_gaps.items():
             yield author, epoch, max(tracker.top, tracker.beyond)
 
-    def waiting(self, topic: str, author: str, epoch: str, first: int, last: int) -> list[T]:
+    def held_run(self, topic: str, author: str, epoch: str, first: int, last: int) -> list[T]:
         """What is held back of a range, as far as it is all there from ``first`` on."""
         tracker, found = self._trackers.get((topic, author, epoch)), list[T]()
         while tracker is not None and first <= last and first in tracker.held:
@@ -412,15 +430,15 @@ class Sequences(Generic[T]):
             first += 1
         return found
 
-    def beyond(
-        self, topic: str, author: str, epoch: str, first: int, last: int, most: int
+    def held_and_lost(
+        self, topic: str, author: str, epoch: str, first: int, last: int, max_items: int
     ) -> tuple[list[T], list[Range], int]:
         """Of a range, ``most`` of the items that are held back, what is lost, and the number from which on neither was
         looked for."""
         if (tracker := self._trackers.get((topic, author, epoch))) is None:
             return [], [], last + 1
-        held = sorted(seq for seq in tracker.held if first <= seq <= last)[:most]
-        if len(held) == most:
+        held = sorted(seq for seq in tracker.held if first <= seq <= last)[:max_items]
+        if len(held) == max_items:
             last = held[-1]
         lost = [(max(a, first), min(b, last)) for a, b in tracker.lost if a <= last and b >= first]
         return [tracker.held[seq] for seq in held], lost, last + 1
@@ -433,96 +451,100 @@ class Sequences(Generic[T]):
     def verdicts(self) -> list[Verdict]:
         return [_verdict(key, tracker) for key, tracker in self._trackers.items()]
 
-    def changed(self) -> list[Verdict]:
+    def take_changed(self) -> list[Verdict]:
         """The verdicts whose word is another than when this was last called."""
         found: list[Verdict] = []
         for key, tracker in self._changed.items():
             verdict = _verdict(key, tracker)
-            if verdict.word != tracker.told:
-                tracker.told = verdict.word
+            if verdict.word != tracker.reported_status:
+                tracker.reported_status = verdict.word
                 found.append(verdict)
         self._changed.clear()
         return found
 
     @property
-    def past(self) -> Summary:
+    def parked_summary(self) -> Summary:
         """Of the sequences that were put away: `verdicts` does not speak of them. One with a hole counts as forgotten
         until it is tracked again."""
-        return self._past._replace(forgotten=self._past.forgotten + len(self._unfinished))
+        return self._parked_totals._replace(forgotten=self._parked_totals.forgotten + len(self._parked_with_gaps))
 
     def summary(self) -> Summary:
-        sums = self.past
+        sums = self.parked_summary
         for tracker in self._trackers.values():
-            sums = _sum(sums, tracker)
+            sums = _add_to_summary(sums, tracker)
         return sums
 
     # -- trackers
 
-    def _first(self, key: Key, seq: int, now: float, *, new: bool = False) -> Tracker:
+    def _track_first_seen(self, key: Key, seq: int, now: float, *, new: bool = False) -> Tracker:
         """A sequence of which the number ``seq`` is the first that is heard."""
         start = (1 if new else seq) if self._base is None else self._base + 1
-        return self._begin(key, start, now, heard=seq)
+        return self._track(key, start, now, heard=seq)
 
-    def _begin(self, key: Key, start: int, now: float, *, heard: int = 1) -> Tracker:
+    def _track(self, key: Key, start: int, now: float, *, heard: int = 1) -> Tracker:
         if len(self._trackers) >= self._limits.trackers:
-            self._make_room()
+            self._park_oldest()
         sure = True
-        if (known := self._put_away.pop(key, None)) is not None:
+        if (known := self._parked.pop(key, None)) is not None:
             start, sure = known.next, known.sure
-            self._unfinished.pop(key, None)
-        elif self._past.forgotten and heard > 1:
+            self._parked_with_gaps.pop(key, None)
+        elif self._parked_totals.forgotten and heard > 1:
             # It may be one of the forgotten: what came before may be out already, so it is not asked for again.
             start, sure = max(start, heard), False
         tracker = self._trackers[key] = Tracker(start, self._budget, now)
-        tracker.unsure, tracker.assumed = not sure, self._names and known is None
+        tracker.unsure, tracker.start_assumed = not sure, self._hub_reports_starts and known is None
         if known is not None:
             tracker.catchup = known.known
-            tracker.announce(known.known, now, known.due if known.asks else now + PATIENT)
-            for hole in tracker.holes:
-                hole.asks = known.asks
+            tracker.announce(known.known, now, known.due if known.requests else now + ANNOUNCED_REPAIR_DELAY)
+            for hole in tracker.gaps:
+                hole.requests = known.requests
         self._changed[key] = tracker
         return tracker
 
     def _next_to_restore(self) -> Key | None:
         """Return the oldest sequence that was put away with a gap, if tracking it would evict no other with a gap."""
         trackers = self._limits.trackers
-        return next(iter(self._unfinished), None) if len(self._open) <= trackers - max(1, trackers // 16) else None
+        return (
+            next(iter(self._parked_with_gaps), None)
+            if len(self._with_gaps) <= trackers - max(1, trackers // 16)
+            else None
+        )
 
     def _restore(self, key: Key, now: float) -> None:
         """Track a sequence again that was put away with a gap, and make its repair due."""
-        tracker = self._begin(key, 1, now)
-        for hole in tracker.holes:
+        tracker = self._track(key, 1, now)
+        for hole in tracker.gaps:
             hole.due = now
-        self._note(key, tracker)
+        self._mark_changed(key, tracker)
 
-    def _make_room(self) -> None:
+    def _park_oldest(self) -> None:
         """A sixteenth goes at once, so that sorting is rare. Whole ones first, the longest idle first."""
-        order = sorted(self._trackers, key=lambda key: (key in self._open, self._trackers[key].touched))
+        order = sorted(self._trackers, key=lambda key: (key in self._with_gaps, self._trackers[key].touched))
         for key in order[: max(1, len(order) // 16)]:
             tracker = self._trackers.pop(key)
-            self._open.pop(key, None)
+            self._with_gaps.pop(key, None)
             self._changed.pop(key, None)
-            self._budget.left += len(tracker.held)
+            self._budget.events_left += len(tracker.held)
             self._budget.bytes_left += sum(tracker.held_sizes.values())
-            self._past = _sum(self._past, tracker, past=True)
-            asks, due = min(((hole.asks, hole.due) for hole in tracker.holes), default=(0, 0.0))
+            self._parked_totals = _add_to_summary(self._parked_totals, tracker, parked=True)
+            asks, due = min(((hole.requests, hole.due) for hole in tracker.gaps), default=(0, 0.0))
             if tracker.held:
-                asks = min(asks, len(WAITS) - 1)  # that has to come again
+                asks = min(asks, len(REPAIR_WAITS) - 1)  # that has to come again
             sure = not (tracker.lost or tracker.unsure)
-            self._put_away[key] = _Place(tracker.next, sure, max(tracker.top, tracker.beyond), asks, due)
-            if tracker.holes:
-                self._unfinished[key] = None
-        while len(self._put_away) > self._limits.remembered:
-            del self._put_away[oldest := next(iter(self._put_away))]
-            self._unfinished.pop(oldest, None)
-            self._past = self._past._replace(forgotten=self._past.forgotten + 1)
+            self._parked[key] = _Parked(tracker.next, sure, max(tracker.top, tracker.beyond), asks, due)
+            if tracker.gaps:
+                self._parked_with_gaps[key] = None
+        while len(self._parked) > self._limits.parked:
+            del self._parked[oldest := next(iter(self._parked))]
+            self._parked_with_gaps.pop(oldest, None)
+            self._parked_totals = self._parked_totals._replace(forgotten=self._parked_totals.forgotten + 1)
 
-    def _note(self, key: Key, tracker: Tracker) -> None:
+    def _mark_changed(self, key: Key, tracker: Tracker) -> None:
         self._changed[key] = tracker
-        if tracker.holes:
-            self._open[key] = tracker
+        if tracker.gaps:
+            self._with_gaps[key] = tracker
         else:
-            self._open.pop(key, None)
+            self._with_gaps.pop(key, None)
 
 
 def _verdict(key: Key, tracker: Tracker) -> Verdict:
@@ -544,16 +566,16 @@ def _verdict(key: Key, tracker: Tracker) -> Verdict:
     )
 
 
-def _sum(sums: Summary, tracker: Tracker, *, past: bool = False) -> Summary:
+def _add_to_summary(sums: Summary, tracker: Tracker, *, parked: bool = False) -> Summary:
     """``sums`` and one tracker. Of one put away only what is settled counts: the rest comes, or is lost, anew."""
     return Summary(
-        sequences=sums.sequences + (not past),
-        received=sums.received + tracker.received - (len(tracker.held) if past else 0),
+        sequences=sums.sequences + (not parked),
+        received=sums.received + tracker.received - (len(tracker.held) if parked else 0),
         duplicates=sums.duplicates + tracker.duplicates,
         repaired=sums.repaired + tracker.repaired,
         late=sums.late + tracker.late,
         lost=sums.lost + _size(tracker.lost) - tracker.merged,
-        missing=sums.missing + (0 if past else _size(tracker.missing())),
+        missing=sums.missing + (0 if parked else _size(tracker.missing())),
         forgotten=sums.forgotten,
     )
 

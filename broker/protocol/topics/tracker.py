@@ -18,134 +18,134 @@ from collections.abc import Callable
 from typing import Any, Final
 
 __all__ = [
-    "COMING",
-    "HELD_EVENTS",
-    "HELD_TOTAL",
+    "ANNOUNCED_REPAIR_DELAY",
+    "IN_TRANSIT",
+    "MAX_HELD_EVENTS",
+    "MAX_HELD_TOTAL",
     "MAX_RANGES",
     "MAX_SEQ",
-    "PATIENT",
-    "WAITS",
-    "Budget",
-    "Hole",
+    "REPAIR_WAITS",
+    "Gap",
     "Range",
+    "ReorderBudget",
     "Tracker",
 ]
 
 MAX_SEQ: Final = 2**53 - 1
 """The largest integer that JavaScript's JSON keeps exactly."""
-HELD_EVENTS: Final = 16_384
+MAX_HELD_EVENTS: Final = 16_384
 """One sequence: a second of a flood, in which a hole is seen and filled. What finds no room must come again."""
-HELD_TOTAL: Final = 65_536
+MAX_HELD_TOTAL: Final = 65_536
 """All sequences of a subscription together."""
 MAX_RANGES: Final = 1_024
 """Holes, and lost ranges, of one sequence: some 100 KB each at the very worst."""
-WAITS: Final = (1.0, 2.0, 4.0, 8.0, 14.0, 2.0)
+REPAIR_WAITS: Final = (1.0, 2.0, 4.0, 8.0, 14.0, 2.0)
 """Seconds after each question for a hole; after the last it is lost, if none of it came. That is asked shortly before
 the end: who was asked may have got it meanwhile, from an author that came back."""
-PAUSE: Final = 0.1
+REPAIR_IDLE: Final = 0.1
 """Seconds of silence after which the answer to a question counts as ended."""
-PATIENT: Final = 1.0
+ANNOUNCED_REPAIR_DELAY: Final = 1.0
 """Seconds before the first question for what a head announced: after a reconnect it is usually on its way already."""
 
-COMING: Final = math.inf
+IN_TRANSIT: Final = math.inf
 """When a hole is due that the hub fills by itself. It says when it has sent everything (`Tracker.sent`)."""
 
 Range = tuple[int, int]
 
 
-class Budget:
+class ReorderBudget:
     """The events and bytes that may still be held back, shared by the trackers of one subscription.
     ``size_of`` returns the bytes of an item."""
 
-    __slots__ = ("bytes_left", "left", "size_of")
+    __slots__ = ("bytes_left", "events_left", "size_of")
 
     def __init__(self, left: int, bytes_left: float, size_of: Callable[[Any], int]) -> None:
-        self.left, self.bytes_left, self.size_of = left, bytes_left, size_of
+        self.events_left, self.bytes_left, self.size_of = left, bytes_left, size_of
 
 
-class Hole:
+class Gap:
     """Missing numbers ``a..b``, asked for ``asks`` times, next to be acted on at ``due``. ``early``: what is in it is
     probably on its way by another path, and not missed before it has been asked for."""
 
-    __slots__ = ("a", "asks", "b", "due", "early")
+    __slots__ = ("due", "early", "first", "last", "requests")
 
     def __init__(self, a: int, b: int, due: float, asks: int = 0, *, early: bool = False) -> None:
-        self.a, self.b, self.due, self.asks, self.early = a, b, due, asks, early
+        self.first, self.last, self.due, self.requests, self.early = a, b, due, asks, early
 
 
 class Tracker:
     """See the module. Numbers given in are integers from 1 to MAX_SEQ: the caller checks."""
 
     __slots__ = (
-        "assumed",
         "beyond",
         "budget",
-        "came",
         "catchup",
         "doubted",
         "duplicates",
-        "forgotten",
-        "former",
+        "first_arrived",
+        "gaps",
         "held",
         "held_sizes",
-        "holes",
         "late",
         "lost",
+        "may_have_been_read",
         "merged",
         "next",
-        "patience",
+        "overflowed",
         "received",
+        "repair_delay",
         "repaired",
+        "reported_status",
         "start",
-        "told",
+        "start_assumed",
         "top",
         "touched",
         "unsure",
     )
 
-    def __init__(self, start: int, budget: Budget, now: float) -> None:
+    def __init__(self, start: int, budget: ReorderBudget, now: float) -> None:
         self.start = self.next = start
         self.top = self.beyond = self.catchup = start - 1
         self.held: dict[int, Any] = {}
         self.held_sizes: dict[int, int] = {}
-        self.holes: list[Hole] = []
+        self.gaps: list[Gap] = []
         self.lost: list[Range] = []
-        self.received = self.duplicates = self.repaired = self.late = self.forgotten = self.merged = 0
+        self.received = self.duplicates = self.repaired = self.late = self.overflowed = self.merged = 0
         self.budget = budget
-        self.patience = 0.0
+        self.repair_delay = 0.0
         """Seconds before the first question for a gap: none where order is kept on the way, as in a stream."""
         self.touched = now
         self.unsure = False
         self.doubted = False
         """The hub has lost track of some sequences, and has not named this one since."""
-        self.assumed = False
+        self.start_assumed = False
         """Nobody has said yet where it begins: it was taken to be at 1."""
-        self.came = MAX_SEQ
+        self.first_arrived = MAX_SEQ
         """The first number that has come and waits, or has to come again for lack of room."""
-        self.former = False
+        self.may_have_been_read = False
         """The program's former life may have read its beginning, and nobody knows how far."""
-        self.told = ""
+        self.reported_status = ""
 
     # -- what comes in
 
-    def take(self, seq: int, item: Any, now: float) -> list[Any]:
+    def on_event(self, seq: int, item: Any, now: float) -> list[Any]:
         """An event. Returns the items that can be delivered now, in order."""
         self.touched = now
         if seq < self.next or seq in self.held:
-            self._again(seq)
+            self._count_repeat(seq)
             return []
-        self.came = min(self.came, seq)
+        self.first_arrived = min(self.first_arrived, seq)
         if seq > self.top:
-            return self._newer(seq, item, now)
-        place = self._hole_of(seq)
+            return self._on_newer_event(seq, item, now)
+        place = self._find_gap(seq)
         if place is None:
             self.late += 1
             return []
         if seq != self.next and not self._can_hold(place, seq):
-            self.forgotten += 1
+            self.overflowed += 1
             return []
-        hole = self.holes[place]
-        if hole.asks or (seq > self.catchup and not hole.early):
+        hole = self.gaps[place]
+        if hole.requests or (seq > self.catchup and not hole.early):
             self.repaired += 1
         self.received += 1
         self._cut(place, seq, seq, now)
@@ -156,24 +156,24 @@ class Tracker:
         self.next = seq + 1
         return [item, *self._release()]
 
-    def _again(self, seq: int) -> None:
+    def _count_repeat(self, seq: int) -> None:
         if seq >= self.start and covers(self.lost, seq):
             self.late += 1
         else:
             self.duplicates += 1
 
-    def _newer(self, seq: int, item: Any, now: float) -> list[Any]:
+    def _on_newer_event(self, seq: int, item: Any, now: float) -> list[Any]:
         if seq == self.next:
             self.next, self.top = seq + 1, seq
             self.received += 1
             return [item]
         gap = seq > self.top + 1
-        if not self._room() or (gap and len(self.holes) >= MAX_RANGES):
-            self.forgotten += 1
+        if not self._has_capacity() or (gap and len(self.gaps) >= MAX_RANGES):
+            self.overflowed += 1
             self.announce(seq, now, now)
             return []
         if gap:
-            self.announce(seq - 1, now, now + self.patience, early=self.patience > 0)
+            self.announce(seq - 1, now, now + self.repair_delay, early=self.repair_delay > 0)
         self.repaired += seq <= self.beyond
         self.received += 1
         self.top = seq
@@ -184,47 +184,47 @@ class Tracker:
         """Numbers up to ``seq`` are known to exist."""
         if seq <= self.top:
             return
-        last = self.holes[-1] if self.holes else None
-        if last is not None and last.b == self.top and not last.asks:
-            last.b = self.top = seq
+        last = self.gaps[-1] if self.gaps else None
+        if last is not None and last.last == self.top and not last.requests:
+            last.last = self.top = seq
             last.due = min(last.due, due)
             last.early = last.early and early
-        elif len(self.holes) < MAX_RANGES:
-            self.holes.append(Hole(self.top + 1, seq, due, early=early))
+        elif len(self.gaps) < MAX_RANGES:
+            self.gaps.append(Gap(self.top + 1, seq, due, early=early))
             self.top = seq
         self.beyond = max(self.beyond, seq)
 
-    def refuse(self, seq: int, now: float) -> None:
+    def on_overflow(self, seq: int, now: float) -> None:
         """It came and found no room. So it can be had, and questions for it were not in vain."""
-        self.came = min(self.came, seq)
-        self.announce(seq, now, now + PATIENT)
-        if (place := self._hole_of(seq)) is not None:
-            hole = self.holes[place]
-            hole.asks, hole.due = min(hole.asks, 1), now + PATIENT
+        self.first_arrived = min(self.first_arrived, seq)
+        self.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
+        if (place := self._find_gap(seq)) is not None:
+            hole = self.gaps[place]
+            hole.requests, hole.due = min(hole.requests, 1), now + ANNOUNCED_REPAIR_DELAY
 
     def lose(self, a: int, b: int, now: float) -> list[Any]:
         """Nobody has ``a..b`` any more. What of it was received, stays received. Returns items that can go now."""
         a = max(a, self.next)
         if a > b:
             return []
-        if self.former and a == self.start < self.came:
-            self.unsure = self.assumed = True
-            return [*self.begins(b + 1, now), *self.lose(self.next, b, now)]
+        if self.may_have_been_read and a == self.start < self.first_arrived:
+            self.unsure = self.start_assumed = True
+            return [*self.confirm_start(b + 1, now), *self.lose(self.next, b, now)]
         self.announce(b, now, now)
         if b > self.top:
             b = self.top
-        place = max(0, bisect_right(self.holes, a, key=_start) - 1)
-        while place < len(self.holes) and self.holes[place].a <= b:
-            hole = self.holes[place]
-            first, last = max(a, hole.a), min(b, hole.b)
-            inside = hole.a < first and last < hole.b
-            if first > last or (inside and len(self.holes) >= MAX_RANGES):
+        place = max(0, bisect_right(self.gaps, a, key=_gap_start) - 1)
+        while place < len(self.gaps) and self.gaps[place].first <= b:
+            hole = self.gaps[place]
+            first, last = max(a, hole.first), min(b, hole.last)
+            inside = hole.first < first and last < hole.last
+            if first > last or (inside and len(self.gaps) >= MAX_RANGES):
                 place += 1
                 continue
-            before = len(self.holes)
+            before = len(self.gaps)
             self._cut(place, first, last, now, progress=False)
             add_range(self.lost, first, last)
-            place += 1 + len(self.holes) - before
+            place += 1 + len(self.gaps) - before
         self._promote(now)
         return self._release()
 
@@ -238,125 +238,135 @@ class Tracker:
             self.merged -= 1
         else:
             add_range(self.lost, seq, seq)
-            self._fold()
+            self._merge_lost_ranges()
         self.received -= 1
 
-    def begins(self, first: int, now: float) -> list[Any]:
+    def confirm_start(self, first: int, now: float) -> list[Any]:
         """Where it begins, if that was only assumed: what is before it was no hole, unless some of it has come. Returns
         the items that waited for it."""
-        if not self.assumed:
+        if not self.start_assumed:
             return []
-        self.assumed = False
-        first = min(first, self.came)
+        self.start_assumed = False
+        first = min(first, self.first_arrived)
         if self.next > self.start or first <= self.next:
             return []
         self.start = self.next = first
         self.top, self.beyond = max(self.top, first - 1), max(self.beyond, first - 1)
-        self.holes = [hole for hole in self.holes if hole.b >= first]
-        if self.holes and self.holes[0].a < first:
-            self.holes[0].a = first
+        self.gaps = [hole for hole in self.gaps if hole.last >= first]
+        if self.gaps and self.gaps[0].first < first:
+            self.gaps[0].first = first
         self._promote(now)
         return self._release()
 
     # -- holes
 
-    def _hole_of(self, seq: int) -> int | None:
-        place = bisect_right(self.holes, seq, key=_start) - 1
-        return place if place >= 0 and seq <= self.holes[place].b else None
+    def _find_gap(self, seq: int) -> int | None:
+        place = bisect_right(self.gaps, seq, key=_gap_start) - 1
+        return place if place >= 0 and seq <= self.gaps[place].last else None
 
     def _cut(self, place: int, first: int, last: int, now: float, *, progress: bool = True) -> None:
         """Take ``first..last`` out of a hole that covers it; splitting it if it lies inside."""
-        hole = self.holes[place]
-        if progress and hole.due != COMING:
+        hole = self.gaps[place]
+        if progress and hole.due != IN_TRANSIT:
             # It is being filled: whoever sends it needs no second question yet. An answer may be a part of what was
             # asked for, though: then a short silence is its end.
-            hole.asks, hole.due = (1, now + PAUSE) if hole.asks else (0, now + (self.patience or PATIENT))
-        if hole.a == first and hole.b == last:
-            del self.holes[place]
-        elif hole.a == first:
-            hole.a = last + 1
-        elif hole.b == last:
-            hole.b = first - 1
+            hole.requests, hole.due = (
+                (1, now + REPAIR_IDLE) if hole.requests else (0, now + (self.repair_delay or ANNOUNCED_REPAIR_DELAY))
+            )
+        if hole.first == first and hole.last == last:
+            del self.gaps[place]
+        elif hole.first == first:
+            hole.first = last + 1
+        elif hole.last == last:
+            hole.last = first - 1
         else:
-            self.holes.insert(place + 1, Hole(last + 1, hole.b, hole.due, hole.asks, early=hole.early))
-            hole.b = first - 1
+            self.gaps.insert(place + 1, Gap(last + 1, hole.last, hole.due, hole.requests, early=hole.early))
+            hole.last = first - 1
 
     def _promote(self, now: float) -> None:
-        if self.beyond > self.top and len(self.holes) < MAX_RANGES:
+        if self.beyond > self.top and len(self.gaps) < MAX_RANGES:
             self.announce(self.beyond, now, now)
 
-    def due(self) -> float | None:
-        return min((hole.due for hole in self.holes if hole.due != COMING), default=None)
+    def next_due(self) -> float | None:
+        return min((hole.due for hole in self.gaps if hole.due != IN_TRANSIT), default=None)
 
-    def ask(self, now: float, most: int, *, on: bool = False) -> list[Range]:
+    def due_repairs(self, now: float, max_requests: int, *, unlimited: bool = False) -> list[Range]:
         """The holes to ask for now; each is due again later. ``on``: also those that were asked for often enough."""
         asked: list[Range] = []
-        for hole in self.holes:
-            if len(asked) >= most:
+        for hole in self.gaps:
+            if len(asked) >= max_requests:
                 break
-            if hole.due <= now and (on or hole.asks < len(WAITS)):
-                hole.due = now + (WAITS[hole.asks] if hole.asks < len(WAITS) else max(WAITS))
-                hole.asks = min(hole.asks + 1, len(WAITS))
-                asked.append((hole.a, hole.b))
+            if hole.due <= now and (unlimited or hole.requests < len(REPAIR_WAITS)):
+                hole.due = now + (
+                    REPAIR_WAITS[hole.requests] if hole.requests < len(REPAIR_WAITS) else max(REPAIR_WAITS)
+                )
+                hole.requests = min(hole.requests + 1, len(REPAIR_WAITS))
+                asked.append((hole.first, hole.last))
         return asked
 
     def expire(self, now: float) -> list[Any]:
         """Holes that were asked for often enough are lost. Returns items that can go now."""
-        spent = [(hole.a, hole.b) for hole in self.holes if hole.due <= now and hole.asks >= len(WAITS)]
+        spent = [
+            (hole.first, hole.last) for hole in self.gaps if hole.due <= now and hole.requests >= len(REPAIR_WAITS)
+        ]
         released: list[Any] = []
-        if self.assumed and spent and spent[0][0] == self.start:  # nobody knows whether there ever was such a beginning
-            released += self.begins(spent[0][1] + 1, now)
+        if (
+            self.start_assumed and spent and spent[0][0] == self.start
+        ):  # nobody knows whether there ever was such a beginning
+            released += self.confirm_start(spent[0][1] + 1, now)
             self.unsure = True
         for a, b in spent:
             released += self.lose(a, b, now)
         return released
 
-    def sent(self, now: float) -> None:
+    def on_hub_caught_up(self, now: float) -> None:
         """The hub has sent all that it had: what has not come is missing."""
-        for hole in self.holes:
-            if hole.due == COMING:
-                hole.due = now + PATIENT
+        for hole in self.gaps:
+            if hole.due == IN_TRANSIT:
+                hole.due = now + ANNOUNCED_REPAIR_DELAY
 
     def postpone(self, seq: int, due: float) -> None:
         """An event is arriving in chunks: its hole is not asked for before ``due``."""
-        if (place := self._hole_of(seq)) is not None:
-            self.holes[place].due = max(self.holes[place].due, due)
+        if (place := self._find_gap(seq)) is not None:
+            self.gaps[place].due = max(self.gaps[place].due, due)
 
     def keep_asking(self) -> None:
         """Whoever is asked is known to answer, however late: no hole is given up for having been asked for."""
-        for hole in self.holes:
-            hole.asks = min(hole.asks, len(WAITS) - 2)
+        for hole in self.gaps:
+            hole.requests = min(hole.requests, len(REPAIR_WAITS) - 2)
 
     def expect(self, a: int, b: int) -> None:
         """Count the last repair request for the gaps that overlap ``a..b`` as their first."""
-        for hole in self.holes:
-            if hole.a <= b and a <= hole.b:
-                hole.asks = min(hole.asks, 1)
+        for hole in self.gaps:
+            if hole.first <= b and a <= hole.last:
+                hole.requests = min(hole.requests, 1)
 
-    def patient(self, due: float, *, anew: bool) -> None:
+    def delay_repairs(self, due: float, *, reconnected: bool) -> None:
         """What is missing is probably on its way. ``anew``: over a new connection, so that questions count anew."""
-        for hole in self.holes:
-            hole.asks, hole.due, hole.early = (0, due, False) if anew else (hole.asks, max(hole.due, due), False)
+        for hole in self.gaps:
+            hole.requests, hole.due, hole.early = (
+                (0, due, False) if reconnected else (hole.requests, max(hole.due, due), False)
+            )
 
     def missing(self) -> tuple[Range, ...]:
-        found = [(hole.a, hole.b) for hole in self.holes]
+        found = [(hole.first, hole.last) for hole in self.gaps]
         if self.beyond > self.top:
             found.append((self.top + 1, self.beyond))
         return tuple(found)
 
     # -- held back
 
-    def _room(self) -> bool:
-        return len(self.held) < HELD_EVENTS and self.budget.left > 0 and self.budget.bytes_left > 0
+    def _has_capacity(self) -> bool:
+        return len(self.held) < MAX_HELD_EVENTS and self.budget.events_left > 0 and self.budget.bytes_left > 0
 
     def _can_hold(self, place: int, seq: int) -> bool:
-        hole = self.holes[place]
-        return self._room() and (seq in (hole.a, hole.b) or len(self.holes) < MAX_RANGES)
+        hole = self.gaps[place]
+        return self._has_capacity() and (seq in (hole.first, hole.last) or len(self.gaps) < MAX_RANGES)
 
     def _hold(self, seq: int, item: Any) -> None:
         self.held[seq] = item
         size = self.held_sizes[seq] = self.budget.size_of(item)
-        self.budget.left -= 1
+        self.budget.events_left -= 1
         self.budget.bytes_left -= size
 
     def _release(self) -> list[Any]:
@@ -371,11 +381,11 @@ class Tracker:
                 self.next = self.lost[bisect_right(self.lost, self.next, key=_first) - 1][1] + 1
             else:
                 break
-        self.budget.left += len(out)
-        self._fold()
+        self.budget.events_left += len(out)
+        self._merge_lost_ranges()
         return out
 
-    def _fold(self) -> None:
+    def _merge_lost_ranges(self) -> None:
         """Keep the settled lost ranges few: the two with the least between them become one, delivered events included.
 
         Ranges ahead of ``next`` stay exact, since they decide what is delivered; held events keep them apart, so their
@@ -392,8 +402,8 @@ class Tracker:
             self.merged += gap - 1
 
 
-def _start(hole: Hole) -> int:
-    return hole.a
+def _gap_start(hole: Gap) -> int:
+    return hole.first
 
 
 def _first(span: Range) -> int:

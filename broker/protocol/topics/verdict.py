@@ -12,7 +12,7 @@ from broker.protocol.topics.tracker import Range
 
 __all__ = ["Repair", "Summary", "Verdict"]
 
-_WORDS: Final = 8
+_MAX_LISTED_RANGES: Final = 8
 """Lost ranges spelled out in a verdict's word; the others are in its fields."""
 
 
@@ -20,14 +20,14 @@ class Repair(NamedTuple):
     """A hole to ask for, both ends included."""
 
     topic: str
-    author: str
+    publisher: str
     epoch: str
-    a: int
-    b: int
+    first: int
+    last: int
 
     def to_json(self) -> dict[str, Any]:
         """The detail of ``topic.repair`` (and, in the hub's mouth, ``topic.lost``)."""
-        return {"topic": self.topic, "author": self.author, "epoch": self.epoch, "from": self.a, "to": self.b}
+        return {"topic": self.topic, "author": self.publisher, "epoch": self.epoch, "from": self.first, "to": self.last}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +62,8 @@ class Verdict:
         if self.missing:
             return "pending"
         if self.lost:
-            more = f",...{len(self.lost) - _WORDS} more" if len(self.lost) > _WORDS else ""
-            return f"lost({','.join(f'[{a},{b}]' for a, b in self.lost[:_WORDS])}{more})"
+            more = f",...{len(self.lost) - _MAX_LISTED_RANGES} more" if len(self.lost) > _MAX_LISTED_RANGES else ""
+            return f"lost({','.join(f'[{a},{b}]' for a, b in self.lost[:_MAX_LISTED_RANGES])}{more})"
         if self.unsure:
             return "unknown"
         return f"repaired({self.repaired})" if self.repaired else "complete"

@@ -17,26 +17,28 @@ from pydantic.fields import FieldInfo
 from typing_extensions import TypedDict
 
 from broker.errors import ValidationFailed
-from broker.protocol.values import misfit, validated
-from broker.spoke.calls.handlers import Function
+from broker.protocol.values import describe_validation_error, validate_value
+from broker.spoke.calls.handlers import HandlerFunction
 from broker.spoke.calls.outputs import OutputWriter
 
-__all__ = ["Arguments", "output_of"]
+__all__ = ["Arguments", "build_output_writer"]
 
 log = logging.getLogger("broker.spoke")
 
-CALL: Final = "call"
+CALL_PARAMETER: Final = "call"
 """A parameter of this name receives the ``Call``, whatever its annotation."""
-HIDDEN: Final = "name each parameter (a decorator that hides them needs functools.wraps)"
-UNRESOLVED: Final = (
+UNNAMED_PARAMETER_ADVICE: Final = "name each parameter (a decorator that hides them needs functools.wraps)"
+DEPENDS_WARNING: Final = (
     "%s: Depends is not supported, so nothing is passed for the parameter %s, and callers cannot set it; "
     "bind a value with functools.partial, or get it inside the function"
 )
-NOT_INPUT: Final = "%s: the parameter named call receives the Call, not the annotated %s; rename it to make it an input"
-NOT_FILTERED: Final = (
+CALL_PARAMETER_WARNING: Final = (
+    "%s: the parameter named call receives the Call, not the annotated %s; rename it to make it an input"
+)
+UNFILTERED_WARNING: Final = (
     "%s: its items are not filtered, because %s is not JSON; annotate it with an iterator of their type"
 )
-NEW_TYPED_DICT: Final = "before Python 3.12, use typing_extensions.TypedDict in place of typing.TypedDict"
+TYPED_DICT_ADVICE: Final = "before Python 3.12, use typing_extensions.TypedDict in place of typing.TypedDict"
 
 
 class Arguments:
@@ -46,8 +48,8 @@ class Arguments:
     the call: it is named ``call`` or annotated with ``call_type``.
     """
 
-    def __init__(self, function: Function, id: str, call_type: type) -> None:
-        hints, fixed = _hints(function), _fixed(function.call)
+    def __init__(self, function: HandlerFunction, id: str, call_type: type) -> None:
+        hints, fixed = _hints(function), _bound_keywords(function.call)
         try:
             parameters = inspect.signature(function.call).parameters
         except ValueError:
@@ -56,21 +58,23 @@ class Arguments:
         for parameter in taken.values():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 shown = str(parameter).partition(":")[0]
-                raise TypeError(f"{function.name}: {shown} cannot be a key of a JSON object; {HIDDEN}")
-        self._call_names = [name for name in taken if name == CALL or _is_call(hints.get(name), call_type)]
+                raise TypeError(
+                    f"{function.name}: {shown} cannot be a key of a JSON object; {UNNAMED_PARAMETER_ADVICE}"
+                )
+        self._call_names = [name for name in taken if name == CALL_PARAMETER or _is_call(hints.get(name), call_type)]
         fields = {}
         for name, parameter in taken.items():
             hint = hints.get(name, Any)
             if name in self._call_names:
                 if hint not in (Any, object) and not _is_call(hint, call_type):
-                    log.warning(NOT_INPUT, id, _type_name(hint))
+                    log.warning(CALL_PARAMETER_WARNING, id, _type_name(hint))
                 continue
             if any(map(_is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
-                _usable(function, f"its parameter {name} is", hint)
-                log.warning(UNRESOLVED, id, name)
+                _check_json_type(function, f"its parameter {name} is", hint)
+                log.warning(DEPENDS_WARNING, id, name)
             else:
                 fields[name] = _field(hint, parameter.default)
-        self._ignored = taken.keys() - fields.keys() - {CALL}
+        self._ignored = taken.keys() - fields.keys() - {CALL_PARAMETER}
         """Keys that earlier releases took as input. A caller that still sends them is not refused."""
         self._warned = False
         # Of a dict any name can be a key; a model keeps some to itself.
@@ -81,9 +85,9 @@ class Arguments:
             self.schema = self._adapter.json_schema()
         except PydanticUserError:
             for name in fields:
-                _usable(function, f"its parameter {name} is", hints.get(name, Any))
+                _check_json_type(function, f"its parameter {name} is", hints.get(name, Any))
             raise
-        self._takes = ", ".join(self.schema.get("properties", ())) or "nothing"
+        self._accepted_keys = ", ".join(self.schema.get("properties", ())) or "nothing"
 
     def read(self, input: Any, call: Any) -> dict[str, Any]:
         """As keyword arguments. ValidationFailed says where it does not fit."""
@@ -93,27 +97,29 @@ class Arguments:
                 self._warned = True
                 log.warning("%s: ignoring %s, which callers cannot set (logged once)", call.operation, min(sent))
         try:
-            arguments: dict[str, Any] = validated(self._adapter, {} if input is None else input)
+            arguments: dict[str, Any] = validate_value(self._adapter, {} if input is None else input)
         except ValidationError as error:
             details = error.errors(include_url=False, include_context=False, include_input=False)
-            raise ValidationFailed(f"{call.operation}: {self._complaint(error, input)}", details=details) from None
+            raise ValidationFailed(f"{call.operation}: {self._describe_error(error, input)}", details=details) from None
         for name in self._call_names:
             arguments[name] = call
         return arguments
 
-    def _complaint(self, error: ValidationError, input: Any) -> str:
+    def _describe_error(self, error: ValidationError, input: Any) -> str:
         first = error.errors(include_url=False, include_context=False, include_input=False)[0]
         match first["type"], first["loc"]:
             case _, ():
-                return f"its input is an object (it takes {self._takes}), and {input!r:.40} is none"
+                return f"its input is an object (it takes {self._accepted_keys}), and {input!r:.40} is none"
             case "missing", (name,):
-                return f"{name} is missing: it takes {self._takes}"
+                return f"{name} is missing: it takes {self._accepted_keys}"
             case "extra_forbidden", (name,):
-                return f"{name} is not known: it takes {self._takes}"
-        return misfit(error)
+                return f"{name} is not known: it takes {self._accepted_keys}"
+        return describe_validation_error(error)
 
 
-def output_of(function: Function, id: str, *, streams: bool) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
+def build_output_writer(
+    function: HandlerFunction, id: str, *, streams: bool
+) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
     """What writes a result, or an item of a stream, and its schema, if the function tells."""
     hint = _hints(function).get("return", inspect.Parameter.empty)
     told = hint is not inspect.Parameter.empty
@@ -130,7 +136,7 @@ def output_of(function: Function, id: str, *, streams: bool) -> tuple[Callable[[
             adapter = TypeAdapter(hint)
         schema = adapter.json_schema() if told else None
     except PydanticUserError:
-        _usable(function, "it returns", hint)
+        _check_json_type(function, "it returns", hint)
         raise
     return OutputWriter(adapter, hint, id).write, schema
 
@@ -151,12 +157,12 @@ def _item_type(hint: Any, id: str) -> Any:
         TypeAdapter(hint).json_schema()
     except PydanticUserError:  # such as the application's own stream class
         if first is Any:
-            log.warning(NOT_FILTERED, id, _type_name(hint))
+            log.warning(UNFILTERED_WARNING, id, _type_name(hint))
         return first
     return hint
 
 
-def _hints(function: Function) -> dict[str, Any]:
+def _hints(function: HandlerFunction) -> dict[str, Any]:
     inner = function.inner.__init__ if inspect.isclass(function.inner) else function.inner
     try:
         return get_type_hints(inner, include_extras=True)
@@ -165,7 +171,7 @@ def _hints(function: Function) -> dict[str, Any]:
         raise TypeError(f"{function.name}: the type {error.name} is not known here; define it {where}") from None
 
 
-def _fixed(function: Any) -> set[str]:
+def _bound_keywords(function: Any) -> set[str]:
     return set(function.keywords) if isinstance(function, partial) else set()
 
 
@@ -195,13 +201,13 @@ def _field(hint: Any, default: Any) -> Any:
     return NotRequired[Annotated[hint, Field(default=default)]]
 
 
-def _usable(function: Function, what: str, hint: Any) -> None:
+def _check_json_type(function: HandlerFunction, what: str, hint: Any) -> None:
     """TypeError when pydantic knows nothing of a type."""
     try:
         TypeAdapter(hint).json_schema()
     except PydanticUserError as error:
         advice = "give it a type that is: JSON's, a pydantic model, a dataclass"
-        advice = NEW_TYPED_DICT if error.code == "typed-dict-version" else advice
+        advice = TYPED_DICT_ADVICE if error.code == "typed-dict-version" else advice
         raise TypeError(f"{function.name}: {what} {_type_name(hint)}, which is not JSON; {advice}") from None
 
 

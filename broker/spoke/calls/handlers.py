@@ -17,25 +17,25 @@ from typing import Any, Final
 
 from broker.spoke.calls.threads import in_thread
 
-__all__ = ["Function", "finish"]
+__all__ = ["HandlerFunction", "run_without_waiting"]
 
 END: Final = object()
-ELSEWHERE: Final = "a plain function runs in a thread of its own; with quick=True it runs in the event loop's"
+THREAD_NOTE: Final = "a plain function runs in a thread of its own; with quick=True it runs in the event loop's"
 """For who used something there that is of one thread: a log has it below the error."""
 
 
-class Function:
+class HandlerFunction:
     """One of them. ``inner`` is what its author wrote: the function under decorators and partials."""
 
     def __init__(self, function: Callable[..., Any], *, quick: bool = False) -> None:
         if not callable(function):
             raise TypeError(f"{function!r} cannot be called: an operation is a function, or an object with __call__")
         self.call = function
-        self.inner = _inner(function)
+        self.inner = _unwrap(function)
         self.is_async = inspect.iscoroutinefunction(self.inner) or inspect.isasyncgenfunction(self.inner)
-        self.makes_items = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
-        self.in_thread = not (self.is_async or quick or _is_of_the_loop(self.inner))
-        self.at_once = _never_waits(function) or not (self.is_async or self.in_thread or self.makes_items)
+        self.is_generator = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
+        self.in_thread = not (self.is_async or quick or _needs_loop_thread(self.inner))
+        self.runs_inline = _never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
         """Whether it may be called where its call arrives, without a task."""
 
     @property
@@ -46,17 +46,17 @@ class Function:
         """Whatever can be awaited is."""
         if self.in_thread:
             try:
-                result = await in_thread(partial(self._whole, *args, **named))
+                result = await in_thread(partial(self._call_and_collect, *args, **named))
             except Exception as error:
                 said = next(iter(error.args), None)
                 if isinstance(said, str) and ("event loop" in said or "thread" in said):
-                    error.add_note(ELSEWHERE)
+                    error.add_note(THREAD_NOTE)
                 raise
         else:
-            result = self._whole(*args, **named)
+            result = self._call_and_collect(*args, **named)
         return await result if inspect.isawaitable(result) else result
 
-    def _whole(self, *args: Any, **named: Any) -> Any:
+    def _call_and_collect(self, *args: Any, **named: Any) -> Any:
         """Of a generator that is no subscription, all that it makes."""
         result = self.call(*args, **named)
         return list(result) if inspect.isgenerator(result) else result
@@ -64,16 +64,16 @@ class Function:
     async def items(self, *args: Any, **named: Any) -> AsyncGenerator[Any, None]:
         """Of a subscription. A plain generator makes each of them in a thread."""
         call = partial(self.call, *args, **named)
-        made = await in_thread(call) if self.in_thread and not self.makes_items else call()
+        made = await in_thread(call) if self.in_thread and not self.is_generator else call()
         made = await made if inspect.isawaitable(made) else made
         if not hasattr(made, "__aiter__"):
-            made = _from_threads(iter(made)) if self.in_thread else _at_once(made)
+            made = _iterate_in_threads(iter(made)) if self.in_thread else _iterate_inline(made)
         async with aclosing(made) if hasattr(made, "aclose") else nullcontext(made) as items:
             async for item in items:
                 yield item
 
 
-async def _from_threads(items: Iterator[Any]) -> AsyncGenerator[Any, None]:
+async def _iterate_in_threads(items: Iterator[Any]) -> AsyncGenerator[Any, None]:
     one_at_a_time = Lock()  # who is cancelled leaves a thread that makes an item
 
     def step() -> Any:
@@ -91,12 +91,12 @@ async def _from_threads(items: Iterator[Any]) -> AsyncGenerator[Any, None]:
         await in_thread(end)
 
 
-async def _at_once(items: Iterable[Any]) -> AsyncGenerator[Any, None]:
+async def _iterate_inline(items: Iterable[Any]) -> AsyncGenerator[Any, None]:
     for item in items:
         yield item
 
 
-def finish(coroutine: Awaitable[Any]) -> Any:
+def run_without_waiting(coroutine: Awaitable[Any]) -> Any:
     """The result of a coroutine that does not wait."""
     assert isinstance(coroutine, CoroutineType)
     try:
@@ -107,7 +107,7 @@ def finish(coroutine: Awaitable[Any]) -> Any:
     raise RuntimeError(f"{coroutine!r} waits, and has no word for it in its code")
 
 
-def _inner(function: Any) -> Any:
+def _unwrap(function: Any) -> Any:
     while True:
         if isinstance(function, partial):
             function = function.func
@@ -128,7 +128,7 @@ def _never_waits(function: Any) -> bool:
     return all(instruction.opname != "YIELD_VALUE" for instruction in dis.get_instructions(code))
 
 
-def _is_of_the_loop(function: Any) -> bool:
+def _needs_loop_thread(function: Any) -> bool:
     """Whether a plain function sees by name what is for one thread alone, which is the loop's: asyncio, something from
     it or an object of its, or a connection of sqlite3."""
     function = inspect.unwrap(getattr(function, "__func__", function))

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, overload
 import orjson
 
 from broker.protocol.registration import Operation, operation_detail
-from broker.spoke.calls.operations import Handler, Kind, Offer, offerable, plain, typed
+from broker.spoke.calls.operations import Handler, Kind, Offer, raw_offer, typed_offer, validate_offer
 
 __all__ = ["Offering"]
 
@@ -21,7 +21,7 @@ class Offering:
 
     def __init__(self) -> None:
         self._offers: dict[str, Offer] = {}
-        self._described = 0
+        self._description_bytes = 0
         """Bytes of what hubs are told of them at least."""
 
     @overload
@@ -41,7 +41,7 @@ class Offering:
 
         def declare(function: F) -> F:
             name = id if isinstance(id, str) else getattr(function, "__name__", type(function).__name__)
-            self._add(typed(function, name, kind=kind, description=description, quick=quick))
+            self._add(typed_offer(function, name, kind=kind, description=description, quick=quick))
             return function
 
         return declare if id is None or isinstance(id, str) else declare(id)
@@ -58,7 +58,7 @@ class Offering:
     ) -> None:
         """``handler(input, call)`` answers calls of ``id``, input and output as they are on the wire."""
         operation = Operation(id=id, kind=kind, description=description, input_schema=input_schema)
-        self._add(plain(operation, handler, quick=quick))
+        self._add(raw_offer(operation, handler, quick=quick))
 
     @property
     def operations(self) -> tuple[str, ...]:
@@ -66,11 +66,11 @@ class Offering:
         return tuple(self._offers)
 
     def _add(self, offer: Offer) -> None:
-        offer = offerable(offer, self._offers)
+        offer = validate_offer(offer, self._offers)
         least = operation_detail(replace(offer.operation, description=None))
-        described = self._described + len(orjson.dumps(least)) + 1
+        described = self._description_bytes + len(orjson.dumps(least)) + 1
         self._check_described(described)
-        self._offers[offer.operation.id], self._described = offer, described
+        self._offers[offer.operation.id], self._description_bytes = offer, described
         self._offers_changed()
 
     def _check_described(self, size: int) -> None:

@@ -15,21 +15,21 @@ from typing import Any, Literal
 from broker.errors import DeclarationError, FrameError, NotJson
 from broker.protocol.codec import encode
 from broker.protocol.registration import MAX_DESCRIPTION, MAX_OPERATIONS, Operation, operation_detail, parse
-from broker.spoke.calls.arguments import Arguments, output_of
-from broker.spoke.calls.handlers import Function, finish
+from broker.spoke.calls.arguments import Arguments, build_output_writer
+from broker.spoke.calls.handlers import HandlerFunction, run_without_waiting
 
 __all__ = [
     "Call",
-    "Direct",
     "DirectCall",
     "Handler",
+    "InlineHandler",
     "Offer",
+    "check_registration",
     "check_size",
-    "fitted",
-    "offerable",
-    "plain",
-    "registrable",
-    "typed",
+    "fit_registration",
+    "raw_offer",
+    "typed_offer",
+    "validate_offer",
 ]
 
 log = logging.getLogger("broker.spoke")
@@ -55,7 +55,7 @@ class DirectCall(Call):
 
 Handler = Callable[[Any, Call], Any]
 """Async or not; of a subscription it gives an async iterator, or is a generator."""
-Direct = Callable[[Any, Call], Any]
+InlineHandler = Callable[[Any, Call], Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Offer:
 
     operation: Operation
     handler: Callable[[Any, Call], Awaitable[Any]] | Callable[[Any, Call], AsyncIterator[Any]]
-    direct: Direct | None = None
+    inline: InlineHandler | None = None
     """The same as a plain function, if it never waits for anything. What it may give to be awaited is."""
 
     @property
@@ -73,7 +73,7 @@ class Offer:
         return self.operation.kind == "subscription"
 
 
-def offerable(offer: Offer, others: Collection[str]) -> Offer:
+def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
     """The offer as hubs take it beside the ``others``: its description is cut to their limit. DeclarationError says
     what else they would refuse, and with it the whole spoke."""
     operation = offer.operation
@@ -88,41 +88,45 @@ def offerable(offer: Offer, others: Collection[str]) -> Offer:
             len(others),
             operation.id,
         )
-    if problem := _refused({"operations": [operation_detail(operation)]}):
+    if problem := _registration_problem({"operations": [operation_detail(operation)]}):
         raise DeclarationError(f"{operation.id!r} cannot be offered: its {problem.partition('operations[0].')[2]}")
     return replace(offer, operation=operation)
 
 
-def fitted(detail: dict[str, Any], most: int) -> dict[str, Any]:
+def fit_registration(detail: dict[str, Any], max_bytes: int) -> dict[str, Any]:
     """A hub.register in as many bytes, if shorter descriptions make it so."""
     longest = MAX_DESCRIPTION
     with suppress(NotJson):  # `registrable` says what is wrong with it
-        while longest and len(encode("hub.register", detail)) > most:
+        while longest and len(encode("hub.register", detail)) > max_bytes:
             longest //= 2
-            detail = {**detail, "operations": [_shortened(one, longest) for one in detail["operations"]]}
+            detail = {**detail, "operations": [_truncate_description(one, longest) for one in detail["operations"]]}
     if longest < MAX_DESCRIPTION:
-        log.info("descriptions of operations are cut to %d characters: %d bytes are the limit of all", longest, most)
+        log.info(
+            "descriptions of operations are cut to %d characters: %d bytes are the limit of all", longest, max_bytes
+        )
     return detail
 
 
-def _shortened(operation: dict[str, Any], longest: int) -> dict[str, Any]:
+def _truncate_description(operation: dict[str, Any], longest: int) -> dict[str, Any]:
     return {key: value[:longest] if key == "description" else value for key, value in operation.items()}
 
 
-def registrable(detail: dict[str, Any], most: int) -> None:
+def check_registration(detail: dict[str, Any], max_bytes: int) -> None:
     """DeclarationError when hubs refuse a spoke that says this of itself. ``most``: bytes of a frame."""
-    if problem := _refused(detail):
+    if problem := _registration_problem(detail):
         raise DeclarationError(f"no hub takes this spoke: its {problem}")
-    check_size(len(encode("hub.register", detail)), most)
+    check_size(len(encode("hub.register", detail)), max_bytes)
 
 
-def check_size(size: int, most: int) -> None:
+def check_size(size: int, max_bytes: int) -> None:
     """DeclarationError when a hub.register is larger than a frame."""
-    if size > most:
-        raise DeclarationError(f"no hub takes this spoke: its operations are described in {size} bytes, {most} is most")
+    if size > max_bytes:
+        raise DeclarationError(
+            f"no hub takes this spoke: its operations are described in {size} bytes, {max_bytes} is most"
+        )
 
 
-def _refused(detail: dict[str, Any]) -> str | None:
+def _registration_problem(detail: dict[str, Any]) -> str | None:
     """What hubs find wrong with a hub.register."""
     try:
         encode("hub.register", detail)
@@ -132,18 +136,18 @@ def _refused(detail: dict[str, Any]) -> str | None:
     return None
 
 
-def plain(operation: Operation, handler: Handler, *, quick: bool = False) -> Offer:
+def raw_offer(operation: Operation, handler: Handler, *, quick: bool = False) -> Offer:
     """An offer whose handler takes and gives JSON as it is on the wire."""
-    function = Function(handler, quick=quick)
+    function = HandlerFunction(handler, quick=quick)
     if operation.kind == "subscription":
         return Offer(operation, handler if inspect.isasyncgenfunction(handler) else function.items)
-    direct: Direct | None = handler if function.at_once else None
-    if function.at_once and function.is_async:
-        direct = lambda input, call: finish(handler(input, call))  # noqa: E731
+    direct: InlineHandler | None = handler if function.runs_inline else None
+    if function.runs_inline and function.is_async:
+        direct = lambda input, call: run_without_waiting(handler(input, call))  # noqa: E731
     return Offer(operation, handler if inspect.iscoroutinefunction(handler) else function.result, direct)
 
 
-def typed(
+def typed_offer(
     function: Callable[..., Any],
     id: str,
     *,
@@ -154,14 +158,14 @@ def typed(
     """Build an offer from a function's signature. A parameter named ``call`` or annotated :class:`Call` receives the
     call; the others are keys of the input object (see ``Arguments``). Results are limited to the fields of the return
     type. Raises TypeError if the function cannot be an operation."""
-    written = Function(function, quick=quick)
-    streams = written.makes_items and (kind == "subscription" or inspect.isasyncgenfunction(written.inner))
+    written = HandlerFunction(function, quick=quick)
+    streams = written.is_generator and (kind == "subscription" or inspect.isasyncgenfunction(written.inner))
     kind = kind or ("subscription" if streams else "mutation")
     if streams != (kind == "subscription"):
         what = "yields, so its kind is subscription" if streams else "is no subscription: that yields its items"
         raise TypeError(f"{id}: {written.name} {what}")
     arguments = Arguments(written, id, Call)
-    write, schema = output_of(written, id, streams=streams)
+    write, schema = build_output_writer(written, id, streams=streams)
     operation = Operation(
         id=id,
         kind=kind,
@@ -176,7 +180,7 @@ def typed(
     def at_once(input: Any, call: Call) -> Any:
         result = function(**arguments.read(input, call))
         if written.is_async:
-            result = finish(result)
+            result = run_without_waiting(result)
         return awaited(result) if hasattr(result, "__await__") else write(result)
 
     async def awaited(result: Any) -> Any:
@@ -189,4 +193,4 @@ def typed(
 
     if streams:
         return Offer(operation, items)
-    return Offer(operation, answer, at_once if written.at_once else None)
+    return Offer(operation, answer, at_once if written.runs_inline else None)

@@ -25,13 +25,13 @@ from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hin
 from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
 from pydantic_core import SchemaSerializer, to_jsonable_python
 
-from broker.spoke.calls.serializers import Schema, has_custom, is_custom, is_secret, with_any_base_model
+from broker.spoke.calls.serializers import CoreSchema, has_custom, is_custom, is_secret, with_any_base_model
 
 __all__ = ["OutputWriter"]
 
 log = logging.getLogger("broker.spoke")
 
-MAX_LOGGED: Final = 32
+MAX_LOGGED_PROBLEMS: Final = 32
 """Distinct problems that are logged for one operation, each once."""
 NULL: Final = type(None)
 JSON_NAMES: Final[dict[type, str]] = {
@@ -85,7 +85,7 @@ class OutputWriter:
 
     def _log(self, problems: Iterable[str]) -> None:
         for problem in problems:
-            if problem not in self._logged and len(self._logged) < MAX_LOGGED:
+            if problem not in self._logged and len(self._logged) < MAX_LOGGED_PROBLEMS:
                 self._logged.add(problem)
                 log.warning("%s does not return its declared type: %s (logged once)", self._operation, problem)
 
@@ -123,7 +123,7 @@ class _Findings:
             self.misplaced += type(value) in (dict, list)
 
 
-class _Node:
+class _TypeNode:
     """A declared type. This base class is a scalar type, or ``Any`` if it accepts everything."""
 
     def __init__(self, *accepts: type) -> None:
@@ -137,10 +137,10 @@ class _Node:
         return value
 
 
-ANY: Final = _Node(*JSON_NAMES)
+ANY: Final = _TypeNode(*JSON_NAMES)
 
 
-class _Literal(_Node):
+class _Literal(_TypeNode):
     def __init__(self, values: list[Any]) -> None:
         super().__init__()
         self._values = to_jsonable_python(values, serialize_unknown=True)
@@ -152,7 +152,7 @@ class _Literal(_Node):
         return value
 
 
-class _Secret(_Node):
+class _Secret(_TypeNode):
     """A secret type, before writing. A bare value is wrapped, so that it is masked."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
@@ -164,7 +164,7 @@ class _Secret(_Node):
         return SecretStr(value)
 
 
-class _AnyModel(_Node):
+class _AnyModel(_TypeNode):
     """A bare ``BaseModel``, after writing. It stands for any model, so nothing is removed."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
@@ -176,10 +176,10 @@ class _AnyModel(_Node):
         return value
 
 
-class _Array(_Node):
+class _Array(_TypeNode):
     """``first`` are the types of the leading items of a tuple, ``rest`` is the type of all others."""
 
-    def __init__(self, rest: _Node, first: tuple[_Node, ...] = ()) -> None:
+    def __init__(self, rest: _TypeNode, first: tuple[_TypeNode, ...] = ()) -> None:
         super().__init__(*([list] if rest is ANY and not first else []))
         self._first, self._rest = first, rest
 
@@ -204,14 +204,14 @@ class _Array(_Node):
 
 
 class _Field(NamedTuple):
-    node: _Node
+    node: _TypeNode
     label: str
 
 
-class _Object(_Node):
+class _Object(_TypeNode):
     """A model, dataclass or TypedDict; or a dict, which has no fields but ``extra`` ones."""
 
-    def __init__(self, name: str, extra: _Node | None = None, *, keeps_class: bool = False) -> None:
+    def __init__(self, name: str, extra: _TypeNode | None = None, *, keeps_class: bool = False) -> None:
         super().__init__()
         self.keeps_class = keeps_class
         """Whether a mapping that needs no change is returned as it is: a custom serializer may need its class."""
@@ -247,8 +247,8 @@ class _Object(_Node):
         return kept
 
 
-class _Optional(_Node):
-    def __init__(self, inner: _Node) -> None:
+class _Optional(_TypeNode):
+    def __init__(self, inner: _TypeNode) -> None:
         super().__init__(*inner.accepts, NULL)
         self._inner = inner
 
@@ -256,10 +256,10 @@ class _Optional(_Node):
         return None if value is None else self._inner.filter(value, where, findings)
 
 
-class _Union(_Node):
+class _Union(_TypeNode):
     """Filters a value by the member that fits it best."""
 
-    def __init__(self, members: list[_Node]) -> None:
+    def __init__(self, members: list[_TypeNode]) -> None:
         super().__init__(*(kind for member in members for kind in member.accepts))
         self._members = members
 
@@ -279,7 +279,7 @@ class _Union(_Node):
         return best[0]
 
 
-class _Recursion(_Node):
+class _Recursion(_TypeNode):
     """A reference to a type that contains itself. ``filter`` is replaced by that type's once it is built."""
 
 
@@ -293,11 +293,11 @@ class _Builder:
     def __init__(self, *, written: bool, removes: bool) -> None:
         self._written, self._removes = written, removes
         self.has_base_model = False
-        self._definitions: dict[str, Schema] = {}
-        self._built: dict[str, _Node] = {}
+        self._definitions: dict[str, CoreSchema] = {}
+        self._built: dict[str, _TypeNode] = {}
         self._uses_bounds = False
 
-    def build_annotated(self, schema: Schema, hint: Any) -> _Node:
+    def build_annotated(self, schema: CoreSchema, hint: Any) -> _TypeNode:
         """Build the node of a result or a field. Pydantic gives a bound TypeVar the same schema as ``SerializeAsAny``,
         so only the annotation ``hint`` tells them apart."""
         outer, self._uses_bounds = self._uses_bounds, _uses_bounds(hint)
@@ -305,7 +305,7 @@ class _Builder:
         self._uses_bounds = outer
         return node
 
-    def build(self, schema: Schema | None) -> _Node:
+    def build(self, schema: CoreSchema | None) -> _TypeNode:
         if schema is None:
             return ANY
         kind, serializer = schema["type"], schema.get("serialization")
@@ -319,12 +319,12 @@ class _Builder:
             self.has_base_model = True
             return _AnyModel() if self._written else ANY
         if kind in SCALARS:
-            return _Node(*SCALARS[kind]) if self._removes else ANY
+            return _TypeNode(*SCALARS[kind]) if self._removes else ANY
         if kind in ARRAYS:
             return _Array(self.build(schema.get("items_schema")))
         if kind in MAPS:
             values = self.build(schema.get("values_schema"))
-            return _Node(dict) if values is ANY else _Object("dict", values, keeps_class=True)
+            return _TypeNode(dict) if values is ANY else _Object("dict", values, keeps_class=True)
         match kind:
             case "definitions":
                 self._definitions |= {one["ref"]: one for one in schema["definitions"]}
@@ -341,11 +341,11 @@ class _Builder:
             case "tuple":
                 items, variadic = tuple(map(self.build, schema["items_schema"])), schema.get("variadic_item_index")
                 if variadic is None:
-                    return _Array(_Union([*items, _Node()]), items)  # surplus items are filtered like the others
+                    return _Array(_Union([*items, _TypeNode()]), items)  # surplus items are filtered like the others
                 return _Array(_Union([*items[variadic:]]) if items[variadic + 1 :] else items[-1], items[:variadic])
             case "named-tuple":
                 items = tuple(self.build(one["schema"]) for one in schema["fields"])
-                return _Array(_Union([*items, _Node()]), items)
+                return _Array(_Union([*items, _TypeNode()]), items)
             case "model" if schema.get("root_model"):
                 return self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))
             case "model" | "dataclass":
@@ -361,14 +361,14 @@ class _Builder:
                 return self.build(serializer.get("schema"))
         return self.build(schema.get(INNER.get(kind, "schema")))
 
-    def _definition(self, ref: str) -> _Node:
+    def _definition(self, ref: str) -> _TypeNode:
         if ref not in self._built:
             recursion = self._built[ref] = _Recursion()
             node = self._built[ref] = self.build(self._definitions[ref])
             recursion.filter = node.filter  # type: ignore[method-assign]
         return self._built[ref]
 
-    def _object(self, schema: Schema, inner: Schema) -> _Node:
+    def _object(self, schema: CoreSchema, inner: CoreSchema) -> _TypeNode:
         config = schema.get("config", {})
         allows_extra = (inner.get("extra_behavior") or config.get("extra_fields_behavior")) == "allow"
         is_open = allows_extra or config.get("polymorphic_serialization") or not self._removes
@@ -418,7 +418,7 @@ def _uses_bounds(hint: Any) -> bool:
     return limits and not any(type(part) is cast("Any", SerializeAsAny) for part in parts)
 
 
-def _is_required(field: Schema) -> bool:
+def _is_required(field: CoreSchema) -> bool:
     """Whether every value of the type is written with this field. A computed field is absent from a dict."""
     if "schema" not in field or field.get("serialization_exclude_if"):
         return False

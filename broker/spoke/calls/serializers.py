@@ -11,24 +11,24 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import core_schema
 
-__all__ = ["Schema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
+__all__ = ["CoreSchema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
 
-Schema = Mapping[str, Any]
+CoreSchema = Mapping[str, Any]
 
 
-def is_custom(serializer: Schema | None) -> bool:
+def is_custom(serializer: CoreSchema | None) -> bool:
     """Whether a serializer may write something other than its schema describes. Pydantic's own wrappers do not."""
     if serializer is None or serializer["type"] == "any":
         return False
     return not (serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."))
 
 
-def is_secret(serializer: Schema | None) -> bool:
+def is_secret(serializer: CoreSchema | None) -> bool:
     """Whether this is the serializer of ``SecretStr``, ``SecretBytes`` or ``Secret``."""
     return serializer is not None and _module(serializer) == "pydantic.types" and "secret" in _name(serializer)
 
 
-def has_custom(schema: Schema) -> bool:
+def has_custom(schema: CoreSchema) -> bool:
     """Whether there is a custom serializer at any depth of ``schema``."""
     parts: list[Any] = [schema]
     seen = set()
@@ -59,9 +59,9 @@ def with_any_base_model(schema: Any) -> Any:
     return {key: with_any_base_model(value) for key, value in schema.items()}
 
 
-def _module(serializer: Schema) -> str:
+def _module(serializer: CoreSchema) -> str:
     return getattr(serializer.get("function"), "__module__", None) or ""
 
 
-def _name(serializer: Schema) -> str:
+def _name(serializer: CoreSchema) -> str:
     return getattr(serializer.get("function"), "__name__", "")

@@ -15,50 +15,50 @@ from threading import Thread
 from typing import Any, Final
 from weakref import WeakKeyDictionary, finalize
 
-__all__ = ["THREADS", "in_thread"]
+__all__ = ["MAX_THREADS", "in_thread"]
 
-THREADS: Final = 40
+MAX_THREADS: Final = 40
 """Of one event loop: as many as FastAPI has. What more is asked for waits, in bounds: a spoke answers 1,024 calls at a
 time."""
 
 Job = tuple[Callable[[], Any], Context, asyncio.Future[Any]]
 
 
-class _Threads:
+class _ThreadPool:
     """Changed in the loop's thread alone. It holds nothing that holds the loop, which it ends with."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.waiting: dict[asyncio.Future[Any], Job] = {}
         self._idle: deque[SimpleQueue[Job | None]] = deque()
         self._count = 0
-        finalize(loop, _end, self._idle)
+        finalize(loop, _stop_idle_threads, self._idle)
 
     def start(self, job: Job) -> None:
         if self._idle:
             self._idle.pop().put(job)
-        elif self._count < THREADS:
+        elif self._count < MAX_THREADS:
             self._count += 1
             jobs: SimpleQueue[Job | None] = SimpleQueue()
             jobs.put(job)
-            Thread(target=_work, args=(jobs, self.free), name="broker-handler", daemon=True).start()
+            Thread(target=_work, args=(jobs, self.release), name="broker-handler", daemon=True).start()
         else:
             self.waiting[job[2]] = job
 
-    def free(self, jobs: SimpleQueue[Job | None]) -> None:
+    def release(self, jobs: SimpleQueue[Job | None]) -> None:
         if self.waiting:
             jobs.put(self.waiting.pop(next(iter(self.waiting))))
         else:
             self._idle.append(jobs)
 
 
-_of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Threads] = WeakKeyDictionary()
+_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
     """What it returns. Who is cancelled meanwhile leaves it to itself: it has its thread until it returns."""
     loop = asyncio.get_running_loop()
-    if (threads := _of_loops.get(loop)) is None:
-        threads = _of_loops[loop] = _Threads(loop)
+    if (threads := _pools.get(loop)) is None:
+        threads = _pools[loop] = _ThreadPool(loop)
     result: asyncio.Future[Any] = loop.create_future()
     threads.start((function, copy_context(), result))
     try:
@@ -76,13 +76,13 @@ def _work(jobs: SimpleQueue[Job | None], free: Callable[[SimpleQueue[Job | None]
             value, error = None, raised
         loop = result.get_loop()
         try:
-            loop.call_soon_threadsafe(_done, free, jobs, result, value, error)
+            loop.call_soon_threadsafe(_deliver_result, free, jobs, result, value, error)
         except RuntimeError:  # the loop is closed
             return
         del job, function, context, result, value, error, loop  # an idle thread holds nobody's objects
 
 
-def _done(
+def _deliver_result(
     free: Callable[[SimpleQueue[Job | None]], None],
     jobs: SimpleQueue[Job | None],
     result: asyncio.Future[Any],
@@ -100,6 +100,6 @@ def _done(
         result.set_exception(error)
 
 
-def _end(idle: deque[SimpleQueue[Job | None]]) -> None:
+def _stop_idle_threads(idle: deque[SimpleQueue[Job | None]]) -> None:
     for jobs in idle:
         jobs.put(None)

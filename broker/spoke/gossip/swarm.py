@@ -16,54 +16,55 @@ from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import Membership
 from broker.protocol.gossip.progress import report_due
 
-__all__ = ["MAX_SOURCES", "Source", "SwarmTopic"]
+__all__ = ["MAX_SEQUENCES", "GossipedSequence", "SwarmTopic"]
 
-MAX_SOURCES: Final = 4_096
+MAX_SEQUENCES: Final = 4_096
 """Sequences of one topic that were heard by gossip. One that is forgotten counts as new when it is heard again."""
 
 
-class Source:
+class GossipedSequence:
     """A sequence heard by gossip: its newest number, and the one that the hub was ``told``."""
 
-    __slots__ = ("newest", "told")
+    __slots__ = ("newest", "reported")
 
     def __init__(self) -> None:
-        self.newest = self.told = 0
+        self.newest = self.reported = 0
 
 
 class SwarmTopic:
     """One topic, with its swarms by id."""
 
-    def __init__(self, name: str, counts: Counter[str], chance: random.Random) -> None:
+    def __init__(self, name: str, counts: Counter[str], rng: random.Random) -> None:
         self.name, self._counts = name, counts
-        self.machine = Membership(chance.random)
+        self.membership = Membership(rng.random)
         self.swarms: dict[str, ext.Swarm] = {}
         self.hubs: tuple[str, ...] = ()
-        self.authors: frozenset[str] | None = None
-        self.sources: dict[tuple[str, str], Source] = {}
+        self.publishers: frozenset[str] | None = None
+        self.sequences: dict[tuple[str, str], GossipedSequence] = {}
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
-        self.was_heard = False
+        self.join_finished = False
         """Whether a program that asked for gossip has had its answer: the swarm is heard, or the stream serves it."""
-        self.unreported: dict[tuple[str, str], Source] = {}
+        self.unreported: dict[tuple[str, str], GossipedSequence] = {}
         self.unreported_since = 0.0
         self.unreported_bytes = 0
         """What the swarm has brought that the hub has not been told of, since when, and its size."""
 
-    def heard(self, author: str, epoch: str, newest: int) -> Source:
+    def record(self, publisher: str, epoch: str, newest: int) -> GossipedSequence:
         """Up to ``newest`` of a sequence was heard."""
-        source = self.sources.pop((author, epoch), None) or Source()
-        while len(self.sources) >= MAX_SOURCES:
-            del self.sources[next(iter(self.sources))]
+        source = self.sequences.pop((publisher, epoch), None) or GossipedSequence()
+        while len(self.sequences) >= MAX_SEQUENCES:
+            del self.sequences[next(iter(self.sequences))]
             self._counts["sources_forgotten"] += 1
-        self.sources[author, epoch] = source  # in the order of the last word
+        self.sequences[publisher, epoch] = source  # in the order of the last word
         source.newest = max(source.newest, newest)
         return source
 
     def next_due(self) -> float | None:
         """When its machine has something to do, or its author's heartbeat or a report is due."""
         return min(
-            [due for due in (self.machine.next_due(), self.heads.due, self.report_due) if due is not None], default=None
+            [due for due in (self.membership.next_due(), self.heads.due, self.report_due) if due is not None],
+            default=None,
         )
 
     @property

@@ -15,25 +15,25 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker.runtime.clock import Alarm
 from broker.errors import Closed, ConnectError, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
 from broker.protocol.gossip import membership as m
-from broker.protocol.gossip.pacing import REPORT
+from broker.protocol.gossip.pacing import REPORT_EVENTS
 from broker.protocol.gossip.progress import REPORT_BYTES
-from broker.protocol.gossip.references import Frame, runs
-from broker.protocol.messages import Contact, Invitation, PeerList
+from broker.protocol.gossip.references import Frame, split_runs
+from broker.protocol.messages import Contact, InvitationMessage, PeerList
 from broker.protocol.reports.sizes import stream_bytes
 from broker.protocol.topics.patterns import check_topic, matches
 from broker.protocol.wire import MANAGED_GOSSIP, CloseCode
-from broker.spoke.gossip.swarm import Source, SwarmTopic
+from broker.runtime.clock import Alarm
+from broker.spoke.component import Component, ConnectedHub, HubRefusal
+from broker.spoke.gossip.swarm import GossipedSequence, SwarmTopic
 from broker.spoke.link.link import Link
-from broker.spoke.part import Complaint, Part, Welcome
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Publisher
-from broker.spoke.topics.subscriptions import Subscriptions
 
-__all__ = ["JOIN_TIMEOUT", "Swarms"]
+__all__ = ["JOIN_TIMEOUT", "SpokeSwarms"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -41,18 +41,18 @@ MAX_SWARMS: Final = 1_000
 """Topics in whose swarms one spoke is; it is fed by stream on any more."""
 MAX_HEADS: Final = 256
 """Of them, those that a hub is told of after a reconnect: the last that spoke."""
-GAP_PATIENCE: Final = (0.25, 0.5)
+REPAIR_DELAY_RANGE: Final = (0.25, 0.5)
 """Seconds before a gap is asked for, drawn once by topic: a swarm brings batches out of order, mends what its tree
 missed in 0.2 s, and a thousand spokes that miss the same one should not ask at once."""
-GAP_ROUND_TRIPS: Final = 12
-MAX_GAP_DELAY: Final = 1.2
+REPAIR_DELAY_ROUND_TRIPS: Final = 12
+MAX_ROUND_TRIP_DELAY: Final = 1.2
 """Round trips to the hub that are added to that, and the most seconds: the swarm waits for ten before it mends its tree
 (gossip_ext/src/wire/tree.rs)."""
-CHUNK_SILENCE: Final = 2.0
+CHUNK_TIMEOUT: Final = 2.0
 """Seconds without a chunk after which the rest of a large event is asked for by stream."""
-NOW: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
+GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
 """Counters of a swarm that are no totals."""
-HEARD_EVERY: Final = 0.25
+ACTIVITY_INTERVAL: Final = 0.25
 """Seconds between two words to a machine that its swarm is heard: it reckons in seconds, and events come faster."""
 JOIN_TIMEOUT: Final = 10.0
 """Seconds that a program waits for a swarm that it wants."""
@@ -66,15 +66,15 @@ class _Handle:
 
     topic: SwarmTopic
     id: str
-    told_at: float = float("-inf")
+    notified_at: float = float("-inf")
 
 
-class Swarms(Part):
+class SpokeSwarms(Component):
     """All swarms of a spoke: broker.runtime.ffi.SwarmHandler, and the publisher's Carrier."""
 
-    def __init__(self, link: Link, subscriptions: Subscriptions, publisher: Callable[[], Publisher]) -> None:
+    def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
         self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
-        self.controls = {"topic.swarm": self.told, "hub.peers": self.peers}
+        self.controls = {"topic.swarm": self.on_invitation, "hub.peers": self.on_peers}
         self._topics: dict[str, SwarmTopic] = {}
         self._handles: dict[int, _Handle] = {}
         self._alarm = Alarm(link.clock, self._tick)
@@ -87,48 +87,48 @@ class Swarms(Part):
         """Patterns of topics that the program wants by stream alone."""
 
     @property
-    def any(self) -> bool:
+    def has_swarms(self) -> bool:
         """Whether this spoke is in one."""
         return bool(self._handles)
 
     # What the program wants.
 
-    async def joined(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
+    async def join(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
         """Asks for a swarm of this topic, and returns when it is heard, or when this spoke turns out to be served by
         stream. TopicError when the hub will have none."""
         check_topic(topic)
         if not self._link.options.gossip:
             raise TopicError(f"{topic}: this spoke does not gossip (SpokeOptions.gossip)", code="NO_SWARM")
-        entry = self._open(topic)
-        if self._is_answered(entry):
-            entry.was_heard = True
+        entry = self._get_or_create(topic)
+        if self._is_join_finished(entry):
+            entry.join_finished = True
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         entry.waiters.append(waiter)
         try:
             async with asyncio.timeout(timeout):
-                self._handle(entry, m.Want())
+                self._step(entry, m.GossipRequested())
                 await waiter
         except TimeoutError:
             if entry.swarms and self._link.up:
-                entry.was_heard = True
+                entry.join_finished = True
                 log.info("%s: no member of the swarm was reached in %g s; the topic comes by stream", topic, timeout)
                 return
-            self._handle(entry, m.NoSwarm())
+            self._step(entry, m.SwarmRefused())
             raise ConnectError(f"{topic}: the hub named no swarm within {timeout:g} s; is it connected?") from None
         finally:
             entry.waiters.remove(waiter)
-            if entry.machine.idle:
+            if entry.membership.idle:
                 self._forget(entry)
 
     @staticmethod
-    def _is_answered(entry: SwarmTopic) -> bool:
-        machine = entry.machine
+    def _is_join_finished(entry: SwarmTopic) -> bool:
+        machine = entry.membership
         return (machine.joined or machine.in_reserve) and machine.mode in (None, "gossip")
 
     def _wake(self, entry: SwarmTopic) -> None:
-        if self._is_answered(entry):
-            entry.was_heard = True
+        if self._is_join_finished(entry):
+            entry.join_finished = True
             for waiter in entry.waiters:
                 if not waiter.done():
                     waiter.set_result(None)
@@ -136,54 +136,57 @@ class Swarms(Part):
     def carries(self, topic: str) -> bool:
         """Whether this spoke receives or publishes a topic by gossip now."""
         entry = self._topics.get(topic)
-        return self.open(topic) or (entry is not None and entry.machine.joined and entry.machine.mode == "hub")
+        return self.is_open(topic) or (entry is not None and entry.membership.joined and entry.membership.mode == "hub")
 
     def arriving(self) -> Iterator[tuple[str, str, str, int]]:
         """Topic, author, epoch and number of the large events whose chunks are arriving."""
         for entry in self._topics.values():
             for swarm in entry.swarms.values():
-                yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_SILENCE))
+                yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
-    def was_heard(self, topic: str) -> bool:
+    def join_finished(self, topic: str) -> bool:
         """Whether a swarm of this topic has been heard since it was joined, or there is none to wait for."""
-        return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.was_heard)
+        return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.join_finished)
 
-    def by_stream(self, pattern: str) -> None:
+    def use_stream_only(self, pattern: str) -> None:
         """From now on these topics come by stream alone."""
         self._stream_only.add(pattern)
         for topic, entry in list(self._topics.items()):
             if matches(pattern, topic):
-                self._handle(entry, m.ToldToLeave())
+                self._step(entry, m.Dismissed())
 
     # What the hub says.
 
-    def told(self, detail: Any) -> None:
+    def on_invitation(self, detail: Any) -> None:
         """``topic.swarm``."""
-        said = Invitation.read(detail)
+        said = InvitationMessage.read(detail)
         topic, entry = said.topic, self._topics.get(said.topic)
         if said.id is None and entry is not None:
-            self._handle(entry, m.ToldToLeave())
-        elif said.id is None or not self._may_follow(topic):
-            self._say(topic, m.TellHub(said.generation, False, 0))
+            self._step(entry, m.Dismissed())
+        elif said.id is None or not self._may_join(topic):
+            self._send_state(topic, m.SendState(said.generation, False, 0))
         else:
-            entry = self._open(topic)
-            entry.hubs, entry.authors = said.hubs, None if said.authors is None else frozenset(said.authors)
+            entry = self._get_or_create(topic)
+            entry.hubs, entry.publishers = said.hubs, None if said.authors is None else frozenset(said.authors)
             for swarm in entry.swarms.values():
-                swarm.allow(hubs=said.hubs, authors=_sorted(entry.authors))
-            self._handle(
-                entry, m.Told(said.id, said.generation, self._learn(said.bootstrap), said.hubs, said.mode, said.reserve)
+                swarm.allow(hubs=said.hubs, authors=_sorted(entry.publishers))
+            self._step(
+                entry,
+                m.Invited(
+                    said.id, said.generation, self._learn_addresses(said.bootstrap), said.hubs, said.mode, said.reserve
+                ),
             )
             self._wake(entry)
-            self._publisher().look(topic)
+            self._publisher().update_route(topic)
 
-    def _may_follow(self, topic: str) -> bool:
+    def _may_join(self, topic: str) -> bool:
         if not self._link.options.gossip or any(matches(pattern, topic) for pattern in self._stream_only):
             return False
         room = topic in self._topics or len(self._topics) < MAX_SWARMS
         self._counts["declined"] += not room
         return room
 
-    def _learn(self, bootstrap: tuple[Contact, ...]) -> tuple[str, ...]:
+    def _learn_addresses(self, bootstrap: tuple[Contact, ...]) -> tuple[str, ...]:
         """The NodeIds of others; where they are is learnt."""
         endpoint = self._link.endpoint
         assert endpoint is not None
@@ -195,7 +198,7 @@ class Swarms(Part):
                 raise FrameError(f"topic.swarm: bootstrap: {error}", close_code=CloseCode.BAD_MESSAGE) from None
         return tuple(peer.id for peer in others)
 
-    def peers(self, detail: Any) -> None:
+    def on_peers(self, detail: Any) -> None:
         """``hub.peers``: who may gossip with this spoke."""
         said = PeerList.read(detail)
         if self._link.endpoint is not None and self._link.options.gossip:
@@ -204,7 +207,7 @@ class Swarms(Part):
             except ValueError as error:
                 raise FrameError(f"hub.peers: {error}", close_code=CloseCode.BAD_MESSAGE) from None
 
-    def complained(self, complaint: Complaint) -> None:
+    def on_refusal(self, complaint: HubRefusal) -> None:
         code, message, topic, action = complaint
         if code == "ACCESS_DENIED" and action == "subscribe" and (entry := self._topics.get(topic)) is not None:
             # A member can read, so a spoke that may only publish does so by stream.
@@ -214,26 +217,26 @@ class Swarms(Part):
             for waiter in entry.waiters:
                 if not waiter.done():
                     waiter.set_result(None)
-            self._handle(entry, m.NoSwarm())
+            self._step(entry, m.SwarmRefused())
         if code == "NO_SWARM" and (entry := self._topics.get(topic)) is not None:
             error = TopicError(f"{topic}: the hub will have no swarm for it: {message}", code="NO_SWARM")
             for waiter in entry.waiters:
                 if not waiter.done():
                     waiter.set_exception(error)
-            self._handle(entry, m.NoSwarm())
+            self._step(entry, m.SwarmRefused())
 
-    def hub_up(self, hub: Welcome) -> None:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
         """After the subscriptions were made: the hub hears where we are, and what it may lack."""
-        self._managed = MANAGED_GOSSIP in hub.said.capabilities
+        self._managed = MANAGED_GOSSIP in hub.registration.capabilities
         self._require_direct_paths(self._managed)
         self._denied.clear()
         if not self._topics and self._link.options.gossip and self._link.endpoint is not None:
             # Whom it let in before may be banned by now, and the hub tells of peers with the first swarm.
             self._link.endpoint.admit_peers([], full=True, framed=True)
         for entry in list(self._topics.values()):
-            self._handle(entry, m.HubUp())
-            for (author, epoch), source in list(entry.sources.items())[-MAX_HEADS:]:
-                if author != self._me() and source.newest:
+            self._step(entry, m.HubUp())
+            for (author, epoch), source in list(entry.sequences.items())[-MAX_HEADS:]:
+                if author != self._own_id() and source.newest:
                     self._report(entry, author, epoch, source)
 
     def _require_direct_paths(self, required: bool) -> None:
@@ -241,10 +244,10 @@ class Swarms(Part):
         if self._link.endpoint is not None:
             self._link.endpoint.gossip_direct_only(required)
 
-    def hub_down(self) -> None:
+    def on_hub_disconnected(self) -> None:
         self._require_direct_paths(False)
         for entry in list(self._topics.values()):
-            self._handle(entry, m.HubDown())
+            self._step(entry, m.HubDown())
 
     def close(self) -> None:
         """Leaves everything. What is queued still goes, for a moment."""
@@ -262,47 +265,49 @@ class Swarms(Part):
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (handle := self._handles.get(swarm)) is not None:
-            self._handle(handle.topic, m.Neighbour(handle.id, node_id, up))
-            self._publisher().look(handle.topic.name)
+            self._step(handle.topic, m.NeighbourChanged(handle.id, node_id, up))
+            self._publisher().update_route(handle.topic.name)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Batch) -> None:
         if (handle := self._handles.get(swarm)) is not None:
-            self.take(handle.topic.name, author, epoch, first_seq, events)
-            self._heard(handle)
+            self.accept_batch(handle.topic.name, author, epoch, first_seq, events)
+            self._note_activity(handle)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         if (handle := self._handles.get(swarm)) is None:
             return
         topic = handle.topic
         if not seq and author in topic.hubs:
-            self._handle(topic, m.Beat(handle.id))
+            self._step(topic, m.HeartbeatReceived(handle.id))
             return
-        self._note(topic, author, epoch, seq, 0)
+        self._record_received(topic, author, epoch, seq, 0)
         self._subscriptions.on_swarm_head(topic.name, author, epoch, seq)
-        self._heard(handle)
+        self._note_activity(handle)
 
-    def _heard(self, handle: _Handle) -> None:
+    def _note_activity(self, handle: _Handle) -> None:
         now = self._clock.monotonic()
-        if now >= handle.told_at + HEARD_EVERY:
-            handle.told_at = now
-            self._handle(handle.topic, m.Heard(handle.id))
+        if now >= handle.notified_at + ACTIVITY_INTERVAL:
+            handle.notified_at = now
+            self._step(handle.topic, m.MessageReceived(handle.id))
 
     def lagged(self, swarm: int) -> None:
         """What is gone shows by its numbers, and the swarm counts how often; the hub is told, for its pacing."""
         if (handle := self._handles.get(swarm)) is not None:
-            self._handle(handle.topic, m.Lagged(handle.id))
+            self._step(handle.topic, m.Overrun(handle.id))
 
     def swarm_drained(self, swarm: int) -> None:
         if (handle := self._handles.get(swarm)) is not None:
-            self._publisher().look(handle.topic.name)
+            self._publisher().update_route(handle.topic.name)
 
-    def take(self, topic: str, author: str, epoch: str, first_seq: int, batch: Batch) -> None:
+    def accept_batch(self, topic: str, author: str, epoch: str, first_seq: int, batch: Batch) -> None:
         """A checked batch, from a swarm or from somebody who was asked for it. What is only named is a hole."""
-        if (entry := self._topics.get(topic)) is None or (entry.authors is not None and author not in entry.authors):
+        if (entry := self._topics.get(topic)) is None or (
+            entry.publishers is not None and author not in entry.publishers
+        ):
             self._counts["uninvited"] += 1
             return
         count = batch if isinstance(batch, int) else batch[0] if isinstance(batch, tuple) else len(batch)
-        self._note(entry, author, epoch, first_seq + count - 1, _size(batch))
+        self._record_received(entry, author, epoch, first_seq + count - 1, _size(batch))
         if not self._subscriptions.wants(topic):
             return
         try:
@@ -312,8 +317,8 @@ class Swarms(Part):
             elif isinstance(batch, tuple):
                 found = [(first_seq, decode_parts(batch, topic, author, epoch, first_seq, Event))]
             else:
-                self._link.references.batch(topic, author, epoch, first_seq, batch)
-                found = [(seq, decode_batch(run, Event)) for seq, run in runs(first_seq, batch)]
+                self._link.references.add_batch(topic, author, epoch, first_seq, batch)
+                found = [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
         except FrameError as error:
             self._counts["unreadable"] += 1
             log.warning("%s: a batch of %s, signed, of events that are none: %s", topic, author[:10], error)
@@ -327,48 +332,52 @@ class Swarms(Part):
 
     # What goes into them (broker.spoke.topics.publisher.Carrier).
 
-    def open(self, topic: str) -> bool:
+    def is_open(self, topic: str) -> bool:
         entry = self._topics.get(topic)
-        if entry is None or not entry.machine.ids or (entry.authors is not None and self._me() not in entry.authors):
+        if (
+            entry is None
+            or not entry.membership.ids
+            or (entry.publishers is not None and self._own_id() not in entry.publishers)
+        ):
             return False
-        return entry.machine.mode in (None, "gossip") or (entry.machine.mode == "hub" and not self._link.up)
+        return entry.membership.mode in (None, "gossip") or (entry.membership.mode == "hub" and not self._link.up)
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
         entry = self._topics[topic]
-        for index, id in enumerate(entry.machine.ids):
+        for index, id in enumerate(entry.membership.ids):
             if not entry.swarms[id].publish(epoch, first_seq, frames) and not index:
                 return False  # of the generation to come, what finds no room is a hole there
         now = self._clock.monotonic()
-        entry.heads.published(now)
-        self._mind(entry)
-        entry.heard(self._me(), epoch, first_seq + len(frames) - 1)
+        entry.heads.on_publish(now)
+        self._schedule(entry)
+        entry.record(self._own_id(), epoch, first_seq + len(frames) - 1)
         if self._subscriptions.wants(topic):  # nobody else brings us our own
             events = [decode(frame, Event) for frame in frames]
-            self._subscriptions.on_gossip(topic, self._me(), epoch, first_seq, events, size=sum(map(len, frames)))
+            self._subscriptions.on_gossip(topic, self._own_id(), epoch, first_seq, events, size=sum(map(len, frames)))
             self._subscriptions.on_batch()
         return True
 
     def message_bytes(self, topic: str) -> int:
         entry = self._topics[topic]
-        return min((entry.swarms[id].message_bytes() for id in entry.machine.ids), default=0)
+        return min((entry.swarms[id].message_bytes() for id in entry.membership.ids), default=0)
 
     def max_event_bytes(self, topic: str) -> int:
         entry = self._topics[topic]
-        return min((entry.swarms[id].max_event_bytes() for id in entry.machine.ids), default=0)
+        return min((entry.swarms[id].max_event_bytes() for id in entry.membership.ids), default=0)
 
-    def batches(self, topic: str, author: str, epoch: str, a: int, b: int, most: int) -> list[bytes]:
+    def batches(self, topic: str, author: str, epoch: str, a: int, b: int, max_bytes: int) -> list[bytes]:
         """Signed batches that are kept and hold any of ``a..b``."""
         entry = self._topics.get(topic)
         for swarm in entry.swarms.values() if entry is not None else ():
-            if found := swarm.batches(author, epoch, a, b, most):
+            if found := swarm.batches(author, epoch, a, b, max_bytes):
                 return found
         return []
 
     def ids(self, topic: str) -> tuple[str, ...]:
         """Of the swarms of a topic that this spoke is in, the one that is heard first."""
-        return tuple(entry.machine.ids) if (entry := self._topics.get(topic)) is not None else ()
+        return tuple(entry.membership.ids) if (entry := self._topics.get(topic)) is not None else ()
 
-    def members(self, topic: str) -> set[str]:
+    def neighbours_of(self, topic: str) -> set[str]:
         """NodeIds of its neighbours there that are no hubs."""
         entry = self._topics.get(topic)
         swarms = entry.swarms.values() if entry is not None else ()
@@ -390,68 +399,70 @@ class Swarms(Part):
 
     # Inside.
 
-    def _me(self) -> str:
+    def _own_id(self) -> str:
         return self._link.endpoint.node_id if self._link.endpoint is not None else ""
 
-    def _open(self, topic: str) -> SwarmTopic:
+    def _get_or_create(self, topic: str) -> SwarmTopic:
         if (entry := self._topics.get(topic)) is None:
-            entry = self._topics[topic] = SwarmTopic(topic, self._counts, self._link.chance)
+            entry = self._topics[topic] = SwarmTopic(topic, self._counts, self._link.rng)
             if self._link.up:
-                entry.machine.handle(m.HubUp(), self._clock.monotonic())
+                entry.membership.handle(m.HubUp(), self._clock.monotonic())
         return entry
 
-    def _handle(self, entry: SwarmTopic, event: m.Event) -> None:
+    def _step(self, entry: SwarmTopic, event: m.Event) -> None:
         now = self._clock.monotonic()
-        for effect in entry.machine.handle(event, now):
+        for effect in entry.membership.handle(event, now):
             match effect:
-                case m.Join(id, bootstrap):
+                case m.JoinSwarm(id, bootstrap):
                     self._join(entry, id, bootstrap)
                 case m.JoinPeers(id, bootstrap):
                     if (swarm := entry.swarms.get(id)) is not None:
                         swarm.join_peers(bootstrap)
-                case m.Leave(id):
+                case m.LeaveSwarm(id):
                     self._leave(entry, id)
-                case m.TellHub():
-                    self._told_hub(entry, effect)
-                case m.Subscribe():
-                    self._subscriptions.again(entry.name)
+                case m.SendState():
+                    self._on_state_changed(entry, effect)
+                case m.Resubscribe():
+                    self._subscriptions.switch_to_stream(entry.name)
         if not entry.swarms:
-            self._subscriptions.gap_patience.pop(entry.name, None)
-        if entry.machine.idle and not entry.waiters:
+            self._subscriptions.repair_delays.pop(entry.name, None)
+        if entry.membership.idle and not entry.waiters:
             self._forget(entry)
-        self._mind(entry)
+        self._schedule(entry)
 
     def _join(self, entry: SwarmTopic, id: str, bootstrap: tuple[str, ...]) -> None:
         assert self._link.endpoint is not None
-        by_spokes = entry.machine.mode is not None and set(bootstrap).isdisjoint(entry.hubs)
+        by_spokes = entry.membership.mode is not None and set(bootstrap).isdisjoint(entry.hubs)
         swarm = self._link.endpoint.join(
             entry.name,
             bytes.fromhex(id),
             () if by_spokes else bootstrap,
             candidates=bootstrap if by_spokes else (),
             hubs=entry.hubs,
-            authors=_sorted(entry.authors),
+            authors=_sorted(entry.publishers),
             events="count" if self._link.options.counts_gossip else "parts",
             chunks=self._managed,
-            hub_fed=entry.machine.mode in ("hub", "standby"),
+            hub_fed=entry.membership.mode in ("hub", "standby"),
         )
         entry.swarms[id] = swarm
         self._handles[swarm.id] = _Handle(entry, id)
-        delay = min(GAP_ROUND_TRIPS * stats.rtt, MAX_GAP_DELAY) if (stats := self._link.stats()) else 0.0
-        self._subscriptions.gap_patience.setdefault(entry.name, self._link.chance.uniform(*GAP_PATIENCE) + delay)
+        delay = (
+            min(REPAIR_DELAY_ROUND_TRIPS * stats.rtt, MAX_ROUND_TRIP_DELAY) if (stats := self._link.stats()) else 0.0
+        )
+        self._subscriptions.repair_delays.setdefault(entry.name, self._link.rng.uniform(*REPAIR_DELAY_RANGE) + delay)
 
     def _leave(self, entry: SwarmTopic, id: str) -> None:
         if (swarm := entry.swarms.pop(id, None)) is not None:
             self._handles.pop(swarm.id, None)
-            self._counts.update({name: count for name, count in swarm.counters().items() if name not in NOW})
+            self._counts.update({name: count for name, count in swarm.counters().items() if name not in GAUGE_COUNTERS})
             swarm.leave()
 
-    def _told_hub(self, entry: SwarmTopic, said: m.TellHub) -> None:
-        self._say(entry.name, said)
-        self._publisher().look(entry.name)
+    def _on_state_changed(self, entry: SwarmTopic, said: m.SendState) -> None:
+        self._send_state(entry.name, said)
+        self._publisher().update_route(entry.name)
         self._wake(entry)
 
-    def _say(self, topic: str, said: m.TellHub) -> None:
+    def _send_state(self, topic: str, said: m.SendState) -> None:
         self._link.control(
             "topic.swarm",
             {
@@ -464,12 +475,12 @@ class Swarms(Part):
             },
         )
 
-    def _note(self, entry: SwarmTopic, author: str, epoch: str, newest: int, size: int) -> None:
+    def _record_received(self, entry: SwarmTopic, author: str, epoch: str, newest: int, size: int) -> None:
         """Records what the swarm has brought, and reports it to the hub now or soon."""
-        source = entry.heard(author, epoch, newest)
-        if source.newest - source.told >= REPORT:
+        source = entry.record(author, epoch, newest)
+        if source.newest - source.reported >= REPORT_EVENTS:
             self._report(entry, author, epoch, source)
-        elif self._managed and source.newest > source.told:
+        elif self._managed and source.newest > source.reported:
             before = entry.report_due
             if before is None:
                 entry.unreported_since, entry.unreported_bytes = self._clock.monotonic(), 0
@@ -478,27 +489,27 @@ class Swarms(Part):
             if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:
                 self._report_all(entry)
             elif entry.report_due != before:
-                self._mind(entry)
+                self._schedule(entry)
 
     def _report_all(self, entry: SwarmTopic) -> None:
         for (author, epoch), source in list(entry.unreported.items()):
             self._report(entry, author, epoch, source)
 
-    def _report(self, entry: SwarmTopic, author: str, epoch: str, source: Source) -> None:
+    def _report(self, entry: SwarmTopic, author: str, epoch: str, source: GossipedSequence) -> None:
         """The hub is told how far this is: it holds the author back (protocol/gossip/pacing.py), or asks for what it
         lacks."""
-        source.told = source.newest
+        source.reported = source.newest
         entry.unreported.pop((author, epoch), None)
         self._link.control("topic.head", {"topic": entry.name, "author": author, "epoch": epoch, "seq": source.newest})
 
     def _forget(self, entry: SwarmTopic) -> None:
         if self._topics.get(entry.name) is entry:
             del self._topics[entry.name]
-            self._publisher().look(entry.name)
+            self._publisher().update_route(entry.name)
 
     # Time.
 
-    def _mind(self, entry: SwarmTopic) -> None:
+    def _schedule(self, entry: SwarmTopic) -> None:
         """One timer for what is due first. It may come too early, and then looks at all again."""
         if self._topics.get(entry.name) is entry:
             self._alarm.set(entry.next_due())
@@ -508,17 +519,17 @@ class Swarms(Part):
         # Closed: the hub was heard until then, and what it said last has set this timer once more.
         for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
             if entry.heads.tick(now):
-                self._announce(entry)
+                self._send_head(entry)
             if (due := entry.report_due) is not None and due <= now:
                 self._report_all(entry)
-            if (due := entry.machine.next_due()) is not None and due <= now:
-                self._handle(entry, m.Tick())
-            self._mind(entry)
+            if (due := entry.membership.next_due()) is not None and due <= now:
+                self._step(entry, m.MembershipTick())
+            self._schedule(entry)
 
-    def _announce(self, entry: SwarmTopic) -> None:
-        self._publisher().check(entry.name)
-        if self.open(entry.name) and (newest := self._publisher().newest(entry.name)) is not None:
-            for id in entry.machine.ids:
+    def _send_head(self, entry: SwarmTopic) -> None:
+        self._publisher().check_swarm_acks(entry.name)
+        if self.is_open(entry.name) and (newest := self._publisher().newest_gossiped(entry.name)) is not None:
+            for id in entry.membership.ids:
                 entry.swarms[id].head(*newest)
         if self._managed and self._link.up and self._publisher().is_acknowledged(entry.name):
             entry.heads.stop()

@@ -11,19 +11,19 @@ from typing import Any, Final
 
 from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
-from broker.protocol.groups.messages import MAX_AFTER, MAX_WILL, Presence
+from broker.protocol.groups.messages import MAX_DELAY, MAX_WILL_BYTES, Presence
 from broker.protocol.topics.patterns import check_topic
-from broker.protocol.wire import LASTING
-from broker.spoke.calls.calls import Calls
-from broker.spoke.link.link import Link
+from broker.protocol.wire import GROUPS_CAPABILITY
+from broker.spoke.calls.client import CallClient
+from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.exits import error_in_progress
-from broker.spoke.part import Part, Welcome
+from broker.spoke.link.link import Link
 
-__all__ = ["Attendance", "Will", "is_crash"]
+__all__ = ["PresenceAnnouncer", "Will", "is_crash"]
 
 log = logging.getLogger("broker.spoke")
 
-GOODBYE: Final = 1.0
+GOODBYE_TIMEOUT: Final = 1.0
 """Seconds for the hub to hear it."""
 ORDERLY_STATUSES: Final = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a program that has finished or was asked to stop."""
@@ -55,29 +55,31 @@ class Will:
 
     def __post_init__(self) -> None:
         check_topic(self.topic)
-        if not 0 <= self.after <= MAX_AFTER:
-            raise ValueError(f"after {self.after!r}: seconds from 0 to {MAX_AFTER:.0f}")
+        if not 0 <= self.after <= MAX_DELAY:
+            raise ValueError(f"after {self.after!r}: seconds from 0 to {MAX_DELAY:.0f}")
         self.presence()
 
     def presence(self) -> Presence:
         """What the hub is told."""
-        if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL:
-            raise EventTooLarge(f"a will of {size} bytes, the limit is {MAX_WILL}", size=size, limit=MAX_WILL)
+        if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL_BYTES:
+            raise EventTooLarge(
+                f"a will of {size} bytes, the limit is {MAX_WILL_BYTES}", size=size, limit=MAX_WILL_BYTES
+            )
         return Presence(after=float(self.after), will=frame.decode())
 
 
-class Attendance(Part):
+class PresenceAnnouncer(Component):
     """Sends ``presence``, if there is one, to each hub, and a goodbye at the end unless the program has crashed."""
 
-    def __init__(self, link: Link, calls: Calls, presence: Presence | None) -> None:
+    def __init__(self, link: Link, calls: CallClient, presence: Presence | None) -> None:
         self._link, self._calls, self._presence = link, calls, presence
-        self._said = self._left = False
+        self._announced = self._left = False
         self.crashed = False
         """Set before the spoke is closed, it makes the hub publish the will."""
 
-    def hub_up(self, hub: Welcome) -> None:
-        self._said = self._presence is not None and LASTING in hub.said.capabilities
-        if self._said:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
+        self._announced = self._presence is not None and GROUPS_CAPABILITY in hub.registration.capabilities
+        if self._announced:
             self._link.control("hub.presence", self._presence)
             if self._left:  # the hub was away for the goodbye, and accepts one only from a connection that is online
                 self._link.control("hub.presence", Presence(online=False))
@@ -88,8 +90,8 @@ class Attendance(Part):
         if self.crashed:
             return
         self._left = True
-        if self._said and self._link.up:
+        if self._announced and self._link.up:
             self._link.control("hub.presence", Presence(online=False))
             with suppress(TimeoutError):
-                async with asyncio.timeout(GOODBYE):
-                    await self._calls.settled()
+                async with asyncio.timeout(GOODBYE_TIMEOUT):
+                    await self._calls.round_trip()

@@ -17,12 +17,12 @@ from functools import partial
 from types import TracebackType
 from typing import Final, NamedTuple, Protocol, Self
 
-from broker.runtime.clock import Alarm, Clock, Timer
 from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
+from broker.protocol.groups.member import GroupMember, Job
+from broker.protocol.groups.messages import GroupJoin, GroupStatus, MemberReport, describe_skipped
+from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.owner_loop import OwnerLoop
-from broker.protocol.groups.member import Job, Member
-from broker.protocol.groups.messages import Join, Report, Standing, describe_skipped
 from broker.runtime.signals import Stopped
 from broker.spoke.groups.executor_work import ExecutorWork
 from broker.spoke.groups.exits import exit_in_progress
@@ -34,10 +34,10 @@ log = logging.getLogger("broker.spoke")
 JOIN_TIMEOUT: Final = 30.0
 LEAVE_TIMEOUT: Final = 2.0
 """Seconds for the hub to store the last outcomes. What it has not by then comes again."""
-BREATH: Final = 0.005
+YIELD_INTERVAL: Final = 0.005
 """Seconds after which a loop over events lets reports go out, though it has more to do."""
-ASK_AGAIN: Final = 0.1
-TELL_AGAIN: Final = 60.0
+SETTLE_POLL_INTERVAL: Final = 0.1
+LOSS_LOG_INTERVAL: Final = 60.0
 """Seconds between two lines in the log about losses."""
 THREAD_WAIT_ON_FAILURE: Final = 30.0
 THREAD_WAIT_ON_LEAVE: Final = 600.0
@@ -53,10 +53,10 @@ def check_handler(function: Callable[..., object]) -> None:
         with suppress(ValueError):  # it has no signature
             inspect.signature(function, follow_wrapped=False).bind(None)
     except TypeError:
-        raise _no_handler(function) from None
+        raise _bad_handler_error(function) from None
 
 
-def _no_handler(function: object) -> TypeError:
+def _bad_handler_error(function: object) -> TypeError:
     return TypeError(f"a name needs an async function that takes an event; {function!r:.80} is none")
 
 
@@ -88,10 +88,10 @@ def _exit_caused_by(job: Job) -> SystemExit | None:
     return error if _is_failure(error) and context.get(_handler_job) is job else None
 
 
-class Owner(Protocol):
+class GroupOwner(Protocol):
     def begin(self, subscription: NamedSubscription) -> None: ...
     def end(self, subscription: NamedSubscription) -> None: ...
-    def report(self, report: Report) -> None: ...
+    def report(self, report: MemberReport) -> None: ...
 
 
 class _HeldFailure(NamedTuple):
@@ -101,38 +101,38 @@ class _HeldFailure(NamedTuple):
     deadline: Timer
 
 
-class _Dealt(Event):
+class _GroupEvent(Event):
     """An event that knows whose it is."""
 
     _job: Job
-    _of: NamedSubscription
+    _subscription: NamedSubscription
 
     @property
     def again(self) -> bool:
-        return self._job.again
+        return self._job.redelivered
 
     @property
     def tries(self) -> int:
-        return self._job.tries
+        return self._job.failed_attempts
 
     async def done(self, timeout: float | None = 30.0) -> None:
-        if self._of._owner_loop.is_foreign():
-            return await self._of._owner_loop.run(partial(self.done, timeout))
-        self._of.ended(self._job, None)
-        await self._of.stored(timeout)
+        if self._subscription._owner_loop.is_foreign():
+            return await self._subscription._owner_loop.run(partial(self.done, timeout))
+        self._subscription.ended(self._job, None)
+        await self._subscription.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        self._of._owner_loop.call(partial(self._of.ended, self._job, Retry(after=after)))
+        self._subscription._owner_loop.call(partial(self._subscription.ended, self._job, Retry(after=after)))
 
 
-class _Loop:
+class _LoopIterator:
     """The iterator of one ``async for``. It lets the subscription tell a loop's next turn from a new loop."""
 
     def __init__(self, subscription: NamedSubscription, source: object) -> None:
         self._subscription, self._source = subscription, source
 
-    def __aiter__(self) -> _Loop:
-        return _Loop(self._subscription, self)
+    def __aiter__(self) -> _LoopIterator:
+        return _LoopIterator(self._subscription, self)
 
     def __anext__(self) -> Awaitable[Event]:
         return self._subscription._advance(self, self._source)
@@ -145,12 +145,12 @@ class NamedSubscription:
     which a loop ends is acknowledged only by :meth:`Event.done`. Without that it is delivered again, and counts a
     failed attempt if an exception leaves the ``async with`` block or if the subscription is read again."""
 
-    def __init__(self, join: Join, owner: Owner, clock: Clock) -> None:
+    def __init__(self, join: GroupJoin, owner: GroupOwner, clock: Clock) -> None:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
-        self.member, self._at_once = Member(join), join.at_once
+        self.member, self._concurrency = GroupMember(join), join.at_once
         self._owner, self._clock = owner, clock
         self._owner_loop = OwnerLoop("this subscription")
-        self._alarm = Alarm(clock, self._report)
+        self._alarm = Alarm(clock, self._send_report)
         self._change = asyncio.Event()
         self._current: Job | None = None
         self._current_reader: object = None
@@ -167,8 +167,8 @@ class NamedSubscription:
         self._last_verdict = ""
         """Empty until it has ended."""
         self._error: Exception | None = None
-        self._breathed = self._told_at = -math.inf
-        self._told = 0
+        self._yielded_at = self._logged_lost_at = -math.inf
+        self._logged_lost = 0
 
     # What the program uses.
 
@@ -182,8 +182,8 @@ class NamedSubscription:
     @property
     def why(self) -> str:
         """What was lost last, or why nobody knows."""
-        lost = self.member.standing.why if self.member.standing else ""
-        return lost or ("the hub has lost its store, or is another one" if self.member.unsure else "")
+        lost = self.member.status.why if self.member.status else ""
+        return lost or ("the hub has lost its store, or is another one" if self.member.unknown_history else "")
 
     async def settle(self, timeout: float = 5.0) -> str:
         """Asks the hub how the name stands, until the verdict is not ``pending`` or the time is up."""
@@ -191,7 +191,7 @@ class NamedSubscription:
             async with asyncio.timeout(timeout):
                 await self.stored(None)
                 while self.verdict == "pending":
-                    await asyncio.sleep(ASK_AGAIN)
+                    await asyncio.sleep(SETTLE_POLL_INTERVAL)
                     await self.stored(None)
                 return self.verdict
         return self._last_verdict or self.verdict.replace("complete", "pending")
@@ -209,9 +209,9 @@ class NamedSubscription:
         await self.leave()
 
     def __aiter__(self) -> AsyncIterator[Event]:
-        if self._at_once > 1:
+        if self._concurrency > 1:
             raise ValueError("a loop handles one event at a time; with at_once use `await events.handle(function)`")
-        return _Loop(self, self)
+        return _LoopIterator(self, self)
 
     async def __anext__(self) -> Event:
         return await self._advance(self, self)
@@ -223,8 +223,8 @@ class NamedSubscription:
             check_handler(function)
             self._dispatcher = asyncio.current_task()
             self._end_current(self, self)
-            while (job := await self._next()) is not None:
-                task = asyncio.create_task(self._run(function, job), name=f"broker-name-{self.name}")
+            while (job := await self._next_job()) is not None:
+                task = asyncio.create_task(self._run_handler(function, job), name=f"broker-name-{self.name}")
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             if self._tasks:
@@ -242,11 +242,11 @@ class NamedSubscription:
 
     async def stored(self, timeout: float | None) -> None:
         """Returns when the hub has stored all outcomes so far."""
-        ref = self.member.ask()
+        ref = self.member.request_report()
         self.moved()
         try:
             async with asyncio.timeout(timeout):
-                while self.member.standing is None or self.member.standing.ref < ref:
+                while self.member.status is None or self.member.status.ref < ref:
                     if self._last_verdict:
                         raise self._error or Closed(f"this member has left the name {self.name}")
                     await self._change.wait()
@@ -262,9 +262,9 @@ class NamedSubscription:
         self.moved()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self._unfinished() and not self._last_verdict:
+                while self._count_unfinished() and not self._last_verdict:
                     await self._change.wait()
-        return self._unfinished()
+        return self._count_unfinished()
 
     def spare(self, task: asyncio.Task[object] | None) -> None:
         """A function that itself ends its spoke goes on."""
@@ -273,24 +273,24 @@ class NamedSubscription:
     async def leave(self) -> None:
         try:
             self.member.drain()
-            await self._cancel()  # before others get their keys
+            await self._cancel_handlers()  # before others get their keys
             await self._wait_for_threads()
             self.member.leave()
             self.moved()
             async with asyncio.timeout(LEAVE_TIMEOUT):
-                while self.member.connected and not self.member.left:
+                while self.member.connected and not self.member.has_left:
                     await self._change.wait()
         except TimeoutError:
             log.warning("name %s: the hub has not confirmed the last outcomes; these events may come again", self.name)
         finally:
-            self._go()
+            self._leave_now()
 
-    def _go(self) -> None:
+    def _leave_now(self) -> None:
         """Leave without waiting, so that the events count no attempt. If a thread still works on a key, do not tell
         the hub: it then holds the key until it takes this member for lost."""
         if not any(work.abandoned() for work in self._executor_work.values()):
             self.member.leave()
-        self._report()
+        self._send_report()
         self.finish(None)
 
     def finish(self, error: BrokerError | None) -> None:
@@ -299,7 +299,7 @@ class NamedSubscription:
             self._alarm.cancel()
             while self._held_failures:
                 self._held_failures.popitem()[1].deadline.cancel()
-            self.member.disconnected()
+            self.member.on_disconnected()
             self._owner.end(self)
             self.moved()
 
@@ -317,8 +317,8 @@ class NamedSubscription:
                 return
         self._record(job, error)
 
-    def answered(self, standing: Standing) -> None:
-        if standing.skipped and self.member.standing is None:
+    def answered(self, standing: GroupStatus) -> None:
+        if standing.skipped and self.member.status is None:
             log.warning("%s", describe_skipped(self.name, standing.skipped))
         if standing.removed and (count := self.member.unconfirmed):
             log.warning(
@@ -326,12 +326,15 @@ class NamedSubscription:
                 "have run %d of its jobs, and later events of their keys, at the same time. Still running here: %s",
                 self.name, count, _list_jobs(self.member.running.values()),
             )  # fmt: skip
-        was_unsure = self.member.unsure
-        self.member.answered(standing)
-        if self.member.unsure and not was_unsure:
+        was_unsure = self.member.unknown_history
+        self.member.on_status(standing)
+        if self.member.unknown_history and not was_unsure:
             log.warning("consumer group %s may have missed events: %s", self.name, self.why)
-        if standing.lost > self._told and (now := self._clock.monotonic()) >= self._told_at + TELL_AGAIN:
-            self._told, self._told_at = standing.lost, now
+        if (
+            standing.lost > self._logged_lost
+            and (now := self._clock.monotonic()) >= self._logged_lost_at + LOSS_LOG_INTERVAL
+        ):
+            self._logged_lost, self._logged_lost_at = standing.lost, now
             log.warning("name %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why)
 
     def moved(self) -> None:
@@ -351,15 +354,15 @@ class NamedSubscription:
             self._owner.begin(self)
             await self.stored(timeout)
         except BaseException:
-            self._go()
+            self._leave_now()
             raise
 
-    def _report(self) -> None:
-        if (report := self.member.report(self._clock.monotonic())) is not None:
+    def _send_report(self) -> None:
+        if (report := self.member.take_report(self._clock.monotonic())) is not None:
             self._owner.report(report)
         self._alarm.set(self.member.next_due())
 
-    async def _next(self) -> Job | None:
+    async def _next_job(self) -> Job | None:
         """None at the end."""
         if not self._entered:
             raise RuntimeError("this subscription has not begun: `async with spoke.subscribe(...) as events:`")
@@ -367,21 +370,21 @@ class NamedSubscription:
             raise RuntimeError("one subscription has one reader; subscribe twice for two")
         self._reading = True
         try:
-            if self._clock.monotonic() > self._breathed + BREATH:
-                self._report()
+            if self._clock.monotonic() > self._yielded_at + YIELD_INTERVAL:
+                self._send_report()
                 await asyncio.sleep(0)
-                self._breathed = self._clock.monotonic()
-            while (job := self.member.begin(self._clock.monotonic())) is None:
+                self._yielded_at = self._clock.monotonic()
+            while (job := self.member.start_next(self._clock.monotonic())) is None:
                 if self._error is not None:
                     raise self._error
-                if self._last_verdict or self.member.drains:
+                if self._last_verdict or self.member.draining:
                     break
                 await self._change.wait()
         finally:
             self._reading = False
         return job
 
-    def _unfinished(self) -> int:
+    def _count_unfinished(self) -> int:
         """Count the jobs that a drain waits for. A handler may acknowledge its event and then drain its own spoke."""
         caller = _handler_job.get()
         return len(self.member.running) + sum(job is not caller for job in self.member.finishing.values())
@@ -389,7 +392,7 @@ class NamedSubscription:
     async def _advance(self, reader: object, source: object) -> Event:
         """End the previous event and return the next one to ``reader``, an iterator that was made from ``source``."""
         self._end_current(reader, source)
-        if (job := await self._next()) is None:
+        if (job := await self._next_job()) is None:
             raise StopAsyncIteration
         self._current, self._current_reader = job, reader
         return self._start(job)
@@ -400,9 +403,9 @@ class NamedSubscription:
         if job.order in self._in_handler:
             self.member.retain_slot(job)
         if error is None:
-            self.member.done(job, self._clock.monotonic())
+            self.member.ack(job, self._clock.monotonic())
         else:
-            self.member.failed(job, _describe(error), error.after if isinstance(error, Retry) else None)
+            self.member.fail(job, _describe(error), error.after if isinstance(error, Retry) else None)
         self.moved()
 
     def _end_current(self, reader: object, source: object) -> None:
@@ -418,7 +421,7 @@ class NamedSubscription:
             log.warning(
                 "consumer group %s: a loop ended at an event of %s without acknowledging it, so attempt %d has failed. "
                 "If the event was finished, call `await event.done()` before leaving the loop",
-                self.name, job.event.type, job.tries + 1,
+                self.name, job.event.type, job.failed_attempts + 1,
             )  # fmt: skip
             self.ended(job, Retry("the loop ended without acknowledging the event"))
         self._current = None
@@ -469,18 +472,18 @@ class NamedSubscription:
         if job.key is not None:
             work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()
-        event = _Dealt(*job.event)
-        event._job, event._of = job, self
+        event = _GroupEvent(*job.event)
+        event._job, event._subscription = job, self
         return event
 
-    async def _run(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
+    async def _run_handler(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
         _handler_job.set(job)
         try:
             self._in_handler.add(job.order)
             try:
                 work: object = function(self._start(job))
                 if not inspect.isawaitable(work):
-                    self._error = _no_handler(function)
+                    self._error = _bad_handler_error(function)
                     await self.drain(0)
                     return
                 await work
@@ -492,7 +495,7 @@ class NamedSubscription:
             self._on_exit(job, error)
             raise
         except BaseException as error:
-            if self._stopping():
+            if self._is_stopping():
                 if job.order in self.member.finishing:
                     log.warning(
                         "consumer group %s: cancelled a handler that had already reported its event of %s",
@@ -500,7 +503,9 @@ class NamedSubscription:
                     )  # fmt: skip
                 return  # without an outcome, the event comes again when this member has left
             if not isinstance(error, Retry):
-                log.exception("name %s: try %d of an event of %s failed", self.name, job.tries + 1, job.event.type)
+                log.exception(
+                    "name %s: try %d of an event of %s failed", self.name, job.failed_attempts + 1, job.event.type
+                )
             self.ended(job, error)
         else:
             self.ended(job, None)
@@ -514,16 +519,16 @@ class NamedSubscription:
     def _on_exit(self, job: Job, error: SystemExit) -> None:
         log.warning("consumer group %s: the handler of an event of %s raised %r", self.name, job.event.type, error)
         self.ended(job, error)
-        self._report()
+        self._send_report()
 
-    def _stopping(self) -> bool:
+    def _is_stopping(self) -> bool:
         """Return whether the current handler was cancelled because this member stops. At the end of a program, asyncio
         cancels all tasks in any order, so a handler may notice before `handle` does."""
         task = asyncio.current_task()
-        leaving = self.member.drains or (self._dispatcher is not None and self._dispatcher.cancelling() > 0)
+        leaving = self.member.draining or (self._dispatcher is not None and self._dispatcher.cancelling() > 0)
         return leaving and task is not None and task.cancelling() > 0
 
-    async def _cancel(self) -> None:
+    async def _cancel_handlers(self) -> None:
         for task in self._tasks:
             if not task.cancelling():
                 task.cancel()

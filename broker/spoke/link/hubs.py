@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker.discovery.address_book import AddressBook
+from broker.discovery.ticket_file import TicketFile
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import ANYBODY, Ticket
-from broker.discovery.ticket_file import TicketFile
 
 __all__ = ["KnownHubs"]
 
@@ -40,29 +40,29 @@ class KnownHubs:
         return node_id in self._hubs
 
     @property
-    def own(self) -> str | None:
+    def primary(self) -> str | None:
         """The NodeId that the ticket names."""
         return next(iter(self._hubs), None)
 
-    def given(self, ticket: Ticket, file: TicketFile | None = None) -> None:
+    def set_ticket(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """The spoke's own ticket, and where it is from."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
         self._file = file
 
-    def look(self) -> None:
+    def reload_ticket_file(self) -> None:
         """A hub that began anew has written another ticket into the file."""
         if self._file is None:
             return
         with contextlib.suppress(TicketError):  # it is being written, or away
             ticket = self._file.read()
-            if ticket.node_id != self.own:
+            if ticket.node_id != self.primary:
                 log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
-            if ticket.node_id != self.own or ticket.url:
-                self.given(ticket, self._file)
+            if ticket.node_id != self.primary or ticket.url:
+                self.set_ticket(ticket, self._file)
 
     def invite_for(self, node_id: str) -> str | None:
         """The secret of the ticket, for the hub that it names."""
-        own = self.own
+        own = self.primary
         return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
 
     def nth(self, turn: int) -> Ticket:
@@ -74,18 +74,18 @@ class KnownHubs:
         relays = tuple(dict.fromkeys((*known.relays, *given.relays)))
         return Ticket(given.node_id, addrs, relays)
 
-    def realm(self, detail: Any) -> None:
+    def on_cluster_update(self, detail: Any) -> None:
         """The hub tells where the realm's other hubs are. Who came by a URL cannot go there."""
-        if self.own == ANYBODY:
+        if self.primary == ANYBODY:
             return
         places = detail.get("hubs") if isinstance(detail, dict) else None
         for place in (places if isinstance(places, list) else [])[:MAX_HUBS]:
             with contextlib.suppress(TicketError):  # another version's idea of a place
                 one = Ticket.at(place)
-                if one.node_id != self.own and (one.node_id in self._hubs or len(self._hubs) < MAX_HUBS):
+                if one.node_id != self.primary and (one.node_id in self._hubs or len(self._hubs) < MAX_HUBS):
                     self._hubs[one.node_id] = one
 
-    def registered(self, node_id: str, said: Registration, seen: str | None) -> None:
+    def on_registered(self, node_id: str, said: Registration, seen: str | None) -> None:
         """A hub tells where it is; ``seen`` is the address at which it has answered."""
         addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *said.addrs)))
         if node_id in self._hubs and (addrs or said.relays):

@@ -6,22 +6,22 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
-from broker.runtime.ffi import Handler, SwarmHandler, attach
-from broker.runtime.clock import SystemClock
-from broker.protocol.ticket import Ticket
 from broker.discovery.relays import read_authorities, way
+from broker.protocol.ticket import Ticket
+from broker.runtime.clock import SystemClock
+from broker.runtime.ffi import Handler, SwarmHandler, attach
 from broker.spoke.options import SpokeOptions, transport_frame_limit
 from broker.transport import Transport
 from broker.transport.base import Bounds
 
-__all__ = ["Bound", "Network", "by_ticket", "iroh"]
+__all__ = ["BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
 INBOX_BYTES: Final = 131_072
 """Read ahead of the program. Some hundred events: more leave the processor's cache before they are read (measured: 2.9
 us of a subscriber's CPU an event beside 2.2). QUIC's windows hold the rest."""
 
 
-class Bound(NamedTuple):
+class BoundTransport(NamedTuple):
     """A transport that tells its handler what arrives."""
 
     transport: Transport
@@ -36,23 +36,25 @@ class Bound(NamedTuple):
     hub: its connections begin with ``options.max_frame_bytes``."""
 
 
-Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], Bound]
+Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]
 """Binds an identity's secret, for the way to a ticket's hubs (None: it waits to be dialled)."""
 
 
-def by_ticket(
+def bind_for_ticket(
     secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
-) -> Bound:
+) -> BoundTransport:
     """WebSocket for a URL, else iroh."""
     if ticket is None or ticket.url is None:
-        return iroh(secret, options, ticket, handler, swarms)
+        return bind_iroh(secret, options, ticket, handler, swarms)
     from broker.transport.websocket.client import WebSocketClient  # who never dials a URL does not load picows
 
     client = WebSocketClient(secret, SystemClock(), Bounds(transport_frame_limit(options)), ca=options.hub_ca)
-    return Bound(client, client.attach(handler), client.close)
+    return BoundTransport(client, client.attach(handler), client.close)
 
 
-def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler) -> Bound:
+def bind_iroh(
+    secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
+) -> BoundTransport:
     """Raises BindError, ConfigError."""
     address, relays = way(ticket, options.relays)
     endpoint = ext.Endpoint.bind(
@@ -69,4 +71,6 @@ def iroh(secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: H
         idle_timeout=options.idle_timeout,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
-    return Bound(endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, endpoint.set_receive_limit)
+    return BoundTransport(
+        endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, endpoint.set_receive_limit
+    )

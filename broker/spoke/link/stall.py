@@ -9,53 +9,53 @@ import asyncio
 import logging
 from typing import Any
 
+from broker.protocol.stall import POLL_INTERVAL, StallDetector
 from broker.runtime.clock import Alarm
-from broker.protocol.stall import TURN, Stall
-from broker.spoke.calls.calls import Calls
+from broker.spoke.calls.client import CallClient
+from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
-from broker.spoke.part import Part, Welcome
 
 __all__ = ["StallWatch"]
 
 log = logging.getLogger("broker.spoke")
 
 
-class StallWatch(Part):
+class StallWatch(Component):
     """Of one spoke's link."""
 
-    def __init__(self, link: Link, calls: Calls) -> None:
+    def __init__(self, link: Link, calls: CallClient) -> None:
         self._link, self._calls = link, calls
-        self._stall = Stall(link.options.idle_timeout)
+        self._detector = StallDetector(link.options.idle_timeout)
         self._answer: asyncio.Future[Any] | None = None
-        self._alarm = Alarm(link.clock, self._ring)
+        self._alarm = Alarm(link.clock, self._on_alarm)
 
-    def hub_up(self, hub: Welcome) -> None:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Without relays there is nothing to watch: direct paths QUIC gives up soon."""
-        self._stall, self._answer = Stall(self._link.options.idle_timeout), None
+        self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
         if (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
-            self._alarm.set(self._link.clock.monotonic() + TURN)
+            self._alarm.set(self._link.clock.monotonic() + POLL_INTERVAL)
 
-    def hub_down(self) -> None:
+    def on_hub_disconnected(self) -> None:
         self._alarm.cancel()
 
-    def _ring(self) -> None:
+    def _on_alarm(self) -> None:
         now = self._link.clock.monotonic()
-        self._alarm.set(now + TURN)
-        self._turn(now)
+        self._alarm.set(now + POLL_INTERVAL)
+        self._poll(now)
 
-    def _turn(self, now: float) -> None:
+    def _poll(self, now: float) -> None:
         link, conn = self._link, self._link.conn
         if conn is None or link.endpoint is None:
             return
         if self._answer is not None and self._answer.done():
             self._answer = None
-            self._stall.answered()
-        match self._stall.look(now, link.endpoint.paths(conn)):
+            self._detector.on_probe_answered()
+        match self._detector.poll(now, link.endpoint.paths(conn)):
             case "ask":
                 if self._answer is not None:
                     self._answer.cancel()
                 self._answer = self._calls.probe()
-                self._stall.asked(self._answer is not None)
+                self._detector.on_probe_sent(self._answer is not None)
             case "leave":
                 log.warning("nothing comes through the connection to the hub any more; connecting again")
-                link.leave("nothing came through it any more, though one of its paths was alive")
+                link.disconnect("nothing came through it any more, though one of its paths was alive")

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 
 from broker.errors import ExecutionFailed, HubAway, OperationNotFound
 from broker.protocol.reports.message import RECEIPTS
-from broker.spoke.calls.calls import Calls
+from broker.spoke.calls.client import CallClient
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.publisher import Published
 
@@ -65,7 +65,7 @@ class Receipts:
 
 
 async def fetch_receipts(
-    calls: Calls,
+    calls: CallClient,
     reporter: Reporter,
     topic: str,
     first: Published,
@@ -105,7 +105,7 @@ def _is_final(summary: Mapping[str, Any]) -> bool:
     return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and summary["partial"] != "restarted"
 
 
-async def _all_pages(calls: Calls, query: dict[str, Any]) -> Receipts:
+async def _all_pages(calls: CallClient, query: dict[str, Any]) -> Receipts:
     subscribers: list[Receipt] = []
     after, partial = "", None
     while True:
@@ -119,5 +119,5 @@ async def _all_pages(calls: Calls, query: dict[str, Any]) -> Receipts:
         after = page["next"]
 
 
-async def _ask(calls: Calls, query: dict[str, Any]) -> Any:
+async def _ask(calls: CallClient, query: dict[str, Any]) -> Any:
     return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)

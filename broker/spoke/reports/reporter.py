@@ -11,18 +11,18 @@ from typing import Final
 
 import orjson
 
-from broker.runtime.clock import Alarm
 from broker.events import Event
-from broker.protocol.reports.message import MAX_ROWS, REPORTS, Report
+from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
 from broker.protocol.reports.positions import SequenceKey
-from broker.protocol.reports.tally import QUIET, Arrivals, Reading, Schedule, Tally
-from broker.protocol.topics.sequence import TRACKERS
+from broker.protocol.reports.tally import QUIET_DELAY, Arrivals, ReportSchedule, SequenceView, Tally
+from broker.protocol.topics.sequence import MAX_TRACKERS
 from broker.protocol.topics.tracker import MAX_SEQ
+from broker.runtime.clock import Alarm
+from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
-from broker.spoke.part import Part, Welcome
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import Subscriptions
 
 __all__ = ["MAX_PENDING", "Reporter"]
 
@@ -32,7 +32,7 @@ RECHECK: Final = 0.25
 """Seconds between checks of a sequence with a gap, or with events that may still be dropped."""
 CLOCK_INTERVAL: Final = 60.0
 """Seconds between the empty reports from which the hub estimates an active publisher's clock offset."""
-MAX_PENDING: Final = TRACKERS
+MAX_PENDING: Final = MAX_TRACKERS
 """Sequences that wait to be reported, with and without new events each."""
 MAX_FINAL_SEQUENCES: Final = 4 * MAX_ROWS
 """Sequences reported when a subscription or the spoke closes; within the hub's rate limit."""
@@ -40,13 +40,13 @@ MAX_REPORT_BYTES: Final = 131_072
 ENVELOPE_BYTES: Final = 256
 
 
-class Reporter(Part, Observer):
+class Reporter(Component, Observer):
     """Reports for all subscriptions of a spoke. ``published`` returns how many events the spoke has published."""
 
-    def __init__(self, link: Link, subscriptions: Subscriptions, published: Callable[[], int]) -> None:
+    def __init__(self, link: Link, subscriptions: SubscriptionManager, published: Callable[[], int]) -> None:
         self._link, self._subscriptions, self._published, self._clock = link, subscriptions, published, link.clock
         shortest, longest = INTERVAL
-        self._schedule = Schedule(shortest + (longest - shortest) * link.chance.random())
+        self._schedule = ReportSchedule(shortest + (longest - shortest) * link.rng.random())
         self._alarm, self._clock_alarm = Alarm(link.clock, self._on_due), Alarm(link.clock, self._on_clock_due)
         self._arrivals: dict[SequenceKey, Arrivals] = {}
         """Sequences with new events. They are reported first."""
@@ -83,7 +83,7 @@ class Reporter(Part, Observer):
             self._changed[key] = None
         elif key not in self._changed:
             self._skipped += 1
-        self._alarm.set(self._clock.monotonic() + QUIET)
+        self._alarm.set(self._clock.monotonic() + QUIET_DELAY)
 
     def on_drop(self, key: SequenceKey, tag: str) -> None:
         dropped = (self._arrivals.get(key) or self._open(key)).dropped
@@ -96,9 +96,9 @@ class Reporter(Part, Observer):
 
     # Part.
 
-    def hub_up(self, hub: Welcome) -> None:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Repeat all positions: this may be another hub, or the last report may have been lost."""
-        self._hub_accepts = REPORTS in hub.said.capabilities
+        self._hub_accepts = REPORTS in hub.registration.capabilities
         if self._hub_accepts:
             self._send([])
             self._clock_alarm.set(self._clock.monotonic() + CLOCK_INTERVAL)
@@ -106,9 +106,9 @@ class Reporter(Part, Observer):
             tally.resend()
             self.on_change(key)
         if self._arrivals or self._changed:
-            self._alarm.set(self._clock.monotonic() + QUIET)
+            self._alarm.set(self._clock.monotonic() + QUIET_DELAY)
 
-    def hub_down(self) -> None:
+    def on_hub_disconnected(self) -> None:
         self._clock_alarm.cancel()
 
     async def leave(self) -> None:
@@ -125,7 +125,7 @@ class Reporter(Part, Observer):
         arrivals = Arrivals()
         if len(self._arrivals) < MAX_PENDING:
             self._arrivals[key] = arrivals
-            self._alarm.set(self._clock.monotonic() + QUIET)
+            self._alarm.set(self._clock.monotonic() + QUIET_DELAY)
         else:
             self._skipped += 1
         return arrivals
@@ -181,14 +181,16 @@ class Reporter(Part, Observer):
         self._send_in_chunks(rows)
         return bool(rows)
 
-    def _readings(self, key: SequenceKey, droppable: dict[Subscription, dict[SequenceKey, int]]) -> dict[str, Reading]:
-        readings: dict[str, Reading] = {}
+    def _readings(
+        self, key: SequenceKey, droppable: dict[Subscription, dict[SequenceKey, int]]
+    ) -> dict[str, SequenceView]:
+        readings: dict[str, SequenceView] = {}
         for subscription in self._subscriptions.matching(key[0]):
             if (verdict := subscription.verdict_of(key)) is not None:
                 if subscription not in droppable:
                     droppable[subscription] = subscription.droppable()
                 first_droppable = droppable[subscription].get(key)
-                readings[subscription.tag] = Reading(verdict, first_droppable, subscription.optional_to(key))
+                readings[subscription.tag] = SequenceView(verdict, first_droppable, subscription.optional_to(key))
         return readings
 
     def _prune(self) -> None:
@@ -220,4 +222,4 @@ class Reporter(Part, Observer):
         detail = {"clock": int(self._clock.time() * 1000), "sequences": list(map(orjson.Fragment, rows))}
         if self._skipped:
             detail["skipped"], self._skipped = self._skipped, 0
-        self._link.in_order(orjson.dumps({"type": Report.TYPE, "detail": detail}))
+        self._link.send_control_frame(orjson.dumps({"type": SubscriberReport.TYPE, "detail": detail}))

@@ -12,19 +12,19 @@ from broker.events import Event
 from broker.protocol.codec import decode, encode
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke.link.link import Link
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Published
-from broker.spoke.topics.subscriptions import Subscriptions
 
-__all__ = ["UNNUMBERED", "Datagrams"]
+__all__ = ["UNSEQUENCED", "SpokeDatagrams"]
 
-UNNUMBERED: Final = Published("", 0)
+UNSEQUENCED: Final = Published("", 0)
 """What ``publish`` returns for a datagram: it has no place in a sequence."""
 
 
-class Datagrams:
+class SpokeDatagrams:
     """Of one spoke."""
 
-    def __init__(self, link: Link, subscriptions: Subscriptions) -> None:
+    def __init__(self, link: Link, subscriptions: SubscriptionManager) -> None:
         self._link, self._subscriptions = link, subscriptions
         self.sent = self.unsent = self.received = self.bad = 0
 
@@ -36,9 +36,9 @@ class Datagrams:
             self.sent += 1
         else:
             self.unsent += 1
-        return UNNUMBERED
+        return UNSEQUENCED
 
-    def arrived(self, payload: bytes) -> None:
+    def on_datagram(self, payload: bytes) -> None:
         """From the hub. A bad one is not worth the connection."""
         try:
             message = decode(payload)

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from broker.errors import BrokerError, CallTimeout, EventTooLarge
-from broker.runtime.owner_loop import NotStarted, OwnerLoop
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
+from broker.runtime.owner_loop import NotStarted, OwnerLoop
+from broker.spoke.component import Component
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.link.link import Link
-from broker.spoke.part import Part
 from broker.spoke.topics.publisher import Published, Publisher
 from broker.spoke.topics.refusals import remember_publishing_task
 
@@ -38,22 +38,22 @@ MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
 ENTRY_BYTES: Final = 512
 """Memory that a queued event takes besides its payload."""
 
-Send = Callable[[Any, float | None], Awaitable[Published]]
+PublishFunction = Callable[[Any, float | None], Awaitable[Published]]
 """Publishes a payload, with a timeout, on the spoke's loop."""
 
 
-class _Entry(NamedTuple):
+class _DeferredEvent(NamedTuple):
     topic: str
     payload: bytes
-    send: Send
+    send: PublishFunction
 
 
-class DeferredEvents(Part):
+class DeferredEvents(Component):
     """The queue of one spoke. `hand_over` runs in the publishing thread, everything else on the spoke's loop."""
 
     def __init__(self, owner: OwnerLoop, link: Link, publisher: Publisher) -> None:
         self._owner, self._link, self._publisher = owner, link, publisher
-        self.queue: deque[_Entry] = deque()
+        self.queue: deque[_DeferredEvent] = deque()
         """An event stays in here until it is published. Whatever must not overtake it calls `wait` first."""
         self._lock = threading.Lock()
         self._bytes = 0
@@ -62,7 +62,7 @@ class DeferredEvents(Part):
         self._warned = False
         self._task: asyncio.Task[None] | None = None
 
-    async def hand_over(self, topic: str, detail: Any, send: Send, timeout: float | None) -> Published:
+    async def hand_over(self, topic: str, detail: Any, send: PublishFunction, timeout: float | None) -> Published:
         """Publish from another thread: on the spoke's loop if that responds, otherwise through the queue."""
 
         async def in_order() -> Published:
@@ -78,7 +78,7 @@ class DeferredEvents(Part):
         self._add(topic, detail, send)
         return Published("", 0)
 
-    def _add(self, topic: str, detail: Any, send: Send) -> None:
+    def _add(self, topic: str, detail: Any, send: PublishFunction) -> None:
         check_topic(topic)
         if (size := len(payload := dumps(detail))) > (limit := self._link.max_frame_bytes):
             raise EventTooLarge(
@@ -87,7 +87,7 @@ class DeferredEvents(Part):
         with self._lock:
             if not self._blocked:
                 self._owner.schedule(self._start)
-            self.queue.append(_Entry(topic, payload, send))
+            self.queue.append(_DeferredEvent(topic, payload, send))
             self._bytes += size + ENTRY_BYTES
             self._blocked = True
         if not self._warned:

@@ -8,8 +8,8 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from broker.events import Event
-from broker.runtime.owner_loop import OwnerLoop
 from broker.protocol.topics.sequence import Summary, Verdict
+from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["ForeignSubscription"]

@@ -11,52 +11,52 @@ from functools import partial
 
 from broker.errors import BrokerError
 from broker.events import Event
+from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.subscription import NamedSubscription, check_handler
-from broker.spoke.part import Part, Welcome
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["Listener", "Listeners"]
+__all__ = ["Listener", "TopicListeners"]
 
 log = logging.getLogger("broker.spoke")
 
 Listener = Callable[[Event], Awaitable[None]]
-Hear = Callable[[], Awaitable[None]]
+ListenerLoop = Callable[[], Awaitable[None]]
 """Subscribes, and gives a listener its events until the subscription ends."""
 
 
-class Listeners(Part):
+class TopicListeners(Component):
     """``subscribe`` gives a subscription to a pattern."""
 
     def __init__(self, subscribe: Callable[[str], Subscription]) -> None:
         self._subscribe = subscribe
-        self._all: list[tuple[str, Hear]] = []
+        self._all: list[tuple[str, ListenerLoop]] = []
         self._tasks: list[asyncio.Task[None]] | None = None
         """None: the spoke does not run."""
-        self._anew = asyncio.Event()
+        self._reconnected = asyncio.Event()
 
     @property
     def patterns(self) -> tuple[str, ...]:
         return tuple(pattern for pattern, _ in self._all)
 
-    def add(self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None = None) -> None:
+    def add(self, pattern: str, listener: Listener, join_group: Callable[[], NamedSubscription] | None = None) -> None:
         """``named`` gives its subscription, if that has a name."""
         if not inspect.iscoroutinefunction(listener):
             raise TypeError(f"a listener is an async function; {listener!r} is not")
-        if named is not None:
+        if join_group is not None:
             check_handler(listener)
-        hear = partial(self._hear, pattern, listener, named)
+        hear = partial(self._deliver_events, pattern, listener, join_group)
         self._all.append((pattern, hear))
         self._start(pattern, hear)
 
-    def started(self) -> None:
+    def on_started(self) -> None:
         self._tasks = []
         for pattern, hear in self._all:
             self._start(pattern, hear)
 
-    def hub_up(self, hub: Welcome) -> None:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
         """It may have another mind."""
-        self._anew.set()
-        self._anew = asyncio.Event()
+        self._reconnected.set()
+        self._reconnected = asyncio.Event()
 
     async def leave(self) -> None:
         """A listener that itself ends its spoke goes on."""
@@ -65,29 +65,31 @@ class Listeners(Part):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _start(self, pattern: str, hear: Hear) -> None:
+    def _start(self, pattern: str, hear: ListenerLoop) -> None:
         if self._tasks is not None:
             self._tasks.append(asyncio.create_task(self._listen(pattern, hear), name=f"broker-on-{pattern}"))
 
-    async def _listen(self, pattern: str, hear: Hear) -> None:
+    async def _listen(self, pattern: str, hear: ListenerLoop) -> None:
         while True:
             try:
                 await hear()
                 return
             except BrokerError as error:
                 log.warning("the listener of %s hears nothing until the spoke connects anew: %s", pattern, error)
-            await self._anew.wait()
+            await self._reconnected.wait()
 
-    async def _hear(self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None) -> None:
+    async def _deliver_events(
+        self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None
+    ) -> None:
         if named is not None:
             await named().serve(listener)
             return
         async with self._subscribe(pattern) as events:
             async for event in events:
-                await _hand(event, pattern, listener)
+                await _call_listener(event, pattern, listener)
 
 
-async def _hand(event: Event, pattern: str, listener: Listener) -> None:
+async def _call_listener(event: Event, pattern: str, listener: Listener) -> None:
     try:
         await listener(event)
     except (Exception, asyncio.CancelledError):

@@ -25,32 +25,32 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, TopicError
-from broker.runtime.owner_loop import Caller
-from broker.protocol.messages import Ack
+from broker.protocol.messages import AckMessage
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
-from broker.protocol.wire import LASTING
+from broker.protocol.wire import GROUPS_CAPABILITY
+from broker.runtime.owner_loop import Caller
+from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.link.link import Link
-from broker.spoke.part import Complaint, Part, Welcome
-from broker.spoke.topics.outbox import Outbox, Outboxes, wake
+from broker.spoke.topics.outbox import Outbox, Outboxes, wake_all
 from broker.spoke.topics.refusals import Refusal, Refusals, Share, error_for
 
-__all__ = ["Carrier", "Published", "Publisher", "check_carrier"]
+__all__ = ["Published", "Publisher", "SwarmSender", "check_carrier"]
 
 log = logging.getLogger("broker.spoke")
 
-SEND_BATCH = 256
+MAX_SEND_BATCH = 256
 """Events a crossing of the border: enough that its cost does not count, few enough that a lane of 1 MiB takes them."""
 
-UNHEARD = 4.0
+SWARM_ACK_TIMEOUT = 4.0
 """Seconds without an acknowledgement of what went into a swarm; a hub holds them back for a slow subscriber's 2 s."""
-BARRED = 30.0
+SWARM_BAR_SECONDS = 30.0
 """Seconds for which the events then go to the hub alone: the swarm's members may have a reason not to take them."""
-NAMED = 5
+MAX_LISTED_TOPICS = 5
 """Topics that a warning names; of the others it says how many they are."""
 RECHECK_TIMEOUT = 5.0
 """Seconds for the hub to answer whether it still refuses a topic. Without an answer the refusal stands."""
-REFUSALS = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
+REFUSAL_CODES = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
 CARRIERS = ("auto", "stream", "gossip", "datagram")
 
 
@@ -60,10 +60,10 @@ def check_carrier(carrier: str) -> None:
         raise ValueError(f"carrier {carrier!r} is not there; {', '.join(CARRIERS)} are")
 
 
-class Carrier(Protocol):
+class SwarmSender(Protocol):
     """The swarms that this spoke hears."""
 
-    def open(self, topic: str) -> bool:
+    def is_open(self, topic: str) -> bool:
         """Whether a topic's events go into its swarm."""
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
@@ -83,13 +83,13 @@ class Published(NamedTuple):
     seq: int
 
 
-class Publisher(Part):
+class Publisher(Component):
     """All publications of one spoke, each made by ``publication``. ``caller`` returns the origin of a call."""
 
     def __init__(
         self,
         link: Link,
-        swarms: Carrier,
+        swarms: SwarmSender,
         *,
         publication: Callable[..., Publication] = Publication,
         caller: Callable[[], Caller] = lambda: None,
@@ -100,10 +100,10 @@ class Publisher(Part):
         self._limits = PublicationLimits(max_event_bytes=link.max_frame_bytes)
         self._boxes = Outboxes()
         self._connected = False
-        self.acknowledges = True
+        self.hub_acknowledges = True
         """Whether the hub does."""
-        self._lasting = True
-        self._store_fails: Complaint | None = None
+        self._hub_supports_ttl = True
+        self._store_failure: HubRefusal | None = None
         self._pump_due = False
         self._sending: dict[str, Outbox] = {}
         """Publications that have something to send."""
@@ -120,10 +120,10 @@ class Publisher(Part):
         timeout: float | None,
         stream_only: bool = False,
         id: str | None = None,
-        more: dict[str, Any] | None = None,
+        extra_meta: dict[str, Any] | None = None,
     ) -> Published:
         """Waits while the topic's buffer is full (the hub is away, or holds publishers back). ``more``: its meta."""
-        if more and "ttl" in more and not self._lasting:
+        if extra_meta and "ttl" in extra_meta and not self._hub_supports_ttl:
             raise TopicError(f"{topic}: this hub knows no ttl; it takes a newer one", code="NOT_KEPT")
         boxes = self._boxes
         while True:
@@ -135,24 +135,26 @@ class Publisher(Part):
                 continue
             if box.stream_only is not stream_only:
                 box.stream_only = stream_only
-                self.look(topic)
+                self.update_route(topic)
             if box.publication.full:
-                await self._wait(box.waiters, box.takes, f"event on {topic}", timeout)
-            elif boxes.full and box.publication.given is None:  # without a hub, a swarm's topic makes its own room
+                await self._wait(box.waiters, box.is_ready, f"event on {topic}", timeout)
+            elif (
+                boxes.full and box.publication.gossiped_offline is None
+            ):  # without a hub, a swarm's topic makes its own room
                 await self._wait(boxes.waiters, lambda: not boxes.full, f"event on {topic}", timeout)
             else:
                 break
         publication = box.publication
         seq = publication.next_seq
-        frame = publication.publish(detail, int(self._clock.time() * 1000), id, more=more)
+        frame = publication.publish(detail, int(self._clock.time() * 1000), id, extra_meta=extra_meta)
         caller, origins = self._caller(), box.origins
         if not origins or origins[-1][1] is not caller:
             origins.append((seq, caller))
             self._refusals.on_publish(caller)
         box.counted_bytes += len(frame)
         boxes.unacked_bytes += len(frame)
-        if box not in boxes.open:
-            boxes.look(box)
+        if box not in boxes.unacked:
+            boxes.refresh(box)
         if not box.by_swarm:
             box.unsent.append(frame)
         self.published += 1
@@ -163,11 +165,11 @@ class Publisher(Part):
         """Wait until the hub has acknowledged or refused everything published so far. See `Spoke.flush`."""
         settled: bool | None = None
         with self._refusals.flushing() as reported_meanwhile, suppress(TimeoutError):
-            settled = await self._boxes.settled(timeout)
+            settled = await self._boxes.wait_acknowledged(timeout)
         if refused := self._take_refusals() + reported_meanwhile:
             raise error_for(refused)
         if settled is None:
-            raise self._late(
+            raise self._timeout_error(
                 f"the hub has not acknowledged {self.unacknowledged} events within {timeout} s; "
                 "they are kept and go on being sent while this spoke runs"
             )
@@ -188,34 +190,34 @@ class Publisher(Part):
         """Takes no more events, and returns when the hub has acknowledged those that it took."""
         self._leaving = True
         if not self._closed:
-            await self._boxes.settled(None)
+            await self._boxes.wait_acknowledged(None)
 
-    def _late(self, message: str) -> CallTimeout:
-        if self._store_fails is not None:
-            message += f"\nthe hub's store fails: {self._store_fails.message}"
+    def _timeout_error(self, message: str) -> CallTimeout:
+        if self._store_failure is not None:
+            message += f"\nthe hub's store fails: {self._store_failure.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
     @property
     def unacknowledged(self) -> int:
-        return sum(box.publication.unacked for box in self._boxes.open if box.refused is None)
+        return sum(box.publication.unacked for box in self._boxes.unacked if box.refused is None)
 
     # What the link tells it.
 
-    def hub_up(self, hub: Welcome) -> None:
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Tells the hub how far each publication is; its answer (topic.ack) says where to go on. A hub that does not
         acknowledge is sent everything once, from the first event not yet sent."""
-        acknowledges, max_frame_bytes = "topic.ack" in hub.said.capabilities, hub.max_frame_bytes
-        self._connected, self.acknowledges = True, acknowledges
-        self._lasting, self._store_fails = LASTING in hub.said.capabilities, None
+        acknowledges, max_frame_bytes = "topic.ack" in hub.registration.capabilities, hub.max_frame_bytes
+        self._connected, self.hub_acknowledges = True, acknowledges
+        self._hub_supports_ttl, self._store_failure = GROUPS_CAPABILITY in hub.registration.capabilities, None
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
         if self._boxes.flushing:  # it has stopped waiting for the refused events, and will report them
-            for box in [box for box in self._boxes.open if box.refused is not None]:
+            for box in [box for box in self._boxes.unacked if box.refused is not None]:
                 self._drop_refused(box)
         for box in self._boxes.values():
-            self._limit(box, max_frame_bytes)
+            self._apply_size_limit(box, max_frame_bytes)
             box.live = not acknowledges
             self._lift_refusal(box)  # the hub, or its rules, may be different
-            box.by_swarm, box.held_from, box.publication.given = False, None, None
+            box.by_swarm, box.held_from, box.publication.gossiped_offline = False, None, None
             if acknowledges:
                 box.unsent.clear()
                 self._send_head(box)
@@ -226,16 +228,16 @@ class Publisher(Part):
         head = {**box.publication.head(), "acked": box.publication.acked}
         self._link.control("topic.head", head | ({"gossip": box.gossiped} if box.gossiped else {}))
 
-    def hub_down(self) -> None:
+    def on_hub_disconnected(self) -> None:
         self._connected = False
         self._sending.clear()
         for topic, box in self._boxes.items():
             box.live, box.window = False, None
             self._end_recheck(box)
-            self.look(topic)
+            self.update_route(topic)
 
     def on_ack(self, detail: Any) -> None:
-        said = Ack.read(detail)
+        said = AckMessage.read(detail)
         box, seq, window = self._boxes.get(said.topic), said.seq, said.window and max(0, said.window)
         if box is None or said.epoch != box.publication.epoch:
             return
@@ -244,15 +246,15 @@ class Publisher(Part):
             self._resume(box, seq)
         box.window = window
         if box.by_swarm:
-            box.holding.acknowledged(seq, self._clock.monotonic())
+            box.holding.on_ack(seq, self._clock.monotonic())
         if box.publication.ack(seq) or window == 0:  # 0: it has heard all that it let go, and others have not
             box.acked_at = self._clock.monotonic()
-            if self._store_fails is not None and self._store_fails.about == said.topic:
-                self._store_fails = None
+            if self._store_failure is not None and self._store_failure.about == said.topic:
+                self._store_failure = None
         self._boxes.retain(box, durable=bool(said.durable))
         if box.refusal is not None:  # these events were accepted before the refusal
             self._record_refusal(box)
-        self._room_made(box)
+        self._on_capacity_freed(box)
         if box.by_swarm or box.held_from is not None:
             self._schedule(box)
 
@@ -260,11 +262,11 @@ class Publisher(Part):
         resume = box.publication.resume(seq)
         box.unsent, box.live = deque(resume.frames), True
         if resume.gone is not None and resume.gone[1] > box.publication.acked:
-            self._lose(box, max(resume.gone[0], box.publication.acked + 1), resume.gone[1])
-        self.look(box.publication.topic)
+            self._report_unsendable(box, max(resume.gone[0], box.publication.acked + 1), resume.gone[1])
+        self.update_route(box.publication.topic)
         self._schedule(box)
 
-    def _lose(self, box: Outbox, a: int, b: int) -> None:
+    def _report_unsendable(self, box: Outbox, a: int, b: int) -> None:
         """The swarm had them while the hub was away, and this spoke has them no more."""
         self.gone += b - a + 1
         log.warning(
@@ -273,50 +275,50 @@ class Publisher(Part):
             *(box.publication.topic, a, b),
         )
 
-    def look(self, topic: str) -> None:
+    def update_route(self, topic: str) -> None:
         """The swarm of a topic is heard, is heard no more, or has room again."""
         if (box := self._boxes.get(topic)) is None:
             return
-        swarm = self._swarms.open(topic) and not box.stream_only and self.acknowledges
-        swarm = swarm and (self._clock.monotonic() >= box.barred_until or not self._connected)
+        swarm = self._swarms.is_open(topic) and not box.stream_only and self.hub_acknowledges
+        swarm = swarm and (self._clock.monotonic() >= box.swarm_barred_until or not self._connected)
         if not swarm and box.by_swarm:
-            self._to_stream(box)
+            self._switch_to_stream(box)
         elif swarm and not self._connected and not box.by_swarm:
-            self._to_swarm(box, max(box.publication.acked, box.gossiped) + 1)
+            self._switch_to_swarm(box, max(box.publication.acked, box.gossiped) + 1)
         elif swarm and box.live and not box.by_swarm:
             if box.held_from is None:
                 box.held_from = box.publication.next_seq
         elif not swarm:
             box.held_from = None
-        box.publication.given = box.next - 1 if box.by_swarm and not self._connected else None
-        self._room_made(box)
+        box.publication.gossiped_offline = box.next_for_swarm - 1 if box.by_swarm and not self._connected else None
+        self._on_capacity_freed(box)
         self._schedule(box)
 
-    def _to_swarm(self, box: Outbox, first: int) -> None:
-        box.by_swarm, box.held_from, box.next, box.streamed = True, None, first, 0
+    def _switch_to_swarm(self, box: Outbox, first: int) -> None:
+        box.by_swarm, box.held_from, box.next_for_swarm, box.streamed = True, None, first, 0
         box.acked_at = self._clock.monotonic()
         box.unsent.clear()
-        box.holding.forget()
+        box.holding.reset()
 
-    def _to_stream(self, box: Outbox) -> None:
+    def _switch_to_stream(self, box: Outbox) -> None:
         """What the hub did not hear by the swarm comes again, in order."""
         box.by_swarm = False
         publication = box.publication
         runs = publication.runs(publication.acked + 1, publication.next_seq - 1) if box.live else []
         box.unsent = deque(frame for _, frames in runs for frame in frames)
 
-    def check(self, topic: str) -> None:
+    def check_swarm_acks(self, topic: str) -> None:
         """Comes after a rest. A hub that does not acknowledge what the swarm has may not take it from there: batches of
         an author that comes back with its clock set back, say, are old news to whoever knew it before."""
         if (box := self._boxes.get(topic)) is None:
             return
         now = self._clock.monotonic()
-        if self._connected and box.by_swarm and box.publication.unacked and now - box.acked_at >= UNHEARD:
+        if self._connected and box.by_swarm and box.publication.unacked and now - box.acked_at >= SWARM_ACK_TIMEOUT:
             log.warning("%s: the hub does not acknowledge what goes into the swarm; it goes by stream now", topic)
-            box.barred_until = now + BARRED
-        self.look(topic)
+            box.swarm_barred_until = now + SWARM_BAR_SECONDS
+        self.update_route(topic)
 
-    def newest(self, topic: str) -> tuple[str, int] | None:
+    def newest_gossiped(self, topic: str) -> tuple[str, int] | None:
         """Epoch and number of the newest event that the topic's swarm was given; None if it was given none."""
         box = self._boxes.get(topic)
         return (box.publication.epoch, box.gossiped) if box is not None and box.gossiped else None
@@ -325,22 +327,22 @@ class Publisher(Part):
         """Whether the hub has all that was published on a topic."""
         return (box := self._boxes.get(topic)) is None or not box.publication.unacked
 
-    def held(self, topic: str, epoch: str) -> Publication | None:
+    def publication_of(self, topic: str, epoch: str) -> Publication | None:
         """What was published on a topic in this epoch."""
         box = self._boxes.get(topic)
         return box.publication if box is not None and box.publication.epoch == epoch else None
 
-    def complained(self, complaint: Complaint) -> None:
+    def on_refusal(self, complaint: HubRefusal) -> None:
         """Handle the hub's refusal of a topic. It names no event, so all unacknowledged ones count as refused."""
         code, message, topic, action = complaint
         if code == "STORE_FAILS":
-            self._store_fails = complaint
-        if code in REFUSALS and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
-            first, box.refused, box.asking = box.refused is None, f"{code}: {message}", False
+            self._store_failure = complaint
+        if code in REFUSAL_CODES and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
+            first, box.refused, box.rechecking = box.refused is None, f"{code}: {message}", False
             box.unsent.clear()
             self._sending.pop(topic, None)
-            wake(box.waiters)
-            self._boxes.look(box)
+            wake_all(box.waiters)
+            self._boxes.refresh(box)
             if first:
                 self._record_refusal(box)
             if self._boxes.half_full:  # refused events must not fill the buffer that all topics share
@@ -352,23 +354,23 @@ class Publisher(Part):
         if self._closed:
             return
         for topic, box in self._boxes.items():
-            box.holding.forget()
+            box.holding.reset()
             if box.by_swarm:
                 self._sending[topic] = box
         self._pump()
         self._leaving = self._closed = True
-        self._boxes.release()
+        self._boxes.release_waiters()
         if refused := self._refusals.unreported():
             log.warning("this spoke ends, and no flush has reported these refused events: %s", error_for(refused))
-        if left := [box.publication for box in self._boxes.open if box.refused is None]:
-            named = [f"{one.topic} {one.acked + 1} to {one.next_seq - 1}" for one in left[:NAMED]]
-            others = [f"{len(left) - NAMED} more topics"] if len(left) > NAMED else []
+        if left := [box.publication for box in self._boxes.unacked if box.refused is None]:
+            named = [f"{one.topic} {one.acked + 1} to {one.next_seq - 1}" for one in left[:MAX_LISTED_TOPICS]]
+            others = [f"{len(left) - MAX_LISTED_TOPICS} more topics"] if len(left) > MAX_LISTED_TOPICS else []
             log.warning(
                 "this spoke ends; events that the hub has not acknowledged and that may be lost: %d (%s)",
                 *(self.unacknowledged, ", ".join(named + others)),
             )
 
-    def hub_drained(self) -> None:
+    def on_hub_writable(self) -> None:
         """The path has room again."""
         self._pump()
 
@@ -393,7 +395,7 @@ class Publisher(Part):
             box.refused = None
             self._withdraw_refusal(box)
             self._end_recheck(box)
-            self._boxes.look(box)
+            self._boxes.refresh(box)
 
     def _drop_refused(self, box: Outbox) -> Outbox:
         """Drop a topic's refused events, if it has any, and return its outbox.
@@ -405,10 +407,10 @@ class Publisher(Part):
         topic = box.publication.topic
         box.live, box.by_swarm, box.held_from = False, False, None  # a timer may still refer to it
         self._sending.pop(topic, None)
-        self._boxes.forget(topic)
+        self._boxes.remove(topic)
         new = self._new_box(topic)
         new.refused = box.refused
-        self._boxes.look(new)
+        self._boxes.refresh(new)
         return new
 
     def _take_refusals(self, topic: str | None = None) -> list[Share]:
@@ -422,43 +424,43 @@ class Publisher(Part):
     async def _recheck(self, box: Outbox, timeout: float | None) -> None:
         """Ask the hub whether it still refuses a topic, and raise AccessDenied unless it has stopped."""
         box = self._drop_refused(box)
-        if self._connected and self.acknowledges and not box.asking:
-            box.asking, box.live = True, False
+        if self._connected and self.hub_acknowledges and not box.rechecking:
+            box.rechecking, box.live = True, False
             self._send_head(box)
         with suppress(CallTimeout):
             wait = RECHECK_TIMEOUT if timeout is None else min(timeout, RECHECK_TIMEOUT)
-            await self._wait(box.waiters, lambda: not box.asking, "event", wait)
+            await self._wait(box.waiters, lambda: not box.rechecking, "event", wait)
         if box.refused is not None:
             topic = box.publication.topic
             earlier = self._take_refusals(topic)
             raise AccessDenied(f"{topic}: {box.refused}" + (f"\nearlier, {error_for(earlier)}" if earlier else ""))
 
     def _end_recheck(self, box: Outbox) -> None:
-        if box.asking:
-            box.asking = False
-            wake(box.waiters)
+        if box.rechecking:
+            box.rechecking = False
+            wake_all(box.waiters)
 
     # Inside.
 
     async def _open(self, topic: str, timeout: float | None) -> Outbox:
         check_topic(topic)
-        await self._wait(self._boxes.waiters, self._boxes.make_room, f"topic, {topic},", timeout)
+        await self._wait(self._boxes.waiters, self._boxes.evict_idle, f"topic, {topic},", timeout)
         if (other := self._boxes.get(topic)) is not None:
             return other  # somebody else waited too
         box = self._new_box(topic)
         box.live = self._connected
-        self.look(topic)
+        self.update_route(topic)
         return box
 
     def _new_box(self, topic: str) -> Outbox:
-        epoch = self._link.chance.randbytes(8).hex()
+        epoch = self._link.rng.randbytes(8).hex()
         box = self._boxes[topic] = Outbox(self._publication(topic, self._link.node_id, epoch, self._limits))
         return box
 
-    def _limit(self, box: Outbox, most: int) -> None:
+    def _apply_size_limit(self, box: Outbox, most: int) -> None:
         """What is numbered already and too large for this hub can go nowhere: its author is told, and its subscribers
         by the hole in the sequence."""
-        gone = box.publication.limit(most)
+        gone = box.publication.set_max_event_bytes(most)
         if not gone:
             return
         box.unsent = deque(frame for frame in box.unsent if len(frame) <= most)
@@ -477,7 +479,7 @@ class Publisher(Part):
         for seq, _ in gone:
             callers.update(box.origins.callers(seq, seq))
         self._refusals.add(Refusal(box.publication.topic, error, callers))
-        self._room_made(box)
+        self._on_capacity_freed(box)
 
     async def _wait(
         self, waiters: deque[asyncio.Future[None]], ready: Callable[[], bool], what: str, timeout: float | None
@@ -495,15 +497,15 @@ class Publisher(Part):
                     waiters.append(waiter := asyncio.get_running_loop().create_future())
                     await waiter
         except TimeoutError:
-            raise self._late(
+            raise self._timeout_error(
                 f"no room for another {what} within {timeout} s: {self.unacknowledged} wait for the "
                 "hub's acknowledgement; it is away, or a slow subscriber holds publishers back"
             ) from None
 
-    def _room_made(self, box: Outbox) -> None:
+    def _on_capacity_freed(self, box: Outbox) -> None:
         if box.waiters and not box.publication.full:
-            wake(box.waiters)
-        self._boxes.look(box)
+            wake_all(box.waiters)
+        self._boxes.refresh(box)
 
     def _schedule(self, box: Outbox) -> None:
         """What a turn of the loop publishes is sent in one go."""
@@ -526,7 +528,7 @@ class Publisher(Part):
         """False when the path is full; ``hub_drained`` comes when it has room."""
         if box.held_from is not None:
             if box.publication.acked + 1 >= box.held_from or box.window == 0:  # 0: the hub holds the rest back
-                self._to_swarm(box, box.publication.acked + 1)
+                self._switch_to_swarm(box, box.publication.acked + 1)
             elif not self._pump_stream(box, len(box.unsent) - (box.publication.next_seq - box.held_from)):
                 return False
         if box.by_swarm:
@@ -536,29 +538,31 @@ class Publisher(Part):
 
     def _pump_swarm(self, box: Outbox) -> None:
         """What has no room waits for `look`, what is beyond the window for an acknowledgement, and while those are late
-        (protocol/gossip/holding.py) what fills no message for that or for a moment."""
-        publication, topic, before = box.publication, box.publication.topic, box.next
+        (protocol/gossip/batching.py) what fills no message for that or for a moment."""
+        publication, topic, before = box.publication, box.publication.topic, box.next_for_swarm
         newest, now = publication.next_seq - 1, self._clock.monotonic()
         if self._connected and box.window is not None:
             newest = min(newest, publication.acked + box.window)
-            if box.next <= newest and (wait := box.wait(newest, self._swarms.message_bytes(topic), now)):
+            if box.next_for_swarm <= newest and (
+                wait := box.batching_delay(newest, self._swarms.message_bytes(topic), now)
+            ):
                 if box.timer is None:
-                    box.timer = self._clock.call_later(wait, self._waited, box)
+                    box.timer = self._clock.call_later(wait, self._on_batching_timer, box)
                 return
-        while box.next <= newest:
-            last = min(newest, box.next + SEND_BATCH - 1)
-            for first, frames in publication.runs(box.next, last):
+        while box.next_for_swarm <= newest:
+            last = min(newest, box.next_for_swarm + MAX_SEND_BATCH - 1)
+            for first, frames in publication.runs(box.next_for_swarm, last):
                 if not self._swarms.publish(topic, publication.epoch, first, frames):
-                    box.gave(first - 1)
+                    box.advance_swarm(first - 1)
                     return
                 box.gossiped = first + len(frames) - 1
                 self._send_large(box, first, frames)
-            box.gave(last)
-        if box.next != before:
-            box.holding.gave(box.next - 1, now)
-            self._room_made(box)
+            box.advance_swarm(last)
+        if box.next_for_swarm != before:
+            box.holding.on_sent(box.next_for_swarm - 1, now)
+            self._on_capacity_freed(box)
 
-    def _waited(self, box: Outbox) -> None:
+    def _on_batching_timer(self, box: Outbox) -> None:
         box.timer = None
         self._schedule(box)
 
@@ -579,14 +583,14 @@ class Publisher(Part):
     def _pump_stream(self, box: Outbox, most: int) -> bool:
         unsent = box.unsent
         while most > 0:
-            batch = list(islice(unsent, min(SEND_BATCH, most)))
+            batch = list(islice(unsent, min(MAX_SEND_BATCH, most)))
             most -= len(batch)
             if not self._connected or not self._send(batch):
                 return False
             for _ in batch:
                 unsent.popleft()
-            if not self.acknowledges:
+            if not self.hub_acknowledges:
                 box.publication.ack(box.publication.next_seq - 1 - len(unsent))
                 self._boxes.retain(box, durable=False)
-                self._room_made(box)
+                self._on_capacity_freed(box)
         return True

@@ -18,8 +18,8 @@ from typing import Any, Final
 from weakref import WeakSet, ref
 
 from broker.errors import AccessDenied, BrokerError, EventTooLarge
+from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.runtime.owner_loop import Caller, ForeignCaller
-from broker.protocol.topics.publication import UNACKED_EVENTS
 
 __all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]
 
@@ -44,7 +44,7 @@ class Origins(deque[tuple[int, Caller]]):
     __slots__ = ()
 
     def __init__(self) -> None:
-        super().__init__(maxlen=UNACKED_EVENTS)
+        super().__init__(maxlen=MAX_UNACKED_EVENTS)
 
     def forget(self, acked: int, next_seq: int) -> None:
         """Drop the runs that are wholly acknowledged."""
@@ -70,7 +70,7 @@ class Refusal:
     topic: str
     reason: str | EventTooLarge
     """The hub's message, or the error for events above its size limit."""
-    untold: Counter[Caller]
+    unreported_by_caller: Counter[Caller]
     """Events by caller, for the callers that have not been told."""
     reported: bool = False
     """Whether the program has been told of all of them, if not through each caller."""
@@ -103,7 +103,7 @@ class Refusals:
         while len(self._pending) > MAX_REFUSALS:
             oldest = next(one for one in self._pending if one is not self._overflow)
             del self._pending[oldest]
-            self._overflow.untold[None] += oldest.untold.total()
+            self._overflow.unreported_by_caller[None] += oldest.unreported_by_caller.total()
             self._overflow.reported = False
             self._pending[self._overflow] = None
 
@@ -133,7 +133,7 @@ class Refusals:
         for_others = topic is None and publisher not in self._publishers
         shares: list[Share] = []
         for refusal in [one for one in self._pending if topic in (None, one.topic)]:
-            untold = refusal.untold
+            untold = refusal.unreported_by_caller
             own = sum(untold.pop(one) for one in list(untold) if _belongs_to(one, caller))
             unowned = sum(untold.pop(one) for one in list(untold) if not _has_owner(one))
             others = untold.total() if for_others else 0
@@ -149,7 +149,7 @@ class Refusals:
 
     def unreported(self) -> list[Share]:
         """Return the refusals that the program has not been told of."""
-        return [(one, one.untold.total()) for one in self._pending if not one.reported]
+        return [(one, one.unreported_by_caller.total()) for one in self._pending if not one.reported]
 
 
 def error_for(shares: list[Share]) -> BrokerError:

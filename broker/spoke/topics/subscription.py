@@ -33,16 +33,16 @@ from itertools import groupby
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
-from broker.runtime.clock import Clock, Timer
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.patterns import matches
-from broker.protocol.topics.positions import MARKS, Beginning, Positions, for_hub
-from broker.protocol.topics.sequence import TRACKERS, Repair, Sequences, Summary, Verdict
+from broker.protocol.topics.positions import WATERMARKS_KEY, Positions, SequenceStart, without_extra_epochs
+from broker.protocol.topics.sequence import MAX_TRACKERS, Repair, Sequences, Summary, Verdict
+from broker.runtime.clock import Clock, Timer
 from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.unread import Unread, estimate_size
+from broker.spoke.topics.unread import UnreadQueue, estimate_size
 
 __all__ = ["Policy", "Since", "Subscription"]
 
@@ -51,7 +51,7 @@ log = logging.getLogger("broker.spoke")
 Policy = Literal["block", "drop_oldest", "disconnect"]
 Since = Literal["start", "last"] | int | Positions | None
 
-UNDER_WAY = 65_536
+MAX_IN_TRANSIT_EVENTS = 65_536
 """Events that a full queue still takes after the hub was asked to pause: more small ones than the hub's lane, QUIC's
 windows and the inbox hold, so that only a hub that does not know the request ever sends so many."""
 
@@ -62,21 +62,21 @@ MIN_SPARE_BYTES = 16 * 1024 * 1024
 """A paused queue takes as many bytes again as its limit, and as many may wait behind gaps; but at least these, which
 exceed what is in transit when the hub is asked to pause."""
 
-DATAGRAMS = 1_024
+MAX_UNREAD_DATAGRAMS = 1_024
 """Unread datagrams of one subscription: a second's worth at a rate at which nobody minds one more or less."""
 
-UNPLACED_TOPICS = 16_384
+MAX_UNSEQUENCED_TOPICS = 16_384
 """Topics without places that one subscription counts on; beyond it it counts anew, in a new epoch."""
 
 
-TELL_FIRST, TELL_AGAIN = 1.0, 60.0
+FIRST_LOSS_LOG_DELAY, LOSS_LOG_INTERVAL = 1.0, 60.0
 """Seconds in which losses are collected before the log hears of them: the first ones, and further ones."""
 
-PASSED_AT_ONCE = 64
+MAX_PENDING_WATERMARKS = 64
 """Marks that came while the program had yet to read what came before them; the newest takes the place of the last."""
 
 
-GAPS = {
+UNKNOWN_HISTORY_REASONS = {
     "life": "the hub was killed, or is another one than before: an author that spoke only then cannot be ruled out",
     "forgot": "the hub has forgotten some of what came: it was restarted, or had too many authors or topics",
     "refused": "the hub has refused a pattern",
@@ -90,15 +90,15 @@ GAPS = {
 """Why nobody can say whether something was missed, by the hub's word for it."""
 
 
-class Mark(NamedTuple):
+class HubWatermark(NamedTuple):
     """A hub's number: who knows it knew all that had come there."""
 
     hub: str
-    life: str
+    incarnation: str
     number: int
 
 
-class Owner(Protocol):
+class SubscriptionOwner(Protocol):
     """What a subscription asks of the spoke that it belongs to."""
 
     clock: Clock
@@ -111,7 +111,7 @@ class Owner(Protocol):
         """From now on it is told what arrives; the hub hears of its patterns."""
 
     def end(self, subscription: Subscription) -> None: ...
-    def ask(self, subscription: Subscription) -> None:
+    def resubscribe(self, subscription: Subscription) -> None:
         """The hub is to say once more what there is; if it is away, when it is back."""
 
     def pause(self, subscription: Subscription) -> None: ...
@@ -130,7 +130,7 @@ class Subscription:
         policy: Policy,
         patience: float | None,
         bound: int,
-        owner: Owner,
+        owner: SubscriptionOwner,
         gap_patience: Mapping[str, float],
         gossip: bool = False,
         only_datagrams: bool = False,
@@ -145,14 +145,14 @@ class Subscription:
             allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', 'last', positions or None"
             raise ValueError(f"policy {policy!r} since {since!r}: a subscription has {allowed}")
         self.patterns = tuple(dict.fromkeys(patterns))
-        self.since = for_hub(since) if isinstance(since, Mapping) else since
+        self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
         self.policy, self.patience = policy, patience
         self._owner = owner
-        self._bound, self._hard_bound = bound, bound + (under_way or UNDER_WAY)
+        self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
         spare_bytes = max(self._max_bytes, MIN_SPARE_BYTES)
         self._hard_max_bytes = self._max_bytes + spare_bytes
-        self._unread = Unread()
+        self._unread = UnreadQueue()
         self._datagrams: deque[Event] = deque()
         self.only_datagrams = only_datagrams
         self.datagrams = self.datagrams_dropped = 0
@@ -185,13 +185,15 @@ class Subscription:
         """What the hub has still to answer on this connection; kept by the owner."""
         self._early: dict[tuple[str, str, str], int] = {}
         """The newest numbers that a swarm brought before it was placed."""
-        self.marks: dict[str, tuple[str, int]] = dict(since.get(MARKS, {})) if isinstance(since, Mapping) else {}
+        self.marks: dict[str, tuple[str, int]] = (
+            dict(since.get(WATERMARKS_KEY, {})) if isinstance(since, Mapping) else {}
+        )
         """The last one of each hub: what it knew then."""
         self._admitted = 0
         """Events that were ever given to the queue."""
-        self._passing: deque[tuple[int, Mark, float]] = deque()
+        self._passing: deque[tuple[int, HubWatermark, float]] = deque()
         """Marks: how many events had come before each that the program has to take first, and when it came."""
-        self._answer: Mark | None = None
+        self._answer: HubWatermark | None = None
         """The first answer of those that have come since all were answered."""
         self._passed, self._passed_at = dict(self.marks), -math.inf
         """The marks whose events it has taken, and when the last of them came."""
@@ -231,7 +233,7 @@ class Subscription:
             return "unknown"
         if self._ended:
             return self._last_verdict
-        return worst(self.verdicts, self._sequences.past, open=self._open, unsure=bool(self.why))
+        return combined_status(self.verdicts, self._sequences.parked_summary, open=self._open, unsure=bool(self.why))
 
     @property
     def _open(self) -> bool:
@@ -243,7 +245,7 @@ class Subscription:
         lost, or when the time is up. What comes meanwhile is read as always: a queue that is full takes nothing."""
         if self._ended or self.only_datagrams:
             return self.verdict
-        self._owner.ask(self)
+        self._owner.resubscribe(self)
         settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._settling.append(settled)
         with contextlib.suppress(TimeoutError):
@@ -290,7 +292,7 @@ class Subscription:
     async def batches(self) -> AsyncIterator[list[Event]]:
         """All that is there, each time something is: for programs that write in bulk."""
         while await self._something():
-            batch = [*self._unread.events(), *self._datagrams]
+            batch = [*self._unread.pop_all_events(), *self._datagrams]
             self._datagrams.clear()
             if self._paused:
                 self._resume()
@@ -300,7 +302,7 @@ class Subscription:
         """The same without who said it and when: the details alone, which are not to be changed. By gossip that takes
         half the time of events that are read one by one."""
         while await self._something():
-            batch = [detail for run in self._unread.runs() for detail in _details(run)]
+            batch = [detail for run in self._unread.pop_all_runs() for detail in _details(run)]
             batch += [event.detail for event in self._datagrams]
             self._datagrams.clear()
             if self._paused:
@@ -312,7 +314,7 @@ class Subscription:
         sequence that is not to be changed; a datagram is one by itself. For programs that write in bulk by author, and
         for those that count (``SpokeOptions.counts_gossip``): there an event is only made when it is looked at."""
         while await self._something():
-            run = self._unread.run() if len(self._unread) else [self._datagrams.popleft()]
+            run = self._unread.pop_run() if len(self._unread) else [self._datagrams.popleft()]
             if self._paused:
                 self._resume()
             yield run
@@ -355,7 +357,7 @@ class Subscription:
         blocks = self.policy == "block"
         max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
         if len(self._unread) + len(events) < max_events and self._unread.bytes + size < max_bytes:
-            if ready := self._sequences.run(topic, author, epoch, first, events, now):
+            if ready := self._sequences.on_run(topic, author, epoch, first, events, now):
                 self._admit(ready, size if ready is events else None)
             return
         for seq, event in enumerate(events, first):
@@ -367,9 +369,9 @@ class Subscription:
             return
         if self._paused and self._full():
             # It is known to exist from here on, so it cannot be forgotten: a hole until the hub sends it again.
-            self._sequences.left_out(topic, author, epoch, seq, now)
+            self._sequences.on_overflow(topic, author, epoch, seq, now)
             return
-        ready = self._sequences.event(topic, author, epoch, seq, event, now)
+        ready = self._sequences.on_event(topic, author, epoch, seq, event, now)
         if ready:
             self._admit(ready, size if len(ready) == 1 else None)
 
@@ -380,15 +382,15 @@ class Subscription:
             return
         epoch, seq = self._number_unplaced(topic)
         if self._paused and self._full():
-            self._release(self._sequences.lost(topic, "", epoch, seq, seq, now))  # nobody can be asked for it
+            self._release(self._sequences.on_lost(topic, "", epoch, seq, seq, now))  # nobody can be asked for it
             return
         event = Event(topic, detail, {"author": "", "epoch": epoch, "seq": seq})
-        if ready := self._sequences.event(topic, "", epoch, seq, event, now):
+        if ready := self._sequences.on_event(topic, "", epoch, seq, event, now):
             self._admit(ready)
 
     def _number_unplaced(self, topic: str) -> tuple[str, int]:
         """Return the epoch and sequence number for the next event of a topic that the hub does not number."""
-        if len(self._unplaced) >= UNPLACED_TOPICS and topic not in self._unplaced:
+        if len(self._unplaced) >= MAX_UNSEQUENCED_TOPICS and topic not in self._unplaced:
             self._unplaced.clear()
             self._unplaced_epoch += 1
         begins = max(self.since, 1) if isinstance(self.since, int) else 1
@@ -409,7 +411,7 @@ class Subscription:
         if self._ended:
             return
         self.datagrams += 1
-        if len(self._datagrams) >= DATAGRAMS:
+        if len(self._datagrams) >= MAX_UNREAD_DATAGRAMS:
             self._datagrams.popleft()
             self.datagrams_dropped += 1
         self._datagrams.append(event)
@@ -455,7 +457,7 @@ class Subscription:
     def _drop(self, event: Event) -> None:
         self.dropped += 1
         meta = event.meta
-        self._sequences.dropped(event.type, meta["author"], meta["epoch"], meta["seq"])
+        self._sequences.on_dropped(event.type, meta["author"], meta["epoch"], meta["seq"])
         self.observer.on_drop((event.type, meta["author"], meta["epoch"]), self.tag)
 
     def _resume(self) -> None:
@@ -478,9 +480,9 @@ class Subscription:
         if self.placed:
             marks = self.marks
             if (first := self._answer) is not None:  # the other answers come too, and before the one to this
-                marks = {first.hub: (first.life, first.number), **marks}
-            return {**self._sequences.positions(topics=None if exact else self._by_gossip), MARKS: marks}, True
-        return ({MARKS: self.marks} if self.marks else self.since), False
+                marks = {first.hub: (first.incarnation, first.number), **marks}
+            return {**self._sequences.positions(topics=None if exact else self._by_gossip), WATERMARKS_KEY: marks}, True
+        return ({WATERMARKS_KEY: self.marks} if self.marks else self.since), False
 
     def takes(self, topic: str) -> bool:
         """Whether it knows where it begins in a topic. Before that, what comes of it is for other subscriptions."""
@@ -488,31 +490,35 @@ class Subscription:
             return self.placed
         return any(matches(pattern, topic) for pattern in self.patterns if pattern not in self.unanswered)
 
-    def listed(self, topic: str, row: Beginning, now: float, *, answer: bool, asked: bool) -> None:
+    def listed(self, topic: str, row: SequenceStart, now: float, *, answer: bool, asked: bool) -> None:
         """Where a sequence begins, and how far it is. ``answer``: to this subscription, not to all; ``asked``: for what
         comes before."""
         if answer or self.takes(topic):
             # Ahead of an answer nobody knows whether that tells of a gap.
             ahead = self.begun and not answer and bool(self.questions)
             new, missed = not (answer and self.begun), self.placed and (ahead or bool(self.why))
-            coming = answer and self.why != GAPS["life"]  # who has no memory of this one sends nothing by itself
-            self._release(self._sequences.listed(topic, *row, now, coming=coming, new=new, missed=missed, asked=asked))
-            key = topic, row.author, row.epoch
-            if answer and not self.begun and row.first <= row.newest and len(self._history) < TRACKERS:
+            coming = (
+                answer and self.why != UNKNOWN_HISTORY_REASONS["life"]
+            )  # who has no memory of this one sends nothing by itself
+            self._release(
+                self._sequences.on_start(topic, *row, now, coming=coming, new=new, missed=missed, asked=asked)
+            )
+            key = topic, row.publisher, row.epoch
+            if answer and not self.begun and row.first <= row.newest and len(self._history) < MAX_TRACKERS:
                 self._history[key] = row.newest
             self.observer.on_change(key)
 
     def doubts(self, gap: str) -> None:
         """The hub answers, and does not know all that there was."""
-        self.why = self.why or GAPS.get(gap, GAPS["forgot"])
+        self.why = self.why or UNKNOWN_HISTORY_REASONS.get(gap, UNKNOWN_HISTORY_REASONS["forgot"])
 
-    def answered(self, mark: Mark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
+    def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
         """The hub has said all that answers a question. ``named``: what it spoke of; ``gap``: there may be more."""
         if gap:
-            self._sequences.doubt(named)
+            self._sequences.doubt_all(named)
         if not self.placed:
             self.placed = True
-            self._sequences.told()
+            self._sequences.expect_starts()
         early, self._early = self._early, {}
         for key, seq in early.items():
             self.announced(*key, seq, now=now)
@@ -529,23 +535,23 @@ class Subscription:
 
     def without_marks(self) -> None:
         """This hub says nothing of where sequences begin: they begin where they are first seen, and nobody knows."""
-        self.placed, self.why = True, self.why or GAPS["old"]
+        self.placed, self.why = True, self.why or UNKNOWN_HISTORY_REASONS["old"]
 
-    def sent(self, mark: Mark, now: float) -> None:
+    def sent(self, mark: HubWatermark, now: float) -> None:
         """The hub has sent all that it had."""
         if self.placed and not self.questions:
-            self._sequences.sent(now)
+            self._sequences.on_hub_caught_up(now)
             self._marked(mark, now)
 
-    def _marked(self, mark: Mark, now: float) -> None:
+    def _marked(self, mark: HubWatermark, now: float) -> None:
         """All that the hub knew has come, or is known to be missing."""
         life, number = self.marks.get(mark.hub, ("", 0))
-        if mark.life == life and mark.number < number:
+        if mark.incarnation == life and mark.number < number:
             return
-        self.marks[mark.hub] = mark.life, mark.number
-        if not self._sequences.whole:
+        self.marks[mark.hub] = mark.incarnation, mark.number
+        if not self._sequences.is_gapless:
             return  # of what is missing, positions do not say that it ever was
-        if len(self._passing) >= PASSED_AT_ONCE:
+        if len(self._passing) >= MAX_PENDING_WATERMARKS:
             self._passing.pop()
         self._passing.append((self._admitted, mark, now))
         self._pass()
@@ -554,18 +560,18 @@ class Subscription:
         taken = self._admitted - len(self._unread)
         while self._passing and self._passing[0][0] <= taken:
             _, mark, self._passed_at = self._passing.popleft()
-            self._passed[mark.hub] = mark.life, mark.number
+            self._passed[mark.hub] = mark.incarnation, mark.number
 
     def head(self, topic: str, author: str, epoch: str, seq: int, *, baseline: bool, now: float) -> None:
         """The newest seq that a hub knows which does not say where sequences begin."""
-        self._sequences.head(topic, author, epoch, seq, now, baseline=baseline)
+        self._sequences.on_head(topic, author, epoch, seq, now, baseline=baseline)
 
     def announced(self, topic: str, author: str, epoch: str, seq: int, *, now: float) -> None:
         """The newest seq that the swarm knows, or has brought."""
         if self.takes(topic):
-            self._sequences.announced(topic, author, epoch, seq, now)
+            self._sequences.on_swarm_head(topic, author, epoch, seq, now)
             self.observer.on_change((topic, author, epoch))
-        elif len(self._early) < TRACKERS or (topic, author, epoch) in self._early:
+        elif len(self._early) < MAX_TRACKERS or (topic, author, epoch) in self._early:
             key = topic, author, epoch
             self._early[key] = max(seq, self._early.get(key, 0))
 
@@ -573,7 +579,7 @@ class Subscription:
         """Nobody has this range any more."""
         if self.takes(topic):
             self._removed_for = why
-            self._release(self._sequences.lost(topic, author, epoch, first, last, now))
+            self._release(self._sequences.on_lost(topic, author, epoch, first, last, now))
             self._mind_losses()
             self.observer.on_change((topic, author, epoch))
 
@@ -583,18 +589,18 @@ class Subscription:
         self._gaps = False
         if anew:
             self._answer = None
-        self._sequences.resumed(now, anew=anew)
+        self._sequences.on_resubscribe(now, reconnected=anew)
 
     def wanted(self, now: float) -> list[Repair]:
         """Holes to ask for. Those that a hub was asked for in vain are lost now; while there is none, nothing is."""
         if self._paused or self._ended:
             return []
         if not self._owner.connected:
-            return self._sequences.wanted(now, on=True)
+            return self._sequences.due_repairs(now, unlimited=True)
         for _, run in groupby(self._sequences.expire(now), _sequence):
             self._release(list(run))
         self._mind_losses()
-        return self._sequences.wanted(now)
+        return self._sequences.due_repairs(now)
 
     def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
         """Asks for an event that is arriving in chunks no sooner than ``due``."""
@@ -612,12 +618,12 @@ class Subscription:
         """How far the program is: what it has taken, to be kept when it is done with that. ``since=`` goes on from
         there, in another process too; as JSON it may be stored."""
         self._pass()
-        found = self._sequences.taken(self._first_unread(), self._passed_at)
-        return {**found, MARKS: dict(self._passed)} if self._passed else found
+        found = self._sequences.consumed_positions(self._first_unread(), self._passed_at)
+        return {**found, WATERMARKS_KEY: dict(self._passed)} if self._passed else found
 
     def _first_unread(self) -> dict[SequenceKey, int]:
         unread: dict[SequenceKey, int] = {}
-        for run in self._unread.waiting():
+        for run in self._unread.peek_runs():
             if (first := run[0]).meta["author"]:
                 unread.setdefault(_sequence(first), first.meta["seq"])
         return unread
@@ -654,7 +660,7 @@ class Subscription:
         waiter = self._waiter
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
-        if self._settling and (self._ended or (not self._open and self._sequences.whole)):
+        if self._settling and (self._ended or (not self._open and self._sequences.is_gapless)):
             settling, self._settling = self._settling, []
             for settled in settling:
                 if not settled.done():
@@ -674,7 +680,7 @@ class Subscription:
         """Something may be lost. Not every program looks at the verdict, and a listener has none: the log tells it."""
         # With drop_oldest the program has chosen to miss events when it is slow.
         if self._telling is None and (self.policy != "drop_oldest" or self._too_large):
-            delay = TELL_AGAIN if self._told else TELL_FIRST
+            delay = LOSS_LOG_INTERVAL if self._told else FIRST_LOSS_LOG_DELAY
             self._telling = self._owner.clock.call_later(delay, self._tell_losses)
 
     def _tell_losses(self) -> None:
@@ -699,7 +705,7 @@ def _details(run: Sequence[Event]) -> list[Any]:
     return run.details if isinstance(run, Run) else [event.detail for event in run]
 
 
-def worst(verdicts: list[Verdict], past: Summary, *, open: bool = False, unsure: bool = False) -> str:
+def combined_status(verdicts: list[Verdict], past: Summary, *, open: bool = False, unsure: bool = False) -> str:
     """One word for several verdicts, and for sequences that have none any more: lost beats pending beats unknown beats
     repaired beats complete. ``open``: there may be more than is known here; ``unsure``: there may have been."""
     lost = [str([a, b]) for verdict in verdicts for a, b in verdict.lost]

@@ -14,7 +14,7 @@ from itertools import chain
 
 from broker.events import Event
 
-__all__ = ["Unread", "estimate_size"]
+__all__ = ["UnreadQueue", "estimate_size"]
 
 
 def estimate_size(event: Event) -> int:
@@ -22,7 +22,7 @@ def estimate_size(event: Event) -> int:
     return len(marshal.dumps(tuple(event)))  # orjson does not write every depth that it reads
 
 
-class Unread:
+class UnreadQueue:
     """In the order of arrival."""
 
     __slots__ = ("_later", "_later_bytes", "_next_size", "_runs", "_sizes", "next")
@@ -57,10 +57,10 @@ class Unread:
         """Whether there is a `next` event now."""
         if not self.next and self._runs:
             self._next_size = self._sizes[0] // len(self._runs[0])
-            self.next.extend(self.run())
+            self.next.extend(self.pop_run())
         return bool(self.next)
 
-    def run(self) -> Sequence[Event]:
+    def pop_run(self) -> Sequence[Event]:
         """The oldest run, or what is left of it. IndexError when nothing waits."""
         if self.next:
             run: Sequence[Event] = list(self.next)
@@ -71,17 +71,17 @@ class Unread:
             self._later_bytes -= self._sizes.popleft()
         return run
 
-    def waiting(self) -> Iterator[Sequence[Event]]:
+    def peek_runs(self) -> Iterator[Sequence[Event]]:
         """The runs, which stay."""
         if self.next:
             yield self.next
         yield from self._runs
 
-    def events(self) -> list[Event]:
+    def pop_all_events(self) -> list[Event]:
         """All that wait."""
-        return list(chain.from_iterable(self.runs()))
+        return list(chain.from_iterable(self.pop_all_runs()))
 
-    def runs(self) -> list[Sequence[Event]]:
+    def pop_all_runs(self) -> list[Sequence[Event]]:
         """The same, as runs."""
         runs: list[Sequence[Event]] = [list(self.next), *self._runs] if self.next else list(self._runs)
         self.next.clear()

@@ -15,14 +15,14 @@ from urllib.request import getproxies, proxy_bypass
 from picows import WSHandshakeError, WSTransport, ws_connect
 
 from broker import _gossip_ext as ext
-from broker.runtime.clock import Clock
+from broker.discovery.relays import on_this_machine
 from broker.errors import ConfigError, FrameError
 from broker.protocol.access.login import is_hex, to_sign
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.ticket import ANYBODY
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
-from broker.discovery.relays import on_this_machine
+from broker.runtime.clock import Clock
 from broker.transport.base import Bounds
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSockets
 from broker.transport.websocket.framing import QUIET, TEXT, masked

@@ -10,10 +10,10 @@ from typing import Final
 
 from picows import WSFrame, WSTransport
 
-from broker.runtime.clock import Clock
 from broker.errors import EventTooLarge, FrameError
 from broker.protocol.codec import Message, decode
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock
 from broker.transport import TOPICS
 from broker.transport.base import BaseTransport, Bounds, Connection, Reading
 from broker.transport.websocket.framing import Socket

@@ -17,11 +17,11 @@ from picows import WSAutoPingStrategy, WSTransport, WSUpgradeResponse, WSUpgrade
 from picows.picows import WSProtocol  # type: ignore[attr-defined]
 
 from broker import _gossip_ext as ext
-from broker.runtime.clock import Clock
 from broker.errors import FrameError
-from broker.protocol.access.login import proven
+from broker.protocol.access.login import authenticate
 from broker.protocol.codec import Message, encode
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock
 from broker.transport.base import Bounds
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSockets
 from broker.transport.websocket.framing import QUIET, Socket, joined
@@ -99,7 +99,7 @@ class _Accepted(WebSocketConnection):
         owner, detail = self.owner, message.detail
         login = detail.pop("login", None) if message.type == "hub.register" and isinstance(detail, dict) else None
         try:
-            node_id = proven(login, self._nonce, self._hosts, verify=ext.verify, node_id_of=ext.node_id)
+            node_id = authenticate(login, self._nonce, self._hosts, verify=ext.verify, node_id_of=ext.node_id)
             registration = encode(message.type, detail)  # without the token, which nothing else is to see
         except ValueError as error:
             raise FrameError(f"bad login: {error}", close_code=CloseCode.NOT_ADMITTED) from None

@@ -21,8 +21,8 @@ from broker.errors import (
 )
 from broker.keys import admin_key_path, load
 from broker.protocol.wire import CloseCode
-from tests.rig import FAST, NO_KEY, PATIENCE, Numbers, a_hub, a_peer, spokes, until
 from tests.hub.access.rig import admin_of, closed_hub, identity
+from tests.rig import FAST, NO_KEY, PATIENCE, Numbers, a_hub, a_peer, spokes, until
 
 
 async def refusal(ticket: str, secret: bytes) -> int | None:
@@ -72,7 +72,7 @@ async def test_what_a_banned_spoke_had_sent_is_not_read_any_more(tmp_path: Path)
         (conn,) = hub.router.sessions.by_node[node_id]
         hub.router.admission.ban(node_id)
         hub.router.frames(conn, [b'{"type":"late","detail":1}'])
-        assert "late" not in hub.router.topics.channels
+        assert "late" not in hub.router.topics.by_name
 
 
 async def test_a_ban_survives_a_restart_and_an_unban_takes_it_back(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ async def test_more_admissions_than_a_frame_takes_come_by_pages(tmp_path: Path) 
         closed_hub(tmp_path, admission=lists, limits={"max_frame_bytes": 8_192}) as hub,
         admin_of(hub) as admin,
     ):
-        invites = [hub.router.admission.invite((), ttl)[1] for ttl in (60.0, 30.0)]
+        invites = [hub.router.admission.create_invite((), ttl)[1] for ttl in (60.0, 30.0)]
         with pytest.raises(ValidationFailed, match=r"longer than a frame takes \(8192 bytes\).*\"limit\""):
             await admin.call("hub.admissions")
         rows, after = [], ""

@@ -16,9 +16,9 @@ from broker import Hub, Spoke, SpokeOptions
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ExecutionFailed
 from broker.protocol.wire import CloseCode
-from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, serving, until
 from tests.hub.access.rig import admin_of, closed_hub, config_with, identity
-from tests.spoke.direct.directly import Shop, link, links
+from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, serving, until
+from tests.spoke.direct.rig import Shop, link, links
 
 QUIET = SpokeOptions(gossip=False, direct=True, backoff_first=0.01, backoff_most=0.05)
 """Nobody tells such a spoke of the peers of swarms."""
@@ -57,7 +57,7 @@ async def test_only_who_was_introduced_gets_as_far_as_saying_something() -> None
                 assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
             else:
                 assert stranger.failure[1] == CloseCode.NOT_ADMITTED
-        assert sells._directs.connections.incoming._strangers == {}
+        assert sells._directs.connections.incoming._pending == {}
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ async def test_a_grant_that_does_not_count_ends_the_connection(wrong: str) -> No
             case "other_callee":
                 grant = (await grant_of(hub, eve, "another"))["grant"]
             case "expired":
-                grant, sells._directs.peers._told = own, sells._directs.peers._told + 121_000
+                grant, sells._directs.peers._hub_time = own, sells._directs.peers._hub_time + 121_000
             case "too_long":
                 monkey = own["claims"].replace('"issued":', '"issued":1,"was":')
                 sign = hub.router.introductions._sign
@@ -154,12 +154,12 @@ async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
         await asks.direct("sells")
         call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
         await shop.entered.wait()
-        (request_id,) = link(asks).asked
+        (request_id,) = link(asks).in_flight
         bad.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": "asks"}})
         await bad.hears("call.error")  # "asks" offers nothing; the other way round it may be introduced
         forged = {"requestId": request_id, "output": "forged"}
         other = type("Way", (), {"asked": {}})()
-        asks._calls.receive_from(other, "call.responded", forged)
+        asks._calls.on_direct_response(other, "call.responded", forged)
         bad.say("call.responded", forged)
         shop.gate.set()
         assert await call == "A"
@@ -186,9 +186,9 @@ async def test_nobody_goes_on_with_the_stream_of_another_nor_under_another_name(
         go = asyncio.Event()
         stream = asyncio.create_task(reads())
         await until(lambda: len(got) == 301)
-        there, (request_id,) = link(sells), link(asks).asked
-        assert there.life is not None
-        again = {"id": sells.node_id, "connection": there.life.connection, "requestId": request_id, "heard": 0}
+        there, (request_id,) = link(sells), link(asks).in_flight
+        assert there.results is not None
+        again = {"id": sells.node_id, "connection": there.results.connection_id, "requestId": request_id, "heard": 0}
         asked = {"operationId": "shop.count", "input": {"n": 1}, "stream": True, "credit": 1_000, "again": again}
         eve.say("call.requested", {"requestId": "1", **asked})
         error = await eve.hears("call.error", requestId="1")
@@ -247,7 +247,7 @@ async def test_a_grant_that_was_taken_back_opens_no_door_also_where_everybody_ma
             hello(peer, grant)
             await peer.hears("hub.register", granted=True)
             hub.router.admission.ban(node_id)
-            hub.router.settle()
+            hub.router.flush_all()
             assert await peer.end() == (CloseCode.BANNED, "the hub says that this is over: it is not admitted any more")
         async with dialled(sells, secret) as peer:
             hello(peer, grant)
@@ -280,8 +280,8 @@ async def test_a_ban_that_was_made_while_the_hub_was_away_counts_when_it_is_back
 async def test_whom_a_spoke_names_takes_no_room_from_grants_and_is_told_of_while_it_is_here(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_PAIRS", 2)
-    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_NAMED", 4)
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_GRANTS", 2)
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
     names = [identity()[1] for _ in range(5)]
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get), a_peer(hub.ticket) as names_many:
         names_many.say("hub.introduced", {"with": names})
@@ -292,7 +292,7 @@ async def test_whom_a_spoke_names_takes_no_room_from_grants_and_is_told_of_while
         hub.router.kick(names[1], "kicked")
         hub.router.kick(names[4], "one too many to be remembered")
         hub.router.admission.ban(names[2])
-        hub.router.settle()
+        hub.router.flush_all()
         await names_many.hears("hub.introduce", id=names[2])
         told = [one["detail"]["id"] for one in names_many.received if one["type"] == "hub.introduce"]
         assert told == names[:2], "each once, and those alone"
@@ -307,8 +307,8 @@ async def test_a_ban_ends_what_counts_also_beside_grants_that_have_run_out() -> 
     ):
         await grant_of(hub, secret, "sells")
         await grant_of(hub, secret, "another")
-        pairs = hub.router.introductions._pairs
-        pairs[node_id, another.node_id] = replace(pairs[node_id, another.node_id], until=0.0)
+        pairs = hub.router.introductions._grants
+        pairs[node_id, another.node_id] = replace(pairs[node_id, another.node_id], expires_at=0.0)
         assert hub.router.admission.ban(node_id)
         assert pairs == {}
 
@@ -323,26 +323,26 @@ async def test_scopes_that_are_others_end_what_was_granted_by_them(tmp_path: Pat
         serving(hub.ticket, "asks", options=QUIET, secret=secret) as asks,
     ):
         assert "shop.held" in (await asks.direct("sells")).operations
-        invite, _ = hub.router.admission.invite(("less",), 60.0)
+        invite, _ = hub.router.admission.create_invite(("less",), 60.0)
         assert hub.router.admission.redeem(node_id, invite)
-        hub.router.settle()
+        hub.router.flush_all()
         await until(lambda: not links(sells) and not links(asks))
         assert (await asks.direct("sells")).operations == ("shop.get",)
 
 
 async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
-    monkeypatch.setattr("broker.spoke.direct.introduced.LAST_MOMENT", 100)
+    monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)
     async with (
         a_hub() as hub,
         serving(hub.ticket, "sells", options=QUIET, shop__get=Shop().get) as sells,
         serving(hub.ticket, "asks", options=QUIET) as asks,
     ):
         await asks.direct("sells")
-        first, theirs = link(asks), link(sells).theirs
+        first, theirs = link(asks), link(sells).peer_claims
         assert theirs is not None
         await until(lambda: Numbers(hub)("grants_issued_total") == 3)
-        await until(lambda: (now := link(sells).theirs) is not None and now.until > theirs.until)
+        await until(lambda: (now := link(sells).peer_claims) is not None and now.until > theirs.until)
         assert link(asks) is first, "the same connection"
         hub.router.endpoint.close()
         await until(lambda: not asks.connected)
@@ -355,7 +355,7 @@ async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monke
 async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_asking(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", 0.05)
     async with a_hub() as hub, serving(hub.ticket, "asks", options=FAST) as asks:
         async with a_peer(hub.ticket, hello=False) as mute:
             rows = [{"id": "mute.get", "kind": "query"}]
@@ -366,7 +366,7 @@ async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_a
             assert error.value.retryable
             told = await mute.hears("hub.introduce")
             mute.say("hub.introduced", {"ref": told["ref"]})  # too late
-            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_SECONDS", PATIENCE)
+            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
             asked = asyncio.create_task(asks.direct("mute"))
             told = await mute.hears("hub.introduce")
             async with a_peer(hub.ticket) as other:

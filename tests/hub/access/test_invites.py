@@ -21,8 +21,8 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import ALPN, CloseCode
 from tests.clock import ManualClock
 from tests.ext import raw
-from tests.rig import FAST, PATIENCE, Numbers, a_peer, until
 from tests.hub.access.rig import admin_of, closed_hub, identity
+from tests.rig import FAST, PATIENCE, Numbers, a_peer, until
 
 SCOPES: dict[str, Any] = {"scopes": {"reader": {"subscribe": ["a.>"], "call": ["who"]}, "writer": {"publish": [">"]}}}
 
@@ -98,7 +98,7 @@ async def test_a_new_invite_changes_the_scopes_of_a_live_spoke(tmp_path: Path) -
             # The subscription that it held goes with the scope that allowed it.
             assert (await peer.hears("hub.error", about="a.b"))["action"] == "subscribe"
             peer.say("a.b", 2)
-            await until(lambda: "a.b" in hub.router.topics.channels)
+            await until(lambda: "a.b" in hub.router.topics.by_name)
             assert not hub.router.topics.subscriptions.rows()
 
 
@@ -119,10 +119,10 @@ def lists(data: Path, clock: ManualClock) -> tuple[Admission, ext.Endpoint]:
 async def test_an_expired_invite_admits_nobody(tmp_path: Path) -> None:
     clock = ManualClock()
     admission, endpoint = lists(tmp_path, clock)
-    secret, expires = admission.invite((), 60)
-    assert (expires, admission.invites) == (clock.time() + 60, True)
+    secret, expires = admission.create_invite((), 60)
+    assert (expires, admission.has_usable_invites) == (clock.time() + 60, True)
     clock.now += 61
-    assert not admission.invites
+    assert not admission.has_usable_invites
     assert not admission.redeem(identity()[1], secret)
     admission.stop()
     endpoint.close()
@@ -135,7 +135,7 @@ async def test_the_door_closes_when_the_last_invite_expires(tmp_path: Path) -> N
             guest.raw(b'{"type":')  # not JSON, but never mind: what counts is who is let through
             assert (await guest.end())[0] in (CloseCode.BAD_JSON, CloseCode.NOT_ADMITTED)
         refused = hub.router.endpoint.counters()["refused_not_admitted"]
-        await until(lambda: not hub.router.admission.invites)
+        await until(lambda: not hub.router.admission.has_usable_invites)
         assert await turned_away(ticket) == CloseCode.NOT_ADMITTED
         await until(lambda: hub.router.endpoint.counters()["refused_not_admitted"] > refused)
 
@@ -143,7 +143,7 @@ async def test_the_door_closes_when_the_last_invite_expires(tmp_path: Path) -> N
 async def test_an_invite_that_was_spent_stays_spent_when_the_hub_dies_before_it_is_used(tmp_path: Path) -> None:
     """Spending is durable before anything follows from it: here the hub dies in between."""
     admission, endpoint = lists(tmp_path, ManualClock())
-    secret, _ = admission.invite((), 60)
+    secret, _ = admission.create_invite((), 60)
 
     def dies() -> None:
         raise KeyboardInterrupt
@@ -209,14 +209,14 @@ async def test_a_guest_that_begins_otherwise_is_ended_at_once_and_nothing_of_it_
             assert (await guest.end())[0] == CloseCode.NOT_ADMITTED
             assert not guest.received, "a stranger is told nothing"
             assert not hub.router.sessions
-            assert not hub.router.topics.channels
+            assert not hub.router.topics.by_name
             assert not hub.router.gate.guests
-            assert hub.router.admission.invites
+            assert hub.router.admission.has_usable_invites
 
 
 async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "MAX_GUESTS", 3)
-    monkeypatch.setattr(gate, "GUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr(gate, "GUEST_TIMEOUT", PATIENCE)
     secret, _ = identity()
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         await join(await invited(hub), secret)
@@ -234,7 +234,7 @@ async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatc
 async def test_a_guest_that_does_not_say_enough_is_ended_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gate, "GUEST_SECONDS", 0.2)
+    monkeypatch.setattr(gate, "GUEST_TIMEOUT", 0.2)
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         ticket = await invited(hub)
         connection, _stream = await begun(strangers, hub)
@@ -266,7 +266,7 @@ async def test_an_invite_costs_nothing_for_those_who_are_admitted() -> None:
     admission = Admission(HubConfig(), endpoint, ManualClock(), SystemRandom())
     try:
         policy = admission.policy
-        secrets = [admission.invite((), 10.0)[0] for _ in range(10)]
+        secrets = [admission.create_invite((), 10.0)[0] for _ in range(10)]
         assert endpoint.given == 2, "at first, and when the first invite opened the door"
         assert admission.policy is policy
         assert admission.redeem(identity()[1], secrets[0])

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from broker import connect
 from broker.events import Event
 from broker.hub.access import limits
-from broker.hub.access.limits import Bucket
+from broker.hub.access.limits import TokenBucket
 from broker.protocol.wire import CloseCode
 from broker.spoke.topics.subscription import Subscription
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
 from tests.hub.access.rig import identity
+from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
 
 
 async def test_connections() -> None:
@@ -93,9 +93,9 @@ async def test_a_roll_call_counts_for_each_that_it_asks() -> None:
         answered = (await two.hears("call.requested"))["requestId"]
         two.say("call.responded", {"requestId": answered, "output": None})
         one.say("call.aborted", {"requestId": "1"})
-        await until(lambda: sum(map(hub.router.calls.asked, hub.router.sessions)) == 2)
+        await until(lambda: sum(map(hub.router.calls.outgoing_legs, hub.router.sessions)) == 2)
         one.say("call.requested", {"requestId": "3", **request})
-        await until(lambda: sum(map(hub.router.calls.asked, hub.router.sessions)) == 5)
+        await until(lambda: sum(map(hub.router.calls.outgoing_legs, hub.router.sessions)) == 5)
 
 
 async def test_operations() -> None:
@@ -165,7 +165,7 @@ async def test_an_author_that_does_not_heed_is_disconnected_and_loses_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A spoke on many topics is far ahead of its rate before the first acknowledgement is due."""
-    monkeypatch.setattr(limits, "MOST_AHEAD", 1_000)
+    monkeypatch.setattr(limits, "MAX_EVENTS_OVER_RATE", 1_000)
     count, topics = 500, [f"t.{number}" for number in range(8)]
     async with (
         a_hub(limits={"publish_rate_per_node": 1_500.0}) as hub,
@@ -193,13 +193,13 @@ async def test_an_author_without_meta_is_told() -> None:
             peer.say("a.b", number)
         complaint = await peer.hears("hub.error", code="LIMIT", about="a.b")
         assert "limits.publish_rate_per_node" in complaint["message"]
-        await until(lambda: "a.b" in hub.router.topics.channels)
-        await until(lambda: hub.router.topics.channels["a.b"].published == 30)
+        await until(lambda: "a.b" in hub.router.topics.by_name)
+        await until(lambda: hub.router.topics.by_name["a.b"].published == 30)
         assert Numbers(hub)("limited_total", limit="publish_rate") == 1
 
 
 async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "LOOK_INTERVAL", 0.05)
+    monkeypatch.setattr(limits, "QUEUE_CHECK_INTERVAL", 0.05)
     secret, _ = identity()
     async with (
         a_hub(limits={"queued_bytes_per_node": 500_000, "topics_queue_bytes": 400_000}) as hub,
@@ -225,19 +225,19 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_buckets_of_those_who_have_gone_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "LOOK_INTERVAL", 0.02)
+    monkeypatch.setattr(limits, "QUEUE_CHECK_INTERVAL", 0.02)
     async with a_hub(limits={"publish_rate_per_node": 20.0}) as hub:
         async with a_peer(hub.ticket) as peer:
             for number in range(25):
                 peer.say("a.b", number)
             await until(lambda: hub.router.limits._buckets)
         await until(lambda: not hub.router.limits._buckets)
-        assert not hub.router.limits._held
+        assert not hub.router.limits._held_acks
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.integers(0, 50)), max_size=40), st.floats(1, 100))
 def test_a_bucket_never_lets_more_than_its_rate_through(steps: list[tuple[float, int]], rate: float) -> None:
-    bucket, now, taken = Bucket(rate, 0.0), 0.0, 0
+    bucket, now, taken = TokenBucket(rate, 0.0), 0.0, 0
     for wait, count in steps:
         now += wait
         owed = bucket.take(count, now)

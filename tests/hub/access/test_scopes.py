@@ -9,9 +9,9 @@ import pytest
 from broker import Hub, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied
-from broker.spoke.calls.answers import current_call
-from tests.rig import FAST, PATIENCE, Numbers, a_peer, serving, spokes, until
+from broker.spoke.calls.server import current_call
 from tests.hub.access.rig import config_with, identity
+from tests.rig import FAST, PATIENCE, Numbers, a_peer, serving, spokes, until
 
 SCOPES = {
     "user": {"call": ["stock.*", "hub.spokes"], "subscribe": ["orders.>"], "publish": ["carts.*"]},
@@ -106,14 +106,14 @@ async def test_publishing_beyond_the_scopes_raises_and_reaches_nobody() -> None:
         await author.publish("orders.new", 3)
         event = await anext(events)
         assert (event.type, event.detail) == ("orders.new", 3)
-        assert "carts.new" not in hub.router.topics.channels
+        assert "carts.new" not in hub.router.topics.by_name
 
 
 async def test_an_author_without_the_scope_cannot_announce_a_topic_either() -> None:
     async with Hub(config_with(SCOPES, {}, ["user"])) as hub, a_peer(hub.ticket) as peer:
         peer.say("topic.head", {"topic": "orders.new", "epoch": "0" * 16, "seq": 9, "first": 1, "acked": 0})
         assert (await peer.hears("hub.error", code="ACCESS_DENIED", about="orders.new"))["action"] == "publish"
-        assert not hub.router.topics.channels
+        assert not hub.router.topics.by_name
 
 
 async def test_subscribing_beyond_the_scopes_ends_with_access_denied() -> None:

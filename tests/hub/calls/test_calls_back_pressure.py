@@ -72,7 +72,7 @@ async def test_a_caller_without_credit_that_does_not_read_loses_its_stream_and_n
 async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sessions, "MAX_HELD", 262_144)
+    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", 262_144)
     big = "x" * 100_000
     asked = 0
 
@@ -105,7 +105,7 @@ async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_
 
 async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who asks for more at once than it reads keeps its connection: each call has its answer, or may be tried again."""
-    monkeypatch.setattr(sessions, "MAX_HELD", 262_144)
+    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", 262_144)
     count, text = 60, "x" * 30_000
     async with (
         a_hub(limits={"calls_queue_bytes": 65_536}) as hub,

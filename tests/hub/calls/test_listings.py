@@ -98,7 +98,7 @@ def test_names_are_sorted_again_only_when_there_are_new_ones() -> None:
             compared += 1
             return str.__lt__(self, other)
 
-    names, topics = listings.Names(), {Name(f"{number:04}"): 0 for number in reversed(range(1_000))}
+    names, topics = listings.SortedNames(), {Name(f"{number:04}"): 0 for number in reversed(range(1_000))}
     assert list(names.after("", topics, {"x": 0})) == [*sorted(topics), "x"]
     before = compared
     del topics["0500"]
@@ -149,7 +149,7 @@ async def test_more_spokes_than_a_frame_takes() -> None:
 
 
 async def test_an_operation_of_many_spokes_and_one_that_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listings, "MOST_SPOKES", 2)
+    monkeypatch.setattr(listings, "MAX_SPOKES_PER_ROW", 2)
     long = {"id": "t.long", "kind": "query", "description": "d" * 4_000, "inputSchema": {"title": "s" * 3_500}}
     async with (
         a_hub(limits=SMALL) as hub,

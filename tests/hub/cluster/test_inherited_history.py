@@ -4,11 +4,11 @@ import pytest
 
 from broker import connect, keys
 from broker.errors import Refused
-from broker.hub.gossip.members import SwarmMembers
 from broker.hub.cluster.history import HistoryExchange
+from broker.hub.gossip.members import SwarmMembers
 from broker.hub.spokes import registrations
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.groups.test_store_loss import replace_store, store_command
+from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import PATIENCE, a_hub, a_peer, until
 
 
@@ -59,26 +59,26 @@ async def test_a_hub_that_has_just_joined_knows_of_all_earlier_events(tmp_path):
 
 async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.hub.HISTORY_TIMEOUT", 0)
-    monkeypatch.setattr(SwarmMembers, "flush", lambda *_: None)  # the invitations are delayed
+    monkeypatch.setattr(SwarmMembers, "send_pending", lambda *_: None)  # the invitations are delayed
     async with a_hub(data=tmp_path / "first") as first:
         await publish(first, "jobs.1")
         async with joined(first, tmp_path) as second:
             assert await verdict(second, "jobs.*", since="start") == "unknown"
             assert await verdict(second, "jobs.*") == "complete"
             monkeypatch.undo()
-            first.router.settle()
-            await until(lambda: not second.router.topics.marks.inherited.joining)
+            first.router.flush_all()
+            await until(lambda: not second.router.topics.watermarks.inherited.joining)
             assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
 
 
 async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_path, monkeypatch):
-    take, written = HistoryExchange._take, []
+    take, written = HistoryExchange._inherit, []
 
     def take_and_look(*arguments):
         written.append((tmp_path / "ticket").exists())
         take(*arguments)
 
-    monkeypatch.setattr(HistoryExchange, "_take", take_and_look)
+    monkeypatch.setattr(HistoryExchange, "_inherit", take_and_look)
     async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, ticket_file=tmp_path / "ticket"):
         assert written[0] is False
         assert (tmp_path / "ticket").exists()
@@ -98,7 +98,9 @@ async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplo
 
 
 async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch):
-    monkeypatch.setattr(registrations, "WITH_GOSSIP", tuple(set(registrations.WITH_GOSSIP) - {"hub.history"}))
+    monkeypatch.setattr(
+        registrations, "GOSSIP_CAPABILITIES", tuple(set(registrations.GOSSIP_CAPABILITIES) - {"hub.history"})
+    )
     async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path) as second:
         assert [await verdict(hub, "jobs.*", since="start") for hub in (first, second)] == ["complete", "unknown"]
 

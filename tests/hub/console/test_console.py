@@ -9,16 +9,16 @@ import pytest
 
 from broker.hub.console import watch
 from broker.hub.console.health import RULES, Health
+from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.metrics.groups import FAMILIES, NameMetrics
 from broker.protocol.reports.message import Counts
 from tests.rig import a_hub, a_peer, until
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(watch, "EVERY", 0.01)
-    monkeypatch.setattr(watch, "REST", 0)
+    monkeypatch.setattr(watch, "REFRESH_INTERVAL", 0.01)
+    monkeypatch.setattr(watch, "IDLE_FACTOR", 0)
 
 
 def ask(peer, list, id="w", **more):
@@ -59,7 +59,7 @@ async def test_who_had_no_credit_is_told_the_difference():
 
 
 async def test_a_long_list_comes_in_parts_and_says_that_it_is_cut(monkeypatch):
-    monkeypatch.setattr(watch, "MOST_ROWS", 200)
+    monkeypatch.setattr(watch, "MAX_ROWS", 200)
     names = [f"t{number:03}" for number in range(201)]
     async with a_hub(limits={"max_frame_bytes": 16_384}) as hub, a_peer(hub.ticket) as peer:
         peer.say("__subscribe", {"topics": names})
@@ -79,9 +79,9 @@ async def test_watchers_are_bounded_end_and_hold_up_no_drain():
                 await peer.hears("call.error", code="VALIDATION_ERROR")
             ask(peer, "hub", "once", stream=False)
             assert (await item(peer, "once"))["rows"]["hub"]["alerts"] == []
-            for number in range(watch.MOST_OF_ONE + 1):
+            for number in range(watch.MAX_WATCHERS_PER_NODE + 1):
                 ask(peer, "departures", str(number))
-            assert (await peer.hears("call.error"))["requestId"] == str(watch.MOST_OF_ONE)
+            assert (await peer.hears("call.error"))["requestId"] == str(watch.MAX_WATCHERS_PER_NODE)
             assert (await hub.drain())["calls"] == 0
         await until(lambda: not hub.router.operations.streams)
 
@@ -91,7 +91,7 @@ async def test_a_watch_ends_with_the_scope_for_it():
     async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
         ask(peer, "spokes")
         await item(peer)
-        peer.say("hub.register", {"operations": [], "invite": hub.router.admission.invite(("blind",), 60)[0]})
+        peer.say("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("blind",), 60)[0]})
         await peer.hears("call.error", code="ACCESS_DENIED")
 
 
@@ -110,9 +110,9 @@ TROUBLES = {
     "SubscribersMissEvents": lambda metrics: metrics.topic_totals("t").add(Counts(dropped=1)),
     "CallsFailing": lambda metrics: metrics.call_ended("a", "TIMEOUT", 0.1),
     "CallsSlow": lambda metrics: metrics.call_ended("a", "OK", 2),
-    "LoopLag": lambda metrics: metrics.loop_lagged(0.3),
-    "ConnectionsRefused": lambda metrics: metrics.refused("banned"),
-    "ProtocolErrors": lambda metrics: metrics.protocol_error("bad_json"),
+    "LoopLag": lambda metrics: metrics.record_loop_lag(0.3),
+    "ConnectionsRefused": lambda metrics: metrics.record_refusal("banned"),
+    "ProtocolErrors": lambda metrics: metrics.record_protocol_error("bad_json"),
     "SlowConsumer": lambda metrics: setattr(metrics, "gauges", lambda: HubGauges(slow_consumers=1)),
     "SpokesStayOnRelay": lambda metrics: setattr(metrics, "gauges", lambda: HubGauges(spokes={("iroh", "relay"): 1})),
 }
@@ -121,7 +121,7 @@ TROUBLES = {
 @pytest.mark.parametrize("name", TROUBLES)
 def test_an_alert_waits_fires_ends_and_is_forgotten(name):
     def alerts(now):
-        return [(one["name"], one["since"], one["until"]) for one in health.look(now, 1_000 + now)["alerts"]]
+        return [(one["name"], one["since"], one["until"]) for one in health.evaluate(now, 1_000 + now)["alerts"]]
 
     metrics, (wait,) = HubMetrics(), [rule.wait for rule in RULES if rule.name == name]
     health = Health(metrics.collect, lambda: None)
@@ -140,19 +140,19 @@ def test_rates_and_readiness():
     health = Health(metrics.collect, lambda: "draining")
     for now, published in [(0, 0), (10, 50), (11, 51), (12, 90)]:
         metrics.topic("t").published = published
-        seen = health.look(now, now)
+        seen = health.evaluate(now, now)
     assert seen["figures"]["published"] == [5, 20]
     assert [one["summary"] for one in seen["alerts"]] == ["draining"]
 
 
 async def test_alerts_of_the_store(tmp_path):
     async with a_hub(data=tmp_path) as hub:
-        health, kept = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.kept
-        health.look(0, 0)
+        health, kept = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.store
+        health.evaluate(0, 0)
         kept.errors += 1
         kept.commits.add(2.0)
         kept.retention.removed["room"] += 1
-        assert [one["name"] for one in health.look(1, 1)["alerts"]] == ["StoreFails", "StoreSlow", "StoreFull"]
+        assert [one["name"] for one in health.evaluate(1, 1)["alerts"]] == ["StoreFails", "StoreSlow", "StoreFull"]
 
 
 @pytest.mark.parametrize(
@@ -162,9 +162,9 @@ async def test_alerts_of_the_store(tmp_path):
 def test_alerts_of_names(key, name):
     registry, row = HubMetrics().registry, dict.fromkeys(FAMILIES, 0)
     busy = {**row, "connected": 1, "waiting": 9}
-    registry.register(NameMetrics(lambda: {"mail": row, "busy": busy}))
+    registry.register(GroupMetrics(lambda: {"mail": row, "busy": busy}))
     health = Health(registry.collect, lambda: None)
-    health.look(0, 0)
+    health.evaluate(0, 0)
     row[key] = 1
-    health.look(10, 10)
-    assert [one["name"] for one in health.look(310, 310)["alerts"]] == [name]
+    health.evaluate(10, 10)
+    assert [one["name"] for one in health.evaluate(310, 310)["alerts"]] == [name]

@@ -16,7 +16,7 @@ from broker.protocol.wire import GOSSIP, MANAGED_GOSSIP
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint, FakeSwarm
 from tests.fuzz.hub import router_on
-from tests.hub.gossip.gossips import EPOCH, MESSAGE_BYTES, event
+from tests.hub.gossip.rig import EPOCH, MESSAGE_BYTES, event
 
 MEMBERS = range(1, STANDBY_SUBSCRIBERS + 1)
 PUBLISHER = 100
@@ -44,17 +44,19 @@ class Fleet:
         self.endpoint.opened(conn, node(conn))
         self.router.opened(conn, node(conn), True, 0)
         place = {"gossip": {"addrs": [], "relays": [], "max": MESSAGE_BYTES}} if capabilities else {}
-        self.say(conn, "hub.register", name=str(conn), operations=[], protocol=1, capabilities=capabilities, **place)
+        self.send_message(
+            conn, "hub.register", name=str(conn), operations=[], protocol=1, capabilities=capabilities, **place
+        )
 
     def send(self, conn: int, frames: list[bytes]) -> None:
         self.router.frames(conn, frames)
         self.router.batch_done(1)
 
-    def say(self, conn: int, type: str, **detail: Any) -> None:
+    def send_message(self, conn: int, type: str, **detail: Any) -> None:
         self.send(conn, [encode(type, detail)])
 
     def subscribe(self, conn: int, topic: str = "a", **options: Any) -> None:
-        self.say(conn, "__subscribe", topics=[topic], **options)
+        self.send_message(conn, "__subscribe", topics=[topic], **options)
 
     def publish(self, count: int = 1, size: int = 1, *, conn: int = PUBLISHER, epoch: str = EPOCH) -> None:
         first = self.newest.get((conn, epoch), 0) + 1
@@ -78,17 +80,17 @@ class Fleet:
 
     # -- what the hub has sent
 
-    def got(self, conn: int, *types: str) -> list[dict[str, Any]]:
+    def received(self, conn: int, *types: str) -> list[dict[str, Any]]:
         messages = (orjson.loads(sent.frame) for sent in self.endpoint.sent if sent.conn == conn)
         return [message for message in messages if message["type"] in types]
 
     def streamed(self, conn: int, topic: str = "a") -> list[int]:
         """The sequence numbers of the events that a connection was sent."""
-        return [message["meta"]["seq"] for message in self.got(conn, topic)]
+        return [message["meta"]["seq"] for message in self.received(conn, topic)]
 
     def invitation(self, conn: int = MEMBERS[0]) -> dict[str, Any]:
         """The last ``topic.swarm``, or nothing."""
-        return next((message["detail"] for message in reversed(self.got(conn, "topic.swarm"))), {})
+        return next((message["detail"] for message in reversed(self.received(conn, "topic.swarm"))), {})
 
     @property
     def swarm(self) -> FakeSwarm:
@@ -103,11 +105,11 @@ class Fleet:
     def join(self) -> None:
         for conn in MEMBERS:
             generation = self.invitation(conn)["generation"]
-            self.say(conn, "topic.swarm", topic="a", generation=generation, joined=True, linked=True)
+            self.send_message(conn, "topic.swarm", topic="a", generation=generation, joined=True, linked=True)
 
     def leave(self) -> None:
         for conn in MEMBERS:
-            self.say(conn, "topic.swarm", topic="a", generation=0, joined=False)
+            self.send_message(conn, "topic.swarm", topic="a", generation=0, joined=False)
 
     def confirm(self, members: Iterable[int] = MEMBERS) -> None:
         """Members report all that has entered the swarm."""
@@ -115,7 +117,7 @@ class Fleet:
         newest = {(meta["author"], meta["epoch"]): meta["seq"] for meta in metas}
         for conn in members:
             for (author, epoch), seq in newest.items():
-                self.say(conn, "topic.head", topic="a", author=author, epoch=epoch, seq=seq)
+                self.send_message(conn, "topic.head", topic="a", author=author, epoch=epoch, seq=seq)
 
     def stand_by(self) -> None:
         """One event makes the hub form a standby swarm, which all members join."""
@@ -133,7 +135,7 @@ class Fleet:
 
     def pin(self) -> None:
         """A member's program asks for gossip."""
-        self.say(MEMBERS[0], "topic.swarm", topic="a", generation=0, joined=False, want=True, pin=True)
+        self.send_message(MEMBERS[0], "topic.swarm", topic="a", generation=0, joined=False, want=True, pin=True)
         self.run_until(lambda: self.invitation().get("mode") == "gossip")
         self.join()
         self.run(1.0)

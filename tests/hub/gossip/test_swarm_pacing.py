@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from broker.hub.gossip.swarm import TopicSwarm
-from broker.protocol.gossip.pacing import LEAST_AHEAD, MOST
-from tests.hub.gossip.gossips import EPOCH, GossipPeer, a_gossiper, gossipers
+from broker.protocol.gossip.pacing import MAX_WINDOW, MIN_LEAD
+from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, gossip_peers
 from tests.rig import Numbers, a_hub, until
 
-FAR = LEAST_AHEAD + 2
+FAR = MIN_LEAD + 2
 """Beyond what an author may be ahead of a member that has heard one event."""
 
 
@@ -34,18 +34,18 @@ async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
 async def test_an_author_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", "y", "z", want=True) as (x, y, z),
+        gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z),
     ):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)
         await until(lambda: may_send(x) == 100 + swarm.pacing.size)
         says(y, x, 60)
         says(z, x, 20)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, 1_000)
-        await until(lambda: may_send(x) == 20 + LEAST_AHEAD)
+        await until(lambda: may_send(x) == 20 + MIN_LEAD)
         says(z, x, 1_000)
-        await until(lambda: may_send(x) == 60 + swarm.pacing.ahead((x.node_id, EPOCH)))
+        await until(lambda: may_send(x) == 60 + swarm.pacing.max_lead((x.node_id, EPOCH)))
         says(y, x, 1_000)
         await until(lambda: may_send(x) == 1_000 + swarm.pacing.size)
 
@@ -54,8 +54,8 @@ async def test_an_author_waits_for_the_slowest_member_and_goes_on_with_it() -> N
 async def test_an_author_does_not_wait_for_ever(how: str) -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", "y", want=True) as (x, y),
-        a_gossiper(hub, "z") as z,
+        gossip_peers(hub, "x", "y", want=True) as (x, y),
+        a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         z.say("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its patience is spent" else 60.0})
@@ -63,7 +63,7 @@ async def test_an_author_does_not_wait_for_ever(how: str) -> None:
         await publishes(x, swarm, 100)
         says(y, x, 10_000)
         says(z, x, 1)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
         if how == "it is gone":
@@ -81,15 +81,15 @@ async def test_an_author_that_comes_back_does_not_wait_for_what_members_said_bef
     """It went on in the swarm meanwhile, and what members said of that was not for its pace."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", want=True) as (x,),
-        a_gossiper(hub, "y") as y,
+        gossip_peers(hub, "x", want=True) as (x,),
+        a_gossip_peer(hub, "y") as y,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         y.say("__subscribe", {"topics": ["a"], "patience": 60.0})
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 1)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 1)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
         x.say("topic.head", {"topic": "a", "epoch": EPOCH, "seq": FAR, "acked": FAR, "gossip": FAR})
@@ -100,15 +100,15 @@ async def test_an_author_that_fills_a_restarted_hub_does_not_wait_for_members_th
     """They say so once, when the hub has next to nothing of it, and have nothing to add."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", want=True) as (x,),
-        a_gossiper(hub, "y") as y,
+        gossip_peers(hub, "x", want=True) as (x,),
+        a_gossip_peer(hub, "y") as y,
     ):
-        swarm, last = hub.router.swarms.by_topic["a"], 100 + MOST + FAR
+        swarm, last = hub.router.swarms.by_topic["a"], 100 + MAX_WINDOW + FAR
         y.say("__subscribe", {"topics": ["a"], "patience": 60.0})
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, last + FAR)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 1)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, last)
         await until(lambda: may_send(x) == last + swarm.pacing.size)
 
@@ -117,8 +117,8 @@ async def test_a_member_that_says_too_much_keeps_nobody_out_of_sight() -> None:
     """Who was left behind is waited for again when it is near the newest that anybody can have heard."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", "y", want=True) as (x, y),
-        a_gossiper(hub, "z") as z,
+        gossip_peers(hub, "x", "y", want=True) as (x, y),
+        a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         z.say("__subscribe", {"topics": ["a"], "patience": 0.5})
@@ -126,20 +126,20 @@ async def test_a_member_that_says_too_much_keeps_nobody_out_of_sight() -> None:
         await publishes(x, swarm, 100)
         says(y, x, 2**40)
         says(z, x, 1)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 1)
-        await publishes(x, swarm, 100 + MOST)
-        says(z, x, 100 + MOST)
-        await until(lambda: len(swarm.pacing.followed((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
+        await publishes(x, swarm, 100 + MAX_WINDOW)
+        says(z, x, 100 + MAX_WINDOW)
+        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
 
 
 async def test_who_does_not_block_and_who_does_not_subscribe_hold_nobody_up() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossipers(hub, "x", want=True) as (x,),
-        a_gossiper(hub, "y") as y,
-        a_gossiper(hub, "z") as z,
+        gossip_peers(hub, "x", want=True) as (x,),
+        a_gossip_peer(hub, "y") as y,
+        a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         y.say("__subscribe", {"topics": ["a"], "policy": "drop_oldest"})
@@ -152,15 +152,15 @@ async def test_who_does_not_block_and_who_does_not_subscribe_hold_nobody_up() ->
             member.say("topic.head", {"topic": "b", "author": x.node_id, "epoch": EPOCH, "seq": 1})
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
-        assert swarm.pacing.followed((x.node_id, EPOCH)) == {}
+        assert swarm.pacing.member_positions((x.node_id, EPOCH)) == {}
 
 
 async def test_an_author_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
-    async with a_hub(topics={"carrier": "gossip"}) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)
         says(x, x, 600)
         says(x, y, 1)
-        await until(lambda: swarm.pacing.followed((y.node_id, EPOCH)))
+        await until(lambda: swarm.pacing.member_positions((y.node_id, EPOCH)))
         assert not swarm.channel.announced
-        assert not swarm.pacing.followed((x.node_id, EPOCH))
+        assert not swarm.pacing.member_positions((x.node_id, EPOCH))

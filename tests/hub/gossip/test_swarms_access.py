@@ -14,11 +14,11 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker.errors import ConfigError
+from broker.hub.cluster_state import Cluster
 from broker.hub.gossip import members as swarm_members
 from broker.hub.gossip import peers
-from broker.hub.cluster.realm import Realm
 from broker.protocol.wire import CloseCode
-from tests.hub.gossip.gossips import EPOCH, GossipPeer, a_gossiper, event, gossipers, heard, out_of_stream
+from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, event, gossip_peers, out_of_stream, streamed_details
 from tests.rig import NO_KEY, Numbers, a_hub, a_peer, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
@@ -32,30 +32,30 @@ def scoped(**secrets: bytes) -> dict[str, Any]:
 
 
 async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", "z", want=True) as (x, y, z):
-        first = x.told["a"]["id"]
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
+        first = x.invitations["a"]["id"]
         await until(lambda: z.node_id in x.peers and z.node_id in y.peers)
         assert hub.router.admission.ban(z.node_id)
         assert (await z.end())[0] == CloseCode.BANNED
         await until(lambda: z.node_id not in x.peers and z.node_id not in y.peers)
         await until(lambda: not z.swarms["a"].neighbours())
-        await until(lambda: x.told["a"]["generation"] == y.told["a"]["generation"] == 2)
-        second = x.told["a"]["id"]
+        await until(lambda: x.invitations["a"]["generation"] == y.invitations["a"]["generation"] == 2)
+        second = x.invitations["a"]["id"]
         assert second != first
-        assert z.told["a"]["id"] == first
+        assert z.invitations["a"]["id"] == first
         await until(lambda: all(len(one.swarms["a"].neighbours()) >= 1 for one in (x, y)))
         await until(lambda: len(hub.router.swarms.by_topic["a"].handles) == 1)
         x.gossip("a", 1, 5)
         await until(lambda: len(y.events) >= 5)
         assert not z.events
-        assert heard(y) == []
+        assert streamed_details(y) == []
         assert out_of_stream(hub, x)
         assert out_of_stream(hub, y)
 
 
 async def test_every_neighbour_of_the_banned_has_cut_it_in_under_a_second() -> None:
     took = []
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", "z1", "z2", "z3", want=True) as (x, y, *others):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z1", "z2", "z3", want=True) as (x, y, *others):
         for bad in others:
             await until(lambda bad=bad: bad.node_id in x.peers and bad.node_id in y.peers)  # type: ignore[misc]
             await until(lambda bad=bad: bad.swarms["a"].neighbours())  # type: ignore[misc]
@@ -70,37 +70,39 @@ async def test_every_neighbour_of_the_banned_has_cut_it_in_under_a_second() -> N
 async def test_topics_that_the_banned_never_knew_keep_their_swarm() -> None:
     async with (
         a_hub(**GOSSIP) as hub,
-        gossipers(hub, "x", want=True) as (x,),
-        gossipers(hub, "z", topic="b", want=True) as (z,),
+        gossip_peers(hub, "x", want=True) as (x,),
+        gossip_peers(hub, "z", topic="b", want=True) as (z,),
     ):
         hub.router.admission.ban(z.node_id)
-        await until(lambda: hub.router.swarms.realm.generation("b") == 2)
-        assert hub.router.swarms.realm.generation("a") == 1
-        assert hub.router.swarms.realm.generation("new") == 2
+        await until(lambda: hub.router.swarms.cluster.generation("b") == 2)
+        assert hub.router.swarms.cluster.generation("a") == 1
+        assert hub.router.swarms.cluster.generation("new") == 2
         x.gossip("a", 1, 1)
         await x.hears("topic.ack", seq=1)
-        assert x.told["a"]["generation"] == 1
+        assert x.invitations["a"]["generation"] == 1
 
 
 async def test_a_ban_counts_what_was_known_of_a_swarm_that_is_over() -> None:
-    async with a_hub(topics={"carrier": "auto"}) as hub, gossipers(hub, "x", "y", "z", want=True) as (x, y, z):
-        known, swarms = x.told["a"]["id"], hub.router.swarms
-        assert z.told["a"]["id"] == known
+    async with a_hub(topics={"carrier": "auto"}) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
+        known, swarms = x.invitations["a"]["id"], hub.router.swarms
+        assert z.invitations["a"]["id"] == known
         for one in (x, y, z):
             one.say("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
-        swarms.give_up(swarms.by_topic["a"], "the test has it end", time.monotonic())
+        swarms.disable_gossip(swarms.by_topic["a"], "the test has it end", time.monotonic())
         await until(lambda: "a" not in swarms.by_topic)
-        swarms._given_up.clear()
+        swarms._stream_only.clear()
         z.say("__unsubscribe", {"topics": ["a"]})
         for one in (x, y):
             one.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        await until(lambda: x.told["a"]["id"] == y.told["a"]["id"] == known)
+        await until(lambda: x.invitations["a"]["id"] == y.invitations["a"]["id"] == known)
         hub.router.admission.ban(z.node_id)
-        await until(lambda: x.told["a"]["id"] not in (known, None) and y.told["a"]["id"] not in (known, None))
+        await until(
+            lambda: x.invitations["a"]["id"] not in (known, None) and y.invitations["a"]["id"] not in (known, None)
+        )
 
 
 async def test_who_is_kicked_is_no_peer_until_it_is_back() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await until(lambda: y.node_id in x.peers)
         hub.router.kick(y.node_id, "by a test")
         await until(lambda: y.node_id not in x.peers)
@@ -114,15 +116,15 @@ async def test_who_may_not_subscribe_is_not_told_of_a_swarm() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "w")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossiper(hub, "w", secret=secrets["w"]) as writer,
-        gossipers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
+        a_gossip_peer(hub, "w", secret=secrets["w"]) as writer,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
     ):
         writer.publish("a", 1)
         await writer.hears("topic.ack", seq=1)
         writer.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         assert (await writer.hears("hub.error"))["code"] == "ACCESS_DENIED"
-        assert "a" not in writer.told
-        await until(lambda: reader.told["a"]["authors"] == [writer.node_id])
+        assert "a" not in writer.invitations
+        await until(lambda: reader.invitations["a"]["authors"] == [writer.node_id])
         writer.publish("a", 2, 3)
         await until(lambda: (writer.node_id, EPOCH, 3) in reader.events)
 
@@ -131,23 +133,25 @@ async def test_who_may_not_publish_is_not_heard() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "rw")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossiper(hub, "rw", secret=secrets["rw"]) as author,
-        gossipers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
+        a_gossip_peer(hub, "rw", secret=secrets["rw"]) as author,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
     ):
         author.subscribe("a")
         author.publish("a", 1)
         await author.until_joined(hub)
-        await until(lambda: reader.told["a"]["authors"] == [author.node_id] == author.told["a"]["authors"])
+        await until(
+            lambda: reader.invitations["a"]["authors"] == [author.node_id] == author.invitations["a"]["authors"]
+        )
         reader.gossip("a", 1, 1)
         await until(lambda: Numbers(hub)("swarm_bad_batches_total", reason="not_allowed") >= 1)
         author.gossip("a", 2, 3)
         await until(lambda: len(reader.events) >= 2)
         assert not [one for one in author.events if one[0] == reader.node_id]
-        assert hub.router.topics.channels["a"].published == 3
+        assert hub.router.topics.by_name["a"].published == 3
 
 
 async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm_members, "RETURN_TIME", 0.5)
+    monkeypatch.setattr(swarm_members, "RECONNECT_GRACE", 0.5)
     config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}
     gone = GossipPeer()
     async with a_hub(**config) as hub:
@@ -160,7 +164,7 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
             await one.until_joined(hub)
         gone.gossip("a", 1, 30)
         await until(lambda: len(x.events) >= 30 and len(y.events) >= 30)
-        before = x.told["a"]["id"]
+        before = x.invitations["a"]["id"]
     try:
         await until(lambda: len(x.swarms["a"].neighbours()) >= 1 and x.ended is not None)
         x.gossip("a", 1, 10)  # while there is no hub
@@ -171,7 +175,7 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
                 one.ended = one.conn = None
                 await one.hello(hub.ticket, name=name)
                 one.say("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "want": False})
-            assert x.told["a"]["id"] == before
+            assert x.invitations["a"]["id"] == before
             head = {"topic": "a", "author": gone.node_id, "epoch": EPOCH, "seq": 30}
             y.say("topic.head", head)
             question = await y.hears("topic.repair", author=gone.node_id)
@@ -182,10 +186,10 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
             x.publish("a", *range(1, 11))
             await x.hears("topic.ack", seq=10)
             async with a_peer(hub.ticket) as late:
-                await until(lambda: hub.router.topics.channels["a"].published == 40)
+                await until(lambda: hub.router.topics.by_name["a"].published == 40)
                 late.say("__subscribe", {"topics": ["a"], "since": "start"})
-                await until(lambda: len(heard(late)) >= 40)
-                assert sorted(heard(late)) == sorted([*range(1, 31), *range(1, 11)])
+                await until(lambda: len(streamed_details(late)) >= 40)
+                assert sorted(streamed_details(late)) == sorted([*range(1, 31), *range(1, 11)])
             assert Numbers(hub)("swarm_events_total", direction="out") == 0, "nobody needs it again"
     finally:
         x.close()
@@ -194,7 +198,7 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
 
 async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back() -> None:
     """Its first events may have gone by stream: no member has a signed batch of them, and the author has them all."""
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "y", want=True) as (y,):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
         author = GossipPeer()
         try:
             swarm = hub.router.swarms.by_topic["a"]
@@ -212,8 +216,8 @@ async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back
 
 
 async def test_what_a_member_reports_without_a_signature_counts_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm_members, "RETURN_TIME", 0.0)
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    monkeypatch.setattr(swarm_members, "RECONNECT_GRACE", 0.0)
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
         y.say("topic.head", {"topic": "a", "author": "f" * 64, "epoch": EPOCH, "seq": 2**50})
@@ -225,11 +229,11 @@ async def test_what_a_member_reports_without_a_signature_counts_for_nothing(monk
         x.gossip("a", 4, 5)
         await x.hears("topic.ack", seq=5)
         assert Numbers(hub)("swarm_sequences", verdict="lost") == 0
-        assert {author for author, _, _ in hub.router.topics.channels["a"].ring.heads()} == {x.node_id}
+        assert {author for author, _, _ in hub.router.topics.by_name["a"].ring.heads()} == {x.node_id}
 
 
 async def test_of_anothers_events_a_word_is_worth_nothing_while_the_author_is_there() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 5)
         await x.hears("topic.ack", seq=5)
         x.gossip("a", 8, 10)
@@ -246,8 +250,8 @@ async def test_of_anothers_events_a_word_is_worth_nothing_while_the_author_is_th
 async def test_of_anothers_events_a_word_counts_when_the_author_is_not_expected_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "y", want=True) as (y,):
-        async with gossipers(hub, "x") as (x,):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
+        async with gossip_peers(hub, "x") as (x,):
             x.gossip("a", 1, 5)
             await x.hears("topic.ack", seq=5)
             x.gossip("a", 8, 10)
@@ -257,8 +261,8 @@ async def test_of_anothers_events_a_word_counts_when_the_author_is_not_expected_
         y.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
         await y.hears("call.responded")
         assert Numbers(hub)("swarm_sequences", verdict="lost") == 0, "it may come back, and has it"
-        monkeypatch.setattr(swarm_members, "AWAY", 0.0)
-        hub.router.swarms.members.peers.tick(time.monotonic() + peers.AWAY)
+        monkeypatch.setattr(swarm_members, "DISCONNECT_GRACE", 0.0)
+        hub.router.swarms.members.peers.tick(time.monotonic() + peers.DISCONNECT_GRACE)
         y.say("topic.lost", hole)
         await until(lambda: Numbers(hub)("swarm_sequences", verdict="lost") == 1)
 
@@ -270,17 +274,17 @@ async def test_batches_that_nobody_asked_for_are_not_taken() -> None:
         swarm.publish(EPOCH, 1, [event(lone.node_id, 1)])
         await until(lambda: swarm.batches(lone.node_id, EPOCH, 1, 1))
         (data,) = swarm.batches(lone.node_id, EPOCH, 1, 1)
-        async with a_hub(**GOSSIP) as hub, gossipers(hub, "y", want=True) as (y,):
+        async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
             y.say("topic.batch", {"topic": "a", "data": base64.b64encode(data).decode()})
             y.gossip("a", 1, 1)
             await y.hears("topic.ack", seq=1)
-            assert {author for author, _, _ in hub.router.topics.channels["a"].ring.heads()} == {y.node_id}
+            assert {author for author, _, _ in hub.router.topics.by_name["a"].ring.heads()} == {y.node_id}
     finally:
         lone.close()
 
 
 async def test_what_is_under_way_of_a_banned_author_is_not_taken() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "y", want=True) as (y,):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
         banned = ext.node_id(ext.generate_secret())
         hub.router.admission.ban(banned)
         (handle,) = hub.router.swarms.by_topic["a"].handles.values()
@@ -292,19 +296,19 @@ async def test_what_is_under_way_of_a_banned_author_is_not_taken() -> None:
 
 
 def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
-    one = Realm.of(tmp_path, "hub", SystemRandom())
+    one = Cluster.load(tmp_path, "hub", SystemRandom())
     assert one.generation("a") == 1
     assert not one.is_old(1)
     assert one.rekey({"b": 1}) == 2
-    again = Realm.of(tmp_path, "hub", SystemRandom())
-    assert again.id("a", 2) == one.id("a", 2)
+    again = Cluster.load(tmp_path, "hub", SystemRandom())
+    assert again.swarm_id("a", 2) == one.swarm_id("a", 2)
     assert (again.generation("a"), again.generation("b")) == (2, 1)
     assert again.is_old(2)
     assert not again.is_old(again.rekey({}))
     assert again.generation("b") == 3
     for name in ("realm.key", "realm.json"):
         assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o600
-    assert Realm.of(None, "hub", SystemRandom()).id("a", 1) != one.id("a", 1)
+    assert Cluster.load(None, "hub", SystemRandom()).swarm_id("a", 1) != one.swarm_id("a", 1)
 
 
 @pytest.mark.parametrize(
@@ -318,4 +322,4 @@ def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
 def test_generations_that_cannot_be_read_are_not_forgotten(tmp_path: Path, content: str) -> None:
     (tmp_path / "realm.json").write_text(content)
     with pytest.raises(ConfigError, match=r"realm\.json: (.|\n)*banned NodeIds"):
-        Realm.of(tmp_path, "hub", SystemRandom())
+        Cluster.load(tmp_path, "hub", SystemRandom())

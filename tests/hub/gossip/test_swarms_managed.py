@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
-from broker.hub.gossip.forwards import MAX_WAITING
+from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
 from broker.hub.gossip.swarm import MAX_SWARM_FIRST
-from broker.hub.gossip.swarms import STANDBY_TIME
-from broker.protocol.gossip.carrier import QUIET
-from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW
+from broker.hub.gossip.swarms import STANDBY_TIMEOUT
+from broker.protocol.gossip.mode import RETURN_DELAY
+from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW_BYTES
 from broker.protocol.wire import GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
-from tests.hub.gossip.gossips import EPOCH
+from tests.hub.gossip.rig import EPOCH
 
 STREAM, OTHER = 50, 101
 """A subscriber that cannot gossip, and a second publisher."""
@@ -29,7 +29,7 @@ def with_stream_subscriber(policy: str = "block", **tables: object) -> Fleet:
 
 def heads(fleet: Fleet, conn: int) -> dict[str, int]:
     """The newest sequence numbers that the hub has announced to a connection, by publisher."""
-    return {message["detail"]["author"]: message["detail"]["seq"] for message in fleet.got(conn, "topic.head")}
+    return {message["detail"]["author"]: message["detail"]["seq"] for message in fleet.received(conn, "topic.head")}
 
 
 # -- standby
@@ -71,7 +71,7 @@ async def test_a_released_spoke_is_invited_only_once_gossip_is_asked_for() -> No
 async def test_an_unused_standby_swarm_ends() -> None:
     fleet = Fleet()
     fleet.stand_by()
-    fleet.run(STANDBY_TIME - 10.0, step=1.0)
+    fleet.run(STANDBY_TIMEOUT - 10.0, step=1.0)
     assert fleet.invitation()["id"]
     fleet.run_until(lambda: fleet.invitation()["id"] is None)
     fleet.run_until(lambda: not fleet.router.swarms.by_topic)
@@ -82,7 +82,7 @@ async def test_an_unused_standby_swarm_ends() -> None:
 async def test_a_topic_that_is_evicted_takes_its_standby_swarm_along() -> None:
     fleet = Fleet(topics=TopicsConfig(most_topics=1))
     fleet.stand_by()
-    fleet.say(PUBLISHER, "b")
+    fleet.send_message(PUBLISHER, "b")
     fleet.run(3.0, step=1.0)
     assert not fleet.endpoint.swarms
     assert all(fleet.invitation(conn)["id"] is None for conn in MEMBERS)
@@ -110,11 +110,11 @@ async def test_the_quiet_time_before_a_second_burst_does_not_count() -> None:
     fleet.burst()
     fleet.run(0.3)
     fleet.confirm()
-    fleet.run(QUIET - 2.0)
+    fleet.run(RETURN_DELAY - 2.0)
     fleet.publish(100, 4_000)
     fleet.run(3.0)
     fleet.confirm()
-    fleet.run(QUIET - 1.0)
+    fleet.run(RETURN_DELAY - 1.0)
     assert fleet.invitation()["mode"] == "hub"
     fleet.run_until(lambda: fleet.invitation()["mode"] == "standby", 4.0)
 
@@ -126,7 +126,7 @@ async def test_a_publisher_that_announced_itself_during_standby_is_listed_before
     fleet = Fleet(access=SCOPES)
     fleet.stand_by()
     fleet.connect(OTHER)
-    fleet.say(OTHER, "topic.head", topic="a", epoch=EPOCH, seq=0, first=1)
+    fleet.send_message(OTHER, "topic.head", topic="a", epoch=EPOCH, seq=0, first=1)
     fleet.burst()
     fleet.run(0.2)
     before = len(fleet.swarm.published)
@@ -163,7 +163,7 @@ async def test_an_epoch_that_gossip_cannot_carry_moves_the_topic_back(during_sta
     assert fleet.invitation()["id"] is None
     fleet.leave()
     assert all(heads(fleet, conn)[node(OTHER)] == during_standby + 1 for conn in MEMBERS)
-    assert not fleet.got(OTHER, "hub.error")
+    assert not fleet.received(OTHER, "hub.error")
 
 
 # -- progress
@@ -174,7 +174,7 @@ async def test_the_hub_stays_one_window_ahead_of_the_members() -> None:
     fleet.stand_by()
     fleet.burst(1_000)
     fleet.run(1.0)
-    assert WINDOW <= sum(map(len, fleet.swarm.published)) < 1.1 * WINDOW
+    assert WINDOW_BYTES <= sum(map(len, fleet.swarm.published)) < 1.1 * WINDOW_BYTES
     for _ in range(3):
         fleet.confirm()
         fleet.run(0.2)
@@ -204,7 +204,9 @@ async def test_a_topic_goes_back_to_streams_when_most_members_need_repairs() -> 
     fleet.confirm(MEMBERS[:2])
     fleet.run(0.3)
     for conn in MEMBERS[2:]:
-        fleet.say(conn, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 2, "to": 101})
+        fleet.send_message(
+            conn, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 2, "to": 101}
+        )
     fleet.run_until(lambda: fleet.invitation()["id"] is None, 1.0)
     fleet.leave()
     fleet.publish(100, 4_000)
@@ -219,12 +221,12 @@ async def test_members_need_not_report_again_what_they_heard_before_the_hub_did(
     fleet.run_until(fleet.invitation)
     fleet.join()
     for conn in MEMBERS:
-        fleet.say(conn, "topic.head", topic="a", author=node(PUBLISHER), epoch=EPOCH, seq=3)
+        fleet.send_message(conn, "topic.head", topic="a", author=node(PUBLISHER), epoch=EPOCH, seq=3)
     fleet.run(1.0)
-    fleet.say(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=3, first=2, acked=1, gossip=3)
+    fleet.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=3, first=2, acked=1, gossip=3)
     fleet.publish(2)
     fleet.run(MAX_SILENCE + 2.0)
-    assert not any(message["detail"]["reserve"] for message in fleet.got(MEMBERS[0], "topic.swarm"))
+    assert not any(message["detail"]["reserve"] for message in fleet.received(MEMBERS[0], "topic.swarm"))
 
 
 async def test_the_head_of_events_that_found_no_room_in_the_swarm_is_announced() -> None:
@@ -234,11 +236,11 @@ async def test_the_head_of_events_that_found_no_room_in_the_swarm_is_announced()
     fleet.connect(OTHER)
     fleet.swarm.full = True
     fleet.publish(conn=OTHER)
-    fleet.publish(MAX_WAITING)
+    fleet.publish(MAX_WAITING_EVENTS)
     fleet.swarm.full = False
     fleet.router.swarms.swarm_drained(fleet.swarm.id)
     fleet.run(0.3)
-    assert len(fleet.swarm.published) == MAX_WAITING
+    assert len(fleet.swarm.published) == MAX_WAITING_EVENTS
     fleet.confirm()
     fleet.run_until(lambda: (node(OTHER), EPOCH, 1) in fleet.swarm.heads)
 
@@ -261,18 +263,18 @@ async def test_no_head_is_announced_for_what_all_members_have_confirmed() -> Non
 async def test_streams_repairs_and_sync_wait_until_the_burst_has_left_the_hub() -> None:
     fleet, asker = with_stream_subscriber(), MEMBERS[-1]
     fleet.burst()
-    counters = fleet.router.topics.channels["a"].counters  # these routers share their metrics
+    counters = fleet.router.topics.by_name["a"].counters  # these routers share their metrics
     repaired = counters.repaired
-    fleet.say(asker, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 50, "to": 50})
-    fleet.say(asker, "topic.sync")
+    fleet.send_message(asker, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 50, "to": 50})
+    fleet.send_message(asker, "topic.sync")
     fleet.run(0.3)
     assert len(fleet.streamed(STREAM)) < 30
     assert 50 not in fleet.streamed(asker)
-    assert not fleet.got(asker, "topic.sync")
+    assert not fleet.received(asker, "topic.sync")
     fleet.confirm(MEMBERS[:2])
     fleet.run(0.3)
     assert fleet.streamed(STREAM) == list(range(1, 102))
-    repair, sync = fleet.got(asker, "a", "topic.sync")[-2:]
+    repair, sync = fleet.received(asker, "a", "topic.sync")[-2:]
     assert (repair["meta"]["seq"], sync["type"]) == (50, "topic.sync")
     assert counters.repaired == repaired + 1, "a stream that waited is no repair"
 
@@ -289,7 +291,7 @@ async def test_a_queue_that_drains_while_streams_wait_is_filled_afterwards() -> 
     fleet.subscribe(STREAM, "b")
     fleet.endpoint.full.add(STREAM)
     fleet.publish()
-    fleet.say(PUBLISHER, "b")
+    fleet.send_message(PUBLISHER, "b")
     fleet.run(2.0)
     fleet.burst()
     fleet.drain(STREAM)
@@ -312,7 +314,7 @@ async def test_sync_is_answered_behind_a_repair_that_waits_for_room() -> None:
     fleet, asker = Fleet(), MEMBERS[0]
     fleet.publish(2)
     fleet.endpoint.full.add(asker)
-    fleet.say(asker, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 1, "to": 1})
-    fleet.say(asker, "topic.sync")
+    fleet.send_message(asker, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 1, "to": 1})
+    fleet.send_message(asker, "topic.sync")
     fleet.drain(asker)
-    assert [message["type"] for message in fleet.got(asker, "a", "topic.sync")] == ["a", "a", "a", "topic.sync"]
+    assert [message["type"] for message in fleet.received(asker, "a", "topic.sync")] == ["a", "a", "a", "topic.sync"]

@@ -8,7 +8,7 @@ import pytest
 
 from broker.protocol.wire import GOSSIP, MANAGED_GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
-from tests.hub.gossip.gossips import EPOCH
+from tests.hub.gossip.rig import EPOCH
 
 STREAM, RELEASED, PASSING = 50, 51, 52
 
@@ -24,15 +24,19 @@ def step(fleet: Fleet, rng: Random) -> None:
         case 2 if len(fleet.endpoint.swarms) == 1:
             fleet.confirm(rng.sample(MEMBERS, rng.choice([2, 12, len(MEMBERS)])))
         case 3:
-            fleet.say(conn, "topic.swarm", **state, joined=False, want=rng.random() < 0.7, pin=rng.random() < 0.1)
+            fleet.send_message(
+                conn, "topic.swarm", **state, joined=False, want=rng.random() < 0.7, pin=rng.random() < 0.1
+            )
         case 4:
-            fleet.say(conn, "topic.swarm", **state, joined=rng.random() < 0.5, linked=True)
+            fleet.send_message(conn, "topic.swarm", **state, joined=rng.random() < 0.5, linked=True)
         case 5:
             fleet.endpoint.full.add(STREAM)
         case 6:
             fleet.drain(STREAM)
         case 7:
-            fleet.say(conn, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 1, "to": 60})
+            fleet.send_message(
+                conn, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 1, "to": 60}
+            )
         case 8 if PASSING in fleet.endpoint.live:
             fleet.endpoint.gone(PASSING)
             fleet.router.closed(PASSING, None, "gone", True)
@@ -57,13 +61,13 @@ async def test_every_subscriber_learns_of_every_event(seed: int) -> None:
         step(fleet, rng)
     fleet.drain(STREAM)
     for conn in MEMBERS:
-        fleet.say(conn, "topic.sync")
+        fleet.send_message(conn, "topic.sync")
     fleet.run(60.0, step=0.25)
     fleet.leave()
     newest = fleet.newest[PUBLISHER, EPOCH]
     assert fleet.streamed(STREAM) == list(range(1, newest + 1))
-    assert fleet.got(PUBLISHER, "topic.ack")[-1]["detail"]["seq"] == newest
+    assert fleet.received(PUBLISHER, "topic.ack")[-1]["detail"]["seq"] == newest
     for conn in MEMBERS:
-        heads = [message["detail"]["seq"] for message in fleet.got(conn, "topic.head")]
+        heads = [message["detail"]["seq"] for message in fleet.received(conn, "topic.head")]
         assert max(fleet.streamed(conn) + heads) == newest
-        assert len(fleet.got(conn, "topic.sync")) == 1
+        assert len(fleet.received(conn, "topic.sync")) == 1

@@ -7,10 +7,10 @@ import base64
 
 from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
-from tests.hub.gossip.gossips import EPOCH, GossipPeer, event, gossipers, heard
+from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, streamed_details
 from tests.hub.gossip.test_swarms_access import GOSSIP
 from tests.rig import Numbers, a_hub, until
-from tests.spoke.gossip.swarming import TOPIC, reading, swarm_of
+from tests.spoke.gossip.rig import TOPIC, reading, swarm_of
 
 LARGE = "x" * 40_000
 
@@ -21,25 +21,25 @@ async def named(x: GossipPeer, first: int = 1) -> None:
 
 
 async def test_a_hub_takes_the_event_that_was_named_and_no_other() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await named(x)
         await until(lambda: hub.router.swarms.by_topic["a"].references.known)
         x.raw(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
         complaint = await x.hears("hub.error", code="VALIDATION_ERROR")
         assert complaint["message"] == "event 1 is not the one that its author's batch names by its hash"
         assert (await x.hears("topic.repair"))["from"] == 1, "it is asked for again"
-        assert not hub.router.topics.channels["a"].ring.heads()
+        assert not hub.router.topics.by_name["a"].ring.heads()
         assert Numbers(hub)("swarm_mismatched_total") == 1
         x.raw(event(x.node_id, 1, LARGE), lane=ext.TOPICS)
         await x.hears("topic.ack", seq=1)
         y.say("topic.repair", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 1, "to": 1})
-        await until(lambda: heard(y))
-        assert heard(y) == [LARGE], "of the two the one that was named"
+        await until(lambda: streamed_details(y))
+        assert streamed_details(y) == [LARGE], "of the two the one that was named"
 
 
 async def test_a_spoke_takes_the_event_that_was_named_and_no_other() -> None:
-    async with swarm_of(1) as (hub, (b,)), gossipers(hub, "x", topic=TOPIC, want=True) as (x,), reading(b) as rb:
-        await until(lambda: b._swarms.members(TOPIC))
+    async with swarm_of(1) as (hub, (b,)), gossip_peers(hub, "x", topic=TOPIC, want=True) as (x,), reading(b) as rb:
+        await until(lambda: b._swarms.neighbours_of(TOPIC))
         right, wrong = (event(x.node_id, 1, one * 40_000, topic=TOPIC) for one in "xy")
         assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
         await until(lambda: b._link.references.known)
@@ -47,22 +47,22 @@ async def test_a_spoke_takes_the_event_that_was_named_and_no_other() -> None:
         b._link.frames(b._link._conn, [wrong])  # as if the hub had sent it
         b._link.batch_done(1)
         assert b.gossip_counts()["mismatched"] == 1
-        assert (rb.got, rb.events.verdict) == ([], "pending"), "it is a hole still"
+        assert (rb.details, rb.events.verdict) == ([], "pending"), "it is a hole still"
         x.raw(right, lane=ext.TOPICS)
-        await until(lambda: rb.got)
-        assert rb.got == [LARGE]
+        await until(lambda: rb.details)
+        assert rb.details == [LARGE]
         assert rb.events.verdict in ("complete", "repaired(1)"), "by whether it had been asked for"
 
 
 async def test_a_batch_may_come_in_parts_and_not_without_end() -> None:
-    async with a_hub(**GOSSIP) as hub, gossipers(hub, "x", "y", want=True) as (x, y):
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
         await until(lambda: y.swarms["a"].batches(x.node_id, EPOCH, 1, 3))
         (data, *_) = y.swarms["a"].batches(x.node_id, EPOCH, 1, 3)
         text = base64.b64encode(data).decode()
         swarm = hub.router.swarms.by_topic["a"]
-        swarm.repairs._asked[x.node_id, EPOCH] = None
+        swarm.repairs._requested[x.node_id, EPOCH] = None
         before = Numbers(hub)("published_total", topic="a", carrier="gossip")
         duplicates = swarm.channel.counters.duplicates
         y.say("topic.batch", {"topic": "a", "data": text[:99], "more": True})

@@ -17,7 +17,9 @@ async def joined(first, tmp_path, **config):
         invite = await admin.call("hub.invite", {"scopes": ["realm"]})
     async with a_hub(data=tmp_path / "second", join=invite["ticket"], **config) as second:
         if first.config.gossip.enabled and second.config.gossip.enabled:
-            await until(lambda: all(any(one.said_hello for one in h.router.sessions.hubs()) for h in (first, second)))
+            await until(
+                lambda: all(any(one.hello_received for one in h.router.sessions.hubs()) for h in (first, second))
+            )
         yield second
 
 
@@ -108,7 +110,7 @@ async def test_a_hub_that_cannot_join_a_swarm_says_unknown_until_it_has_joined(t
 
 
 async def test_beyond_the_bound_all_topics_count_as_missing(tmp_path, monkeypatch, one_swarm):
-    monkeypatch.setattr("broker.hub.topics.missing.MAX_MISSING", 1)
+    monkeypatch.setattr("broker.hub.topics.missing.MAX_MISSING_TOPICS", 1)
     async with (
         a_hub(data=tmp_path / "first") as first,
         joined(first, tmp_path) as second,

@@ -12,7 +12,7 @@ from prometheus_client import generate_latest
 from prometheus_client.openmetrics.exposition import generate_latest as openmetrics
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from broker.hub.metrics.metrics import HubGauges, HubMetrics, SpokeGauges, SpokeMetrics, close_word, watch_loop_lag
+from broker.hub.metrics.metrics import HubGauges, HubMetrics, SpokeGauges, SpokeMetrics, close_label, watch_loop_lag
 from broker.protocol.wire import CloseCode
 
 ROOT = Path(__file__).parents[3]
@@ -31,13 +31,13 @@ def busy() -> HubMetrics:
         endpoint={"relay_bytes_in": 4, "direct_bytes_out": 5, "refused_banned": 6},
     )
     metrics = HubMetrics("1.2", topic_labels=2, operation_labels=1, gauges=lambda: gauges)
-    metrics.connected()
-    metrics.disconnected(None)
-    metrics.refused("limit")
-    metrics.protocol_error(20)
+    metrics.record_connect()
+    metrics.record_disconnect(None)
+    metrics.record_refusal("limit")
+    metrics.record_protocol_error(20)
     metrics.call_ended("stock.get", "OK", 0.0003)
-    metrics.batch(3)
-    metrics.loop_lagged(0.02)
+    metrics.record_batch(3)
+    metrics.record_loop_lag(0.02)
     metrics.topic("orders").published += 7
     return metrics
 
@@ -87,7 +87,7 @@ def test_histograms_are_cumulative_and_their_edges_belong_to_the_lower_bucket() 
     assert value(metrics, "broker_call_seconds_bucket", operation="a", le="+Inf") == 4
     assert value(metrics, "broker_call_seconds_sum", operation="a") == pytest.approx(1000.30015)
     for size in (1, 2, 3, 4, 5, 10**9):
-        metrics.batch(size)
+        metrics.record_batch(size)
     assert value(metrics, "broker_border_batch_items_bucket", le="1") == 1
     assert value(metrics, "broker_border_batch_items_bucket", le="4") == 4
     assert value(metrics, "broker_border_batch_items_bucket", le="8192") == 5
@@ -125,10 +125,10 @@ def test_callers_cannot_use_up_labels_with_names_that_nobody_offers() -> None:
 
 
 def test_reasons_are_words_and_bounded() -> None:
-    assert (close_word(1), close_word(None), close_word(999)) == ("going_away", "path_lost", "other")
+    assert (close_label(1), close_label(None), close_label(999)) == ("going_away", "path_lost", "other")
     metrics = HubMetrics()
     for number in range(1_000):
-        metrics.disconnected(f"reason {number}")
+        metrics.record_disconnect(f"reason {number}")
     text = generate_latest(metrics.registry).decode()
     assert text.count("broker_disconnects_total{") <= 65
     assert value(metrics, "broker_disconnects_total", reason="other") == 1_000 - 61  # three are there from the start
@@ -136,7 +136,7 @@ def test_reasons_are_words_and_bounded() -> None:
 
 def test_two_hubs_of_a_process_count_apart() -> None:
     one, two = HubMetrics(), HubMetrics()
-    one.connected()
+    one.record_connect()
     assert (value(one, "broker_connects_total"), value(two, "broker_connects_total")) == (1, 0)
 
 

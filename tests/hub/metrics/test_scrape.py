@@ -19,10 +19,10 @@ from prometheus_client.core import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from broker.cli.spoke_http import spoke_http
+from broker.hub.metrics.metrics import CallStats
 from broker.monitoring.extension import socket_counts
-from broker.hub.metrics.metrics import _Calls
-from tests.testbed.testbed import free_port
 from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
+from tests.testbed.testbed import free_port
 
 OPENMETRICS = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
 
@@ -274,9 +274,9 @@ async def test_promtool_finds_nothing_in_a_hubs_page() -> None:
 
 def test_an_operation_named_as_the_rest_is_shares_its_series() -> None:
     """Two series of one name and labels make the whole page unreadable to Prometheus."""
-    calls = _Calls(5)
-    calls.ended("other", "OK", 0.1)
-    calls.ended("nobody.has", "OPERATION_NOT_FOUND", 0.1)
+    calls = CallStats(5)
+    calls.record("other", "OK", 0.1)
+    calls.record("nobody.has", "OPERATION_NOT_FOUND", 0.1)
     told = [(one.name, *sorted(one.labels.items())) for family in calls.families("broker") for one in family.samples]
     assert len(told) == len(set(told))
     assert ("broker_calls_total", ("code", "OK"), ("operation", "other")) in told

@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 
 from broker import Spoke, connect
-from broker.runtime.clock import SystemClock
 from broker.hub.console.health import Health
 from broker.hub.reports import savings
-from tests.hub.cluster.test_realm import two_hubs
+from broker.runtime.clock import SystemClock
+from tests.hub.cluster.test_cluster import two_hubs
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, spokes, take, until
 
 TOPIC = "news"
@@ -125,8 +125,8 @@ async def test_gossip_that_serves_nobody_is_shown_and_logged_once(monkeypatch, c
                 await a.publish(TOPIC, 1)
                 await take(events, 1)
                 seen += Numbers(hub)("gossip_ineffective", topic=TOPIC, reason="serves_nobody")
-            health.look(0, 0)
-            assert "GossipIneffective" in [alert["name"] for alert in health.look(600, 600)["alerts"]]
+            health.evaluate(0, 0)
+            assert "GossipIneffective" in [alert["name"] for alert in health.evaluate(600, 600)["alerts"]]
             await until(lambda: not Numbers(hub)("gossip_ineffective"))  # an idle topic is no problem
     warnings = [
         record for record in caplog.records if record.levelno == logging.WARNING and "pay off" in record.message

@@ -10,11 +10,11 @@ import pytest
 from broker import Published, Spoke, SpokeOptions
 from broker.errors import OperationNotFound
 from broker.protocol.codec import encode
-from broker.protocol.reports.message import MAX_ROWS, REPORTS, Report
-from broker.protocol.reports.tally import BURST, QUIET
+from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
+from broker.protocol.reports.tally import MAX_REPORT_BURST, QUIET_DELAY
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN
-from broker.spoke.link.network import Bound
+from broker.spoke.link.network import BoundTransport
 from broker.spoke.reports import reporter
 from tests.clock import ManualClock
 from tests.rig import until
@@ -30,7 +30,7 @@ class ScriptedHub:
 
     def _bind(self, _secret, _options, _ticket, handler, _swarms):
         self.handler = handler
-        return Bound(self.endpoint, lambda: None, self.endpoint.close)
+        return BoundTransport(self.endpoint, lambda: None, self.endpoint.close)
 
     def send(self, *frames):
         self.handler.frames(1, list(frames))
@@ -43,7 +43,7 @@ class ScriptedHub:
         return [message["detail"] for message in map(orjson.loads, self.endpoint.sent) if message["type"] == type]
 
     def reports(self):
-        return [report for report in map(Report.read, self.heard("topic.report")) if report.sequences]
+        return [report for report in map(SubscriberReport.read, self.heard("topic.report")) if report.sequences]
 
     def run(self, seconds):
         for _ in range(round(seconds / 0.01)):
@@ -69,7 +69,7 @@ async def a_subscriber(capabilities=(BEGIN, REPORTS), **registration):
 async def test_a_report_follows_a_quiet_moment_and_nothing_follows_without_a_change():
     async with a_subscriber() as hub:
         hub.events(1, 2, 3)
-        hub.run(2 * QUIET)
+        hub.run(2 * QUIET_DELAY)
         ((row,),) = [report.sequences for report in hub.reports()]
         assert (row.first, row.last, row.lost, row.counts.stream_events) == (1, 3, (), 3)
         sent = len(hub.endpoint.sent)
@@ -84,7 +84,7 @@ async def test_under_steady_load_there_is_a_report_every_few_seconds(gap):
         for seq in range(1, round(60 / gap) + 1):
             hub.events(seq)
             hub.run(gap)
-        assert 60 / max(reporter.INTERVAL) - 2 <= len(hub.reports()) <= 60 / min(reporter.INTERVAL) + BURST
+        assert 60 / max(reporter.INTERVAL) - 2 <= len(hub.reports()) <= 60 / min(reporter.INTERVAL) + MAX_REPORT_BURST
         hub.run(max(reporter.INTERVAL))
         assert sum(row.counts.stream_events for report in hub.reports() for row in report.sequences) == seq
 

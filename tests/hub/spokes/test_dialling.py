@@ -17,8 +17,8 @@ from broker.errors import AccessDenied, ConfigError, TicketError, Unreachable, V
 from broker.hub.hub import ADDRESS_FILE
 from broker.hub.spokes import dialling
 from broker.protocol.ticket import Ticket
-from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
 from tests.hub.access.rig import admin_of, closed_hub
+from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
 
 
 async def echo(text: str) -> str:
@@ -55,7 +55,7 @@ async def test_a_dialled_spoke_registers_answers_publishes_and_hears_like_any_ot
         assert hub.dial(ticket.encode()) == app.node_id
         await registered(app)
         await caller.call("hub.topics")
-        gossips = {one.node_id: hub.router.swarms.members.gossips(one.peer) for one in hub.router.sessions.values()}
+        gossips = {one.node_id: hub.router.swarms.members.can_gossip(one.peer) for one in hub.router.sessions.values()}
         assert gossips == {app.node_id: True, caller.node_id: True}, "without a ticket it takes the usual message size"
         assert await caller.call("t.echo", {"text": "x"}) == "x"
         await caller.publish("to.it", 1)
@@ -133,7 +133,7 @@ async def test_what_cannot_be_dialled_is_said_at_once() -> None:
 
 
 async def test_it_dials_so_many_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialling, "MOST_DIALLED", 2)
+    monkeypatch.setattr(dialling, "MAX_DIAL_TARGETS", 2)
     async with a_hub() as hub:
         for digit in "12":
             hub.dial(Ticket(digit * 64, ("127.0.0.1:9",)))

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from broker.hub.store import Batch, Run, Sequence, State, Topic
+from broker.hub.store import SequenceRow, StoredRun, StoreState, TopicRow, WriteBatch
 
 ANN, BOB, EPOCH = "a" * 64, "b" * 64, "0123456789012345"
 ALL = 1 << 30
@@ -13,11 +13,13 @@ ALL = 1 << 30
 
 def run(place, first, events, *, topic="t", author=ANN, epoch=EPOCH, size=20):
     frames = [b"\0\xff%b" % str(seq).encode().rjust(size - 2) for seq in range(first, first + events)]
-    return Run(topic, place, author, epoch, first, events, events * size, 2**40 + place, 1.5e9 + place / 4, 0.0, frames)
+    return StoredRun(
+        topic, place, author, epoch, first, events, events * size, 2**40 + place, 1.5e9 + place / 4, 0.0, frames
+    )
 
 
 def batch_of(*runs, **more):
-    return Batch(topics={one.topic: Topic(next=one.end) for one in runs}, runs=list(runs), **more)
+    return WriteBatch(topics={one.topic: TopicRow(next=one.end) for one in runs}, runs=list(runs), **more)
 
 
 RUNS = [run(0, 1, 3), run(3, 1, 2, author=BOB), run(5, 4, 1)._replace(expires=1.6e9), run(6, 9, 4)]
@@ -27,17 +29,17 @@ class Contract:
     @pytest.fixture
     def store(self, opened):
         store = opened()
-        assert store.load() == State()
+        assert store.load() == StoreState()
         yield store
         store.close()
 
     def test_what_was_written_is_there_for_the_next(self, store, opened):
-        state = State(
-            {"t": Topic(1, 10, 200, "age", 2, 1.5e9), "007": Topic()},
-            {("t", ANN, EPOCH): Sequence(1, 2**53 - 1, 1, 9, 2**40)},
+        state = StoreState(
+            {"t": TopicRow(1, 10, 200, "age", 2, 1.5e9), "007": TopicRow()},
+            {("t", ANN, EPOCH): SequenceRow(1, 2**53 - 1, 1, 9, 2**40)},
             {("name", 'it\'s "ü": 1'): b'{"a":1}', ("will", ""): b"0"},
         )
-        store.write(Batch(topics=state.topics, runs=RUNS, sequences=state.sequences, records=state.records))
+        store.write(WriteBatch(topics=state.topics, runs=RUNS, sequences=state.sequences, records=state.records))
         store.close()
         again = opened()
         assert again.load() == state
@@ -67,20 +69,20 @@ class Contract:
 
     def test_a_cut_takes_the_runs_before_it(self, store):
         store.write(batch_of(*RUNS, other := run(0, 1, 1, topic="u")))
-        store.write(Batch(cuts={"t": 5}, topics={"t": Topic(5, 10)}))
+        store.write(WriteBatch(cuts={"t": 5}, topics={"t": TopicRow(5, 10)}))
         assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == RUNS[2:]
         assert store.read("u", 0, ALL) == [other]
 
     def test_what_is_removed_stays_away_and_a_topic_can_begin_again(self, store, opened):
         keys = [("t", ANN, EPOCH), ("u", ANN, EPOCH), ("u", BOB, EPOCH)]
-        sequences = dict.fromkeys(keys, Sequence(1, 1, 0, 0, 1))
+        sequences = dict.fromkeys(keys, SequenceRow(1, 1, 0, 0, 1))
         others = run(0, 1, 1, topic="u"), run(0, 1, 1, topic="v")
         store.write(batch_of(*RUNS, *others, sequences=sequences, records={("a", "b"): b"1"}))
         anew = run(0, 50, 1)
         store.write(batch_of(anew, ended={"t", "v", "none"}, sequences={keys[1]: None}, records={("a", "b"): None}))
         store.close()
         again = opened()
-        assert again.load() == State({"t": Topic(next=1), "u": Topic(next=1)}, {keys[2]: sequences[keys[2]]})
+        assert again.load() == StoreState({"t": TopicRow(next=1), "u": TopicRow(next=1)}, {keys[2]: sequences[keys[2]]})
         assert again.read("t", 0, ALL) == again.find("t", ANN, EPOCH, 1, ALL) == [anew]
         again.close()
 

@@ -7,12 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from broker.hub.store import Sequence, sqlite
+from broker.hub.store import SequenceRow, sqlite
 from broker.hub.store.memory import MemoryStore
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
 
-LIFE = [
-    batch_of(run(0, 1, 3), sequences={("t", ANN, EPOCH): Sequence(1, 3, 0, 2, 1)}),
+BATCHES = [
+    batch_of(run(0, 1, 3), sequences={("t", ANN, EPOCH): SequenceRow(1, 3, 0, 2, 1)}),
     batch_of(run(3, 4, 2, size=3_000), records={("name", "w"): b"1"}),
     batch_of(run(0, 1, 1, topic="hub.dead.w"), records={("name", "w"): b"2"}),
     batch_of(run(5, 6, 1), cuts={"t": 5}),
@@ -43,16 +43,16 @@ def content(store):
     return state, runs
 
 
-def after(count):
+def content_after(count):
     store = MemoryStore()
-    for batch in LIFE[:count]:
+    for batch in BATCHES[:count]:
         store.write(batch)
     return content(store)
 
 
-def live(data):
+def write_batches(data):
     store = sqlite.SqliteStore(data / "topics.db")
-    for number, batch in enumerate(LIFE):
+    for number, batch in enumerate(BATCHES):
         store.write(batch)
         (data / f"confirmed-{number}").touch()
     store.close()
@@ -65,14 +65,17 @@ def main(directory, synchronous):
         killed.mkdir()
         (killed / "die").write_text(str(step))
         if not (child := os.fork()):
-            live(killed)
+            write_batches(killed)
             os._exit(0)
         _, status = os.waitpid(child, 0)
         (killed / "die").unlink()
         cut_power(shutil.copytree(killed, dark))
         confirmed = len(list(killed.glob("confirmed-*")))
         for data in (killed, dark):
-            if content(sqlite.SqliteStore(data / "topics.db")) not in (after(confirmed), after(confirmed + 1)):
+            if content(sqlite.SqliteStore(data / "topics.db")) not in (
+                content_after(confirmed),
+                content_after(confirmed + 1),
+            ):
                 return f"{data.name} at step {step}: not what {confirmed} commits left"
             shutil.rmtree(data)
         if not os.WIFSIGNALED(status):

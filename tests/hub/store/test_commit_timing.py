@@ -3,10 +3,10 @@
 import pytest
 
 from broker.config import HubConfig
-from broker.hub.store.kept import GATHER, Kept
-from broker.hub.store.opening import in_memory
+from broker.hub.store.opening import open_memory_store
+from broker.hub.store.topic_store import COMMIT_DELAY, TopicStore
 from broker.protocol.codec import encode
-from broker.protocol.topics.keeping import Keep
+from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.topics.ring import Ring
 from tests.clock import ManualClock
 from tests.hub.store.contract import ANN, EPOCH
@@ -15,12 +15,14 @@ from tests.hub.store.contract import ANN, EPOCH
 class Rig:
     def __init__(self):
         self.clock = ManualClock()
-        self.kept = Kept(in_memory(self.clock), HubConfig(), self.clock, mark=int, touched=int, wanted=len)
-        self.topic = self.kept.add("t", Ring(capacity_events=100, capacity_bytes=100_000), Keep())
+        self.kept = TopicStore(
+            open_memory_store(self.clock), HubConfig(), self.clock, mark=int, touched=int, wanted=len
+        )
+        self.topic = self.kept.add("t", Ring(capacity_events=100, capacity_bytes=100_000), RetentionPolicy())
 
     def publish(self, **options):
         self.topic.ring.append(ANN, EPOCH, self.topic.next + 1, encode("t", 0))
-        self.kept.grew(self.topic, **options)
+        self.kept.on_appended(self.topic, **options)
 
     def stored_after(self, seconds):
         """Let a commit that is due begin and end, and return the number of stored events."""
@@ -36,7 +38,7 @@ def rig():
 
 def test_a_lone_event_waits_only_for_a_fan_out(rig):
     rig.publish()
-    assert (rig.stored_after(0), rig.stored_after(GATHER)) == (0, 1)
+    assert (rig.stored_after(0), rig.stored_after(COMMIT_DELAY)) == (0, 1)
     rig.clock.advance(0.1)
     rig.publish(fanned_out=False)
     assert rig.stored_after(0) == 2
@@ -44,7 +46,7 @@ def test_a_lone_event_waits_only_for_a_fan_out(rig):
 
 def test_an_event_that_follows_an_acknowledgement_is_committed_immediately(rig):
     rig.publish()
-    assert rig.stored_after(GATHER) == 1
+    assert rig.stored_after(COMMIT_DELAY) == 1
     rig.publish()
     assert rig.stored_after(0) == 2
 
@@ -55,4 +57,4 @@ def test_events_that_overlap_commits_are_gathered(rig):
     for _ in range(3):
         rig.publish(fanned_out=False)
         assert rig.stored_after(0) == 1
-    assert rig.stored_after(GATHER) == 4
+    assert rig.stored_after(COMMIT_DELAY) == 4

@@ -10,11 +10,11 @@ import pytest
 
 from broker.cli.app import main
 from broker.errors import CallTimeout
-from broker.hub.store import Batch, StoreError, Topic
+from broker.hub.store import StoreError, TopicRow, WriteBatch
 from broker.hub.store.sqlite import SqliteStore
-from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
-from tests.hub.store.test_kept import read, say
+from tests.hub.store.test_durable_topics import publish_all, read
+from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
 
 PAGE = 4_096
 
@@ -30,7 +30,7 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
         async with worker.subscribe("jobs.*", name="g"):
             pass
-        await say(hub, "jobs.a", jobs, apart=True)
+        await publish_all(hub, "jobs.a", jobs, apart=True)
     path = tmp_path / "topics.db"
     zero_page(path, path.read_bytes().index(b"job-15-") // PAGE)
     intact = [job for job in jobs if job.encode() in path.read_bytes()]
@@ -39,7 +39,7 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
     assert f"jobs.a: {lost} events are missing" in capsys.readouterr().out
 
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
-        await say(hub, "jobs.b", ["new"])
+        await publish_all(hub, "jobs.b", ["new"])
         async with worker.subscribe("jobs.*", name="g") as events:
             got = await take(events, len(intact) + 1)
             await got[-1].done(PATIENCE)
@@ -70,7 +70,7 @@ def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp
             assert found == [one for one in store.find("t", ANN, EPOCH, 1, ALL) if one.frames]
             store.write(batch_of(new := run(count, count + 1, 1, size=900)))
             assert [one for one in store.read("t", 0, ALL) if one.frames] == [*found, new]
-            store.write(Batch(cuts={"t": count}, topics={"t": Topic(count, count + 1)}))
+            store.write(WriteBatch(cuts={"t": count}, topics={"t": TopicRow(count, count + 1)}))
             assert store.read("t", count, ALL) == [new]
         with contextlib.suppress(FileNotFoundError):
             (tmp_path / "topics.db.damaged").unlink()
@@ -81,7 +81,7 @@ def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp
 async def test_a_hub_acknowledges_nothing_while_its_file_is_gone(tmp_path, caplog):
     path, elsewhere = tmp_path / "topics.db", tmp_path / "moved"
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "pub") as (pub,):
-        await say(hub, "t", [1])
+        await publish_all(hub, "t", [1])
         path.rename(elsewhere)
         await pub.publish("t", 2)
         await until(lambda: "topics.db was removed or replaced" in caplog.text)

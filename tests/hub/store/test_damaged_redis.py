@@ -5,12 +5,12 @@ import contextlib
 import orjson
 import pytest
 
-from broker.hub.store import Batch, Topic
+from broker.hub.store import TopicRow, WriteBatch
 from broker.hub.store.redis import RedisStore
+from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
+from tests.hub.store.test_durable_topics import publish_all, read
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import PATIENCE, a_hub, details, spokes, take
-from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
-from tests.hub.store.test_kept import read, say
 
 pytestmark = pytest.mark.system
 
@@ -49,12 +49,12 @@ async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path
     async with a_hub(**config) as hub, spokes(hub.ticket, "worker") as (worker,):
         async with worker.subscribe("jobs.*", name="g"):
             pass
-        await say(hub, "jobs.a", range(3), apart=True)
+        await publish_all(hub, "jobs.a", range(3), apart=True)
     rewrite(server, f"broker:hub:{hub.node_id}:runs:jobs.a", {position}, with_head(bytes(20)))
     intact = [job for job in range(3) if job != position]
 
     async with a_hub(**config) as hub, spokes(hub.ticket, "worker") as (worker,):
-        await say(hub, "jobs.b", ["new"])
+        await publish_all(hub, "jobs.b", ["new"])
         async with worker.subscribe("jobs.*", name="g") as events:
             got = await take(events, 3)
             await got[-1].done(PATIENCE)
@@ -79,6 +79,6 @@ def test_any_damage_to_entries_costs_only_their_own_events(server):
             rewrite(server, f"broker:hub:{number}:runs:t", {1, 2, 5}, damage)
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == intact, number
             assert store.read("t", 1, 1) == store.find("t", ANN, EPOCH, 2, 1) == [runs[3]], number
-            assert [one.place for one in store.oldest("t", 0, 2)] == [0, 3], number
-            store.write(Batch(cuts={"t": 4}, topics={"t": Topic(4, 6)}))
+            assert [one.start for one in store.oldest("t", 0, 2)] == [0, 3], number
+            store.write(WriteBatch(cuts={"t": 4}, topics={"t": TopicRow(4, 6)}))
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == [runs[4]], number

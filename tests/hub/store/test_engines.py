@@ -5,7 +5,7 @@ import sqlite3
 
 import pytest
 
-from broker.hub.store import Batch, StoreError, Topic, sqlite
+from broker.hub.store import StoreError, TopicRow, WriteBatch, sqlite
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
@@ -29,13 +29,13 @@ class TestSqlite(Contract):
     def test_an_older_format_is_brought_up_in_one_step_and_a_newer_one_refused(self, store, monkeypatch):
         store.write(batch_of(*RUNS))
         store.close()
-        steps = sqlite.STEPS
+        steps = sqlite.MIGRATIONS
         with monkeypatch.context() as newer:
             newer.setattr(sqlite, "FORMAT", len(steps) + 1)
-            newer.setattr(sqlite, "STEPS", (*steps, "DELETE FROM run; SELECT nothing_like_it;"))
+            newer.setattr(sqlite, "MIGRATIONS", (*steps, "DELETE FROM run; SELECT nothing_like_it;"))
             with pytest.raises(StoreError, match="nothing_like_it"):
                 store.load()
-            newer.setattr(sqlite, "STEPS", (*steps, "CREATE TABLE more (one);"))
+            newer.setattr(sqlite, "MIGRATIONS", (*steps, "CREATE TABLE more (one);"))
             assert store.read("t", 0, ALL) == RUNS
             store.close()
         before = store.path.read_bytes()
@@ -53,6 +53,6 @@ class TestSqlite(Contract):
     def test_room_that_is_free_goes_back_to_the_disk(self, store, monkeypatch):
         monkeypatch.setattr(sqlite, "SPARE_PAGES", 100)
         store.write(batch_of(run(0, 1, 1, size=1 << 20)))
-        store.write(Batch(cuts={"t": 1}, topics={"t": Topic(1, 1)}))
+        store.write(WriteBatch(cuts={"t": 1}, topics={"t": TopicRow(1, 1)}))
         store.close()
         assert store.path.stat().st_size < 800_000

@@ -12,9 +12,9 @@ import pytest
 
 from broker.errors import CallTimeout
 from tests.faults.hub_process import hub_process
-from tests.rig import PATIENCE, POLL, a_peer, details, spokes, take, until
 from tests.hub.store.contract import EPOCH
 from tests.hub.store.disk import cut_power, failing_disk
+from tests.rig import PATIENCE, POLL, a_peer, details, spokes, take, until
 
 HTTP = "127.0.0.1:0"
 

@@ -10,12 +10,12 @@ import pytest
 
 from broker import connect, keys
 from broker.cli.app import main
-from broker.runtime.clock import SystemClock
 from broker.errors import CallTimeout
 from broker.hub.store import retention, sqlite, timeline
+from broker.runtime.clock import SystemClock
+from tests.hub.store.test_durable_topics import publish_all, read
 from tests.redis.servers import RedisServer
 from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
-from tests.hub.store.test_kept import read, say
 
 DAY = 86_400
 FOREVER = {"age": 0, "bytes": 0}
@@ -23,7 +23,7 @@ FOREVER = {"age": 0, "bytes": 0}
 
 @pytest.fixture(autouse=True)
 def prompt_retention(monkeypatch):
-    monkeypatch.setattr(retention, "EVERY", 0.01)
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
 
 
 @pytest.fixture
@@ -51,13 +51,13 @@ async def retention_has_run(hub):
     """Wait for two events to expire in turn: by then retention has also checked the other topics and the disk."""
     for _ in range(2):
         before = Numbers(hub)("store_removed_total", why="expired")
-        await say(hub, "probe", [0], ttl=0)
+        await publish_all(hub, "probe", [0], ttl=0)
         await until(lambda before=before: Numbers(hub)("store_removed_total", why="expired") > before)
 
 
 async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub, set_clock, caplog):
     async with start_hub({"audit.>": FOREVER}) as hub:
-        await say(hub, "audit.login", range(3))
+        await publish_all(hub, "audit.login", range(3))
     set_clock(8 * DAY)
     for _ in range(2):
         caplog.clear()
@@ -77,7 +77,7 @@ async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub
 async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set_clock, caplog, before, after):
     async with a_hub(data=tmp_path, topics={"keep": {**before, "audit.>": FOREVER}}) as hub:
         for topic in ("audit.login", "audit.debug", "other"):
-            await say(hub, topic, [topic])
+            await publish_all(hub, topic, [topic])
     set_clock(8 * DAY)
     async with a_hub(data=tmp_path, topics={"keep": {">": after, "audit.debug": {}, "probe": {}}}) as hub:
         await retention_has_run(hub)
@@ -89,8 +89,8 @@ async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set
 async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clock, caplog, old, is_logged):
     keep = {"audit": FOREVER}
     async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
-        await say(hub, "audit", range(20))
-        await say(hub, "jobs", range(old))
+        await publish_all(hub, "audit", range(20))
+        await publish_all(hub, "jobs", range(old))
     set_clock(30 * DAY)
     async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
         await retention_has_run(hub)
@@ -100,11 +100,11 @@ async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clo
 
 async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_clock, caplog):
     async with start_hub({"audit": FOREVER}) as hub, spokes(hub.ticket, "worker") as (worker,):
-        await say(hub, "audit", range(50))
+        await publish_all(hub, "audit", range(50))
         async with worker.subscribe("jobs", name="g") as events:
-            await say(hub, "jobs", [0])
+            await publish_all(hub, "jobs", [0])
             await (await take(events, 1))[0].done(PATIENCE)
-        await say(hub, "jobs", [1, 2])
+        await publish_all(hub, "jobs", [1, 2])
     set_clock(30 * DAY)
     async with start_hub({"audit": FOREVER}):
         await until(lambda: "consumer groups had not acknowledged: 2 of g" in caplog.text)
@@ -113,17 +113,17 @@ async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_cloc
 async def test_a_missing_exception_to_an_unchanged_rule_stays_in_force(tmp_path):
     for keep in ({">": False, "audit.>": {}}, {">": False}):
         async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
-            await say(hub, "audit.login", [len(keep)])
+            await publish_all(hub, "audit.login", [len(keep)])
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "audit.>") == ([2, 1], "complete")
 
 
 async def test_a_missing_limit_stays_in_force_until_it_is_set(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(retention, "LEAST_BYTES", 0)
+    monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", 0)
     usage = shutil.disk_usage(tmp_path)._replace(free=100 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     async with a_hub(data=tmp_path, store={"free_bytes": 0}) as hub:
-        await say(hub, "t", [1])
+        await publish_all(hub, "t", [1])
     async with a_hub(data=tmp_path) as hub:
         await retention_has_run(hub)
         assert await read(hub, "t") == ([1], "complete")
@@ -134,7 +134,7 @@ async def test_a_missing_limit_stays_in_force_until_it_is_set(tmp_path, monkeypa
 
 async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, tmp_path):
     async with start_hub({"pay": FOREVER}, names={"tries": 1}) as hub, spokes(hub.ticket, "worker") as (worker,):
-        await say(hub, "pay", [1])
+        await publish_all(hub, "pay", [1])
         async with worker.subscribe("pay", name="g", since="start") as events:
             (await take(events, 1))[0].retry()
             await events.settle(PATIENCE)
@@ -151,14 +151,14 @@ async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, t
 async def test_events_keep_their_age_when_the_clock_is_set_right(start_hub, set_clock):
     set_clock(DAY - time.time())
     async with start_hub() as hub:
-        await say(hub, "t", ["before"])
+        await publish_all(hub, "t", ["before"])
         set_clock(0)
-        await say(hub, "t", ["after"], ttl=3_600)
+        await publish_all(hub, "t", ["after"], ttl=3_600)
     async with start_hub() as hub:
         await retention_has_run(hub)
         assert await read(hub, "t") == (["before", "after"], "complete")
         assert await read(hub, "t", "last") == (["after"], "complete")
-        await say(hub, "t", ["next start"])
+        await publish_all(hub, "t", ["next start"])
     set_clock(8 * DAY)
     async with start_hub() as hub:
         await retention_has_run(hub)
@@ -169,8 +169,8 @@ async def test_events_age_while_the_machine_is_suspended(tmp_path, set_clock, mo
     suspended = 0
     monkeypatch.setattr(SystemClock, "suspended", staticmethod(lambda: suspended))
     async with a_hub(data=tmp_path) as hub:
-        await say(hub, "t", ["short"], ttl=60)
-        await say(hub, "t", ["long"], ttl=DAY)
+        await publish_all(hub, "t", ["short"], ttl=60)
+        await publish_all(hub, "t", ["long"], ttl=DAY)
         set_clock(suspended := 8 * 3_600)
         assert await read(hub, "t") == (["long"], "lost([1, 1])")
 
@@ -178,9 +178,9 @@ async def test_events_age_while_the_machine_is_suspended(tmp_path, set_clock, mo
 async def test_a_trusted_jump_ages_only_the_events_of_earlier_processes(tmp_path, set_clock, monkeypatch):
     monkeypatch.setattr(timeline, "TRUSTED_AFTER", 0)
     async with a_hub(data=tmp_path) as hub:
-        await say(hub, "earlier", [1])
+        await publish_all(hub, "earlier", [1])
     async with a_hub(data=tmp_path) as hub:
-        await say(hub, "t", [2])
+        await publish_all(hub, "t", [2])
         set_clock(8 * DAY)
         await retention_has_run(hub)
         await until(lambda: Numbers(hub)("store_removed_total", why="age"))
@@ -192,8 +192,8 @@ async def test_a_trusted_jump_ages_only_the_events_of_earlier_processes(tmp_path
 async def test_a_wrong_jump_is_ignored_after_a_restart_with_the_right_date(tmp_path, set_clock, jump):
     async with a_hub(data=tmp_path) as hub:
         set_clock(jump)
-        await say(hub, "brief", [1], ttl=60)
-        await say(hub, "t", [2])
+        await publish_all(hub, "brief", [1], ttl=60)
+        await publish_all(hub, "t", [2])
     set_clock(120)
     async with a_hub(data=tmp_path) as hub:
         await retention_has_run(hub)
@@ -210,14 +210,14 @@ def small_disk(tmp_path, monkeypatch):
         return usage._replace(free=(6 << 20) - sum(path.stat().st_size for path in tmp_path.glob("topics.db*")))
 
     monkeypatch.setattr(shutil, "disk_usage", disk_usage)
-    monkeypatch.setattr(retention, "LEAST_BYTES", 0)
+    monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", 0)
     monkeypatch.setattr(sqlite, "LARGE_WAL", 1 << 20, raising=False)
     return {"free_bytes": 5 << 20}
 
 
 async def test_a_slow_backup_delays_publishers_and_costs_no_events(tmp_path, small_disk, caplog):
     async with a_hub(data=tmp_path, store=small_disk) as hub, spokes(hub.ticket, "pub") as (pub,):
-        await say(hub, "orders", ["x" * 100_000])
+        await publish_all(hub, "orders", ["x" * 100_000])
         with contextlib.closing(sqlite3.connect(tmp_path / "topics.db")) as backup:
             backup.execute("BEGIN")
             backup.execute("SELECT count(*) FROM run").fetchall()
@@ -234,7 +234,7 @@ async def test_a_slow_backup_delays_publishers_and_costs_no_events(tmp_path, sma
 
 async def test_a_backup_that_takes_the_space_that_the_hub_keeps_free_warns(tmp_path, small_disk, capsys):
     async with a_hub(data=tmp_path, store=small_disk) as hub:
-        await say(hub, "orders", ["x" * 600_000])
+        await publish_all(hub, "orders", ["x" * 600_000])
     assert main(["store", str(tmp_path), "--copy", str(tmp_path / "backup.db")]) == 0
     assert "another disk" in capsys.readouterr().err
 
@@ -245,7 +245,7 @@ async def test_a_hub_copies_events_with_their_true_age_from_one_whose_clock_was_
         set_clock(DAY - time.time())
         async with a_hub(data=tmp_path / "a", store={"engine": server.url}) as hub:
             set_clock(0)
-            await say(hub, "t", [1], ttl=3_600)
+            await publish_all(hub, "t", [1], ttl=3_600)
         async with a_hub(data=tmp_path / "b", store={"engine": server.url}) as hub:
             await retention_has_run(hub)
             assert (await read(hub, "t"))[0] == [1]

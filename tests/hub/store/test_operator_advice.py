@@ -8,9 +8,9 @@ import pytest
 
 from broker.cli.app import main
 from broker.errors import StoreError
+from tests.hub.store.test_durable_topics import publish_all
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import a_hub
-from tests.hub.store.test_kept import say
 
 STALE = "is not the store that the hub last ran with"
 
@@ -26,7 +26,7 @@ async def start_error(**config):
 @pytest.mark.parametrize("page", [0, 2])
 async def test_a_start_from_a_damaged_file_advises_a_restore(tmp_path, page):
     async with a_hub(data=tmp_path) as hub:
-        await say(hub, "t", [1])
+        await publish_all(hub, "t", [1])
     with (tmp_path / "topics.db").open("r+b") as file:
         file.seek(page * 4_096)
         file.write(bytes(4_096))
@@ -51,13 +51,13 @@ async def test_an_io_error_on_a_full_disk_says_that_it_is_full(tmp_path, monkeyp
 async def test_the_store_command_warns_if_the_hub_last_ran_with_another_engine(tmp_path, capsys, engine):
     data, is_redis = tmp_path / "data", engine == "redis"
     async with a_hub(data=data) as hub:
-        await say(hub, "t", [1])
+        await publish_all(hub, "t", [1])
         assert main(["store", str(data), "--check"]) == 0
     assert main(["store", str(data), "--check"]) == 0
     assert STALE not in capsys.readouterr().err
     with RedisServer(tmp_path / "redis", *DURABLE) if is_redis else contextlib.nullcontext() as server:
         async with a_hub(data=data, store={"engine": server.url if is_redis else engine}) as hub:
-            await say(hub, "t", [2])
+            await publish_all(hub, "t", [2])
     for options in ([], ["--check"], ["--copy", str(tmp_path / "backup.db")]):
         assert main(["store", str(data), *options]) == 0
         warning = " ".join(capsys.readouterr().err.split())
@@ -69,6 +69,6 @@ async def test_a_start_from_a_damaged_record_in_redis_advises_a_restore(tmp_path
     with RedisServer(tmp_path / "redis", *DURABLE) as server:
         config = {"data": tmp_path / "data", "store": {"engine": server.url}}
         async with a_hub(**config) as hub:
-            await say(hub, "t", [1])
+            await publish_all(hub, "t", [1])
         server.client.hset(f"broker:hub:{hub.node_id}:topics", "t", "\0")
         assert "restore Redis from a backup" in await start_error(**config)

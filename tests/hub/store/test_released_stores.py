@@ -9,9 +9,9 @@ import pytest
 from broker import connect, keys
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
+from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
 from tests.redis.servers import RedisServer
 from tests.rig import PATIENCE, a_hub, take
-from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
 
 FIXTURES = Path(__file__).with_name("written_by_b985b8f")
 NO_AGE_LIMIT = {"keep": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}

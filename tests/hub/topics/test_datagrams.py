@@ -11,7 +11,7 @@ import pytest
 from broker import Event, Spoke
 from broker.errors import EventTooLarge, TopicError
 from broker.hub.topics import datagrams
-from broker.spoke.topics.subscription import DATAGRAMS
+from broker.spoke.topics.subscription import MAX_UNREAD_DATAGRAMS
 from broker.targets.event_target import Event as TargetEvent
 from broker.targets.iroh import create_spoke_iroh_event_target
 from broker.targets.iroh_endpoint import IrohEndpoint
@@ -61,7 +61,7 @@ async def test_subscribers_get_them_marked_and_no_verdict_speaks_of_them() -> No
         assert numbers("events_published_total", carrier="datagram") == 1
         assert numbers("events_delivered_total", carrier="datagram") == 1, "one copy a connection"
         assert numbers("events_published_total", carrier="stream") == 1
-        assert "a.x" in hub.router.topics.channels, "of the event"
+        assert "a.x" in hub.router.topics.by_name, "of the event"
         assert pub.counts()["datagrams_sent"] == sub.counts()["datagrams_received"] == 1
         assert (pub.counts()["published"], sub.counts()["received"]) == (1, 1)
 
@@ -176,13 +176,13 @@ async def test_ten_thousand_to_a_reader_that_does_not_read() -> None:
         got = await reading
         assert [one.detail for one in got if one.reliable] == [*(f"event {n}" for n in range(0, FLOOD, 1_000)), "end"]
         assert read.verdict == "complete"
-        await until(lambda: unread.queued >= min(unread.datagrams, DATAGRAMS) + 11)
-        assert unread.queued == min(unread.datagrams, DATAGRAMS) + 11
-        assert unread.datagrams_dropped == max(unread.datagrams - DATAGRAMS, 0) > 0
+        await until(lambda: unread.queued >= min(unread.datagrams, MAX_UNREAD_DATAGRAMS) + 11)
+        assert unread.queued == min(unread.datagrams, MAX_UNREAD_DATAGRAMS) + 11
+        assert unread.datagrams_dropped == max(unread.datagrams - MAX_UNREAD_DATAGRAMS, 0) > 0
         events = await take(unread, 11)
         assert all(one.reliable for one in events), "what has a number is read first"
         assert (unread.verdict, unread.dropped) == ("complete", 0)
-        newest = [one.detail for one in await take(unread, DATAGRAMS)]
+        newest = [one.detail for one in await take(unread, MAX_UNREAD_DATAGRAMS)]
         assert newest == sorted(newest), "on one path of loopback nothing overtakes"
         assert newest[0] > 0, "the oldest went"
         numbers = Numbers(hub)

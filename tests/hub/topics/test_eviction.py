@@ -30,6 +30,6 @@ async def test_the_quietest_topics_give_up_events_first_and_deleted_topics_do_no
         await fill(spoke, [f"deleted.{number}" for number in range(100)])
         await fill(spoke, [f"t.{number}" for number in range(100)])
         await fill(spoke, ["t.0"] * 200)
-        channels = hub.router.topics.channels
+        channels = hub.router.topics.by_name
         assert [len(channels[topic].ring) for topic in ("t.0", "t.1", "t.99")] == [201, 0, 1]
         assert hub.router.topics.ring_bytes == sum(channel.ring.bytes for channel in channels.values()) <= TOTAL

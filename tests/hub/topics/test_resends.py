@@ -13,14 +13,14 @@ from broker.protocol.codec import decode, encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.publication import Publication
 from broker.protocol.wire import BEGIN, PENDING, SYNC
-from broker.spoke.life import CAPABILITIES
-from broker.spoke.part import Welcome
+from broker.spoke.component import ConnectedHub
+from broker.spoke.runtime import CAPABILITIES
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import Subscriptions
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
-from tests.hub.gossip.gossips import EPOCH, event
+from tests.hub.gossip.rig import EPOCH, event
 
 SUBSCRIBER, PUBLISHER = 1, 2
 AUTHOR = "a" * 64
@@ -33,10 +33,10 @@ class Scene:
         self.endpoint, self.clock = FakeEndpoint(), ManualClock()
         self.router = router_on(self.endpoint, HubConfig(open=True, http=""), self.clock)
         self.outgoing: list[bytes] = []
-        self.spoke = Subscriptions(lambda type, detail: self.outgoing.append(encode(type, detail)), self.clock)
+        self.spoke = SubscriptionManager(lambda type, detail: self.outgoing.append(encode(type, detail)), self.clock)
         self.connect(SUBSCRIBER, "b" * 64, [one for one in CAPABILITIES if not (released and one == PENDING)])
         hub = Registration(operations=(), capabilities=(BEGIN,) if released else (BEGIN, SYNC))
-        self.spoke.hub_up(Welcome(self.endpoint.node_id, hub, 1 << 20))
+        self.spoke.on_hub_connected(ConnectedHub(self.endpoint.node_id, hub, 1 << 20))
         self.connect(PUBLISHER, AUTHOR, [])
 
     def connect(self, conn: int, node_id: str, capabilities: list[str]) -> None:
@@ -125,7 +125,7 @@ async def test_an_event_that_its_publisher_has_given_up_is_not_waited_for() -> N
     publication = Publication("a", AUTHOR, EPOCH)
     publication.publish("small")
     publication.publish("x" * 2_000)
-    publication.limit(1_000)
+    publication.set_max_event_bytes(1_000)
     scene = Scene()
     events = scene.subscribe()
     scene.announce(**publication.head())

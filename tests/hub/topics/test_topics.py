@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from broker.errors import CallTimeout, Closed, TopicError
-from broker.hub.topics import marks
+from broker.hub.topics import watermarks as marks
 from broker.protocol.codec import encode
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, conn_of, details, spokes, take, until
 
@@ -180,9 +180,9 @@ async def test_of_a_run_only_what_the_log_has_not_is_passed_on_and_acknowledged(
         frames = {seq: encode("a", seq, {**meta, "seq": seq}) for seq in range(1, 1_001)}
         for first, last in ((1, 2), (2, 3), (2, 3), (4, 1_000)):
             run = [frames[seq] for seq in range(first, last + 1)]
-            topics.accept(topics.channel("a"), author, meta["epoch"], first, run)
-        assert topics.channel("a").unacked == 1_000
-        topics.touch()
+            topics.accept(topics.get_or_open("a"), author, meta["epoch"], first, run)
+        assert topics.get_or_open("a").unacked == 1_000
+        topics.schedule_flush()
         assert details(await take(events, 1_000)) == list(range(1, 1_001))
         assert events.verdict == "complete"
         numbers = Numbers(hub)
@@ -195,14 +195,14 @@ async def test_however_many_authors_wait_each_is_acknowledged() -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as author:
         author.say("a", 0)
         await author.hears("topic.ack", seq=1)
-        channel = hub.router.topics.channels["a"]
-        channel.withheld = True
+        channel = hub.router.topics.by_name["a"]
+        channel.acks_withheld = True
         for epoch in range(count):
             author.say("a", 1, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": 1})
         await until(lambda: channel.published == count + 1)
-        channel.withheld = False
-        hub.router.topics.released(channel)
-        hub.router.topics.touch()
+        channel.acks_withheld = False
+        hub.router.topics.release_acks(channel)
+        hub.router.topics.schedule_flush()
         await until(lambda: sum(message["type"] == "topic.ack" for message in author.received) == count)
 
 
@@ -346,7 +346,7 @@ async def test_who_was_away_is_told_of_a_topic_that_was_ended_for_room() -> None
         for topic in ("a", "b", "c"):
             await pub.publish(topic, 2)
         await pub.flush()
-        assert "a" not in hub.router.topics.channels
+        assert "a" not in hub.router.topics.by_name
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         await until(lambda: events.verdict == "unknown")
         assert "too many authors or topics" in events.why
@@ -371,7 +371,7 @@ async def test_a_topic_that_was_ended_for_room_is_no_gap_to_who_does_not_hear_it
         for topic in ("c", "d", "e"):
             await pub.publish(topic, 2)
         await pub.flush()
-        assert "a" not in hub.router.topics.channels
+        assert "a" not in hub.router.topics.by_name
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         await until(lambda: other.verdict != "pending" and knew.verdict != "pending")
         assert (knew.verdict, other.verdict) == ("complete", "complete")
@@ -380,7 +380,7 @@ async def test_a_topic_that_was_ended_for_room_is_no_gap_to_who_does_not_hear_it
 async def test_of_more_ended_topics_than_are_remembered_everybody_may_have_missed_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(marks, "MAX_ENDED", 2)
+    monkeypatch.setattr(marks, "MAX_EVICTED_TOPICS", 2)
     async with a_hub(topics={"most_topics": 1}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         for topic, word in zip("abcdef", ("complete", "complete", "complete", "unknown", "unknown"), strict=False):
             await pub.publish(topic, 1)
@@ -397,7 +397,7 @@ async def test_who_falls_behind_with_the_last_events_of_a_topic_that_is_ended_is
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        channel, key = hub.router.topics.channel("a"), ("f" * 64, "0123456789abcdef")
+        channel, key = hub.router.topics.get_or_open("a"), ("f" * 64, "0123456789abcdef")
 
         class Full:
             def __len__(self) -> int:
@@ -408,5 +408,5 @@ async def test_who_falls_behind_with_the_last_events_of_a_topic_that_is_ended_is
 
         cast("Any", channel).group = Full()
         hub.router.topics.accept(channel, *key, 1, [encode("a", 1, {"author": key[0], "epoch": key[1], "seq": 1})])
-        hub.router.topics.channel("b")
+        hub.router.topics.get_or_open("b")
         await until(lambda: [verdict.missing for verdict in events.verdicts] == [((1, 1),)])

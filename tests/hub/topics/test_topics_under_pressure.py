@@ -19,7 +19,7 @@ async def test_a_program_that_does_not_read_meets_its_policy_and_another_subscri
     policy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = 5_000
-    monkeypatch.setattr("broker.spoke.topics.subscription.UNDER_WAY", 256)
+    monkeypatch.setattr("broker.spoke.topics.subscription.MAX_IN_TRANSIT_EVENTS", 256)
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -59,7 +59,7 @@ async def test_a_paused_program_holds_publishers_back_and_then_goes_on_with_ever
     ):
         await sub.call("hub.topics")
         publishing = asyncio.create_task(_publish(pub, count))
-        await until(lambda: hub.router.topics.channels.get("a") and hub.router.topics.channels["a"].ring.held)
+        await until(lambda: hub.router.topics.by_name.get("a") and hub.router.topics.by_name["a"].ring.blocked)
         assert not publishing.done()
         assert events.verdict == "pending"
         assert details(await take(events, count)) == list(range(count))
@@ -107,7 +107,7 @@ async def test_a_second_subscription_does_not_make_a_lagging_one_forget_what_it_
         await sub.call("hub.topics")
         for number in range(2_000):
             await x.publish("a", number)
-        await until(lambda: (channel := hub.router.topics.channels.get("a")) and channel.paused)
+        await until(lambda: (channel := hub.router.topics.by_name.get("a")) and channel.paused)
         for number in range(50):
             await y.publish("a", number)
         await y.flush()
@@ -133,7 +133,7 @@ async def test_a_topic_too_many_makes_room_and_nobody_waits_for_ever() -> None:
             await pub.publish(f"t.{number}", number)
         assert sorted(details(await take(events, 100))) == list(range(100))
         await pub.flush(PATIENCE)
-        assert len(hub.router.topics.channels) <= 10
+        assert len(hub.router.topics.by_name) <= 10
         assert events.verdict == "complete"
 
 
@@ -154,7 +154,7 @@ async def test_the_hub_keeps_its_bound_of_bytes() -> None:
             await take(events, 20)
         await pub.flush(PATIENCE)
         assert 0 < Numbers(hub)("ring_bytes") <= 1_048_576
-        assert Numbers(hub)("ring_bytes") == sum(one.ring.bytes for one in hub.router.topics.channels.values())
+        assert Numbers(hub)("ring_bytes") == sum(one.ring.bytes for one in hub.router.topics.by_name.values())
         assert events.verdict == "complete"
 
 
@@ -165,7 +165,7 @@ async def test_a_long_hole_of_large_events_is_repaired_in_one_go() -> None:
         for _ in range(300):
             await pub.publish("a", pad)
         await pub.flush()
-        (author, epoch, newest) = hub.router.topics.channels["a"].ring.heads()[0]
+        (author, epoch, newest) = hub.router.topics.by_name["a"].ring.heads()[0]
         place = {"topic": "a", "author": author, "epoch": epoch}
         peer.say("topic.repair", {**place, "from": 1, "to": 400})
         await until(lambda: sum(message["type"] == "a" for message in peer.received) == 300)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.access.bans import MOST, banned, decide, merge, numbered, trimmed
+from broker.protocol.access.bans import MAX_VERSION, banned, merge, received_versions, set_banned, trimmed
 
 IDS = st.sampled_from("abcdef")
 BANS = st.dictionaries(IDS, st.integers(1, 9))
@@ -23,10 +23,10 @@ def test_a_merge_knows_no_order_and_no_number_of_times(a: dict[str, int], b: dic
 
 @given(BANS, IDS, st.booleans())
 def test_a_decision_is_what_it_says_and_is_above_what_it_knew(bans: dict[str, int], one: str, ban: bool) -> None:
-    after = decide(bans, one, ban)
+    after = set_banned(bans, one, ban)
     assert (one in banned(after)) is ban
     assert merge(bans, after, MANY) == after
-    assert decide(after, one, ban) == after
+    assert set_banned(after, one, ban) == after
 
 
 @given(DECISIONS)
@@ -36,30 +36,30 @@ def test_hubs_that_tell_each_other_each_decision_have_the_last_one(
     hubs: list[dict[str, int]] = [{}, {}, {}]
     last: dict[str, bool] = {}
     for hub, one, ban in decisions:
-        hubs[hub] = decide(hubs[hub], one, ban)
+        hubs[hub] = set_banned(hubs[hub], one, ban)
         last[one] = ban
         hubs = [merge(known, hubs[hub], MANY) for known in hubs]
     assert all(banned(known) == {one for one, ban in last.items() if ban} for known in hubs)
 
 
 def test_what_was_taken_back_is_not_banned_again_by_who_did_not_hear() -> None:
-    heard_both, heard_one = decide(decide({}, "a", True), "a", False), decide({}, "a", True)
+    heard_both, heard_one = set_banned(set_banned({}, "a", True), "a", False), set_banned({}, "a", True)
     assert not banned(merge(heard_both, heard_one, MANY))
     assert not banned(merge(heard_one, heard_both, MANY))
 
 
 @given(BANS)
 def test_a_hub_that_knows_no_numbers_bans(bans: dict[str, int]) -> None:
-    told = numbered(bans, ["a"], None)
+    told = received_versions(bans, ["a"], None)
     assert "a" in banned(merge(bans, told, MANY))
     assert merge(merge(bans, told, MANY), told, MANY) == merge(bans, told, MANY)
-    assert numbered(bans, ["b"], {"a": 2}) == {"a": 2}
+    assert received_versions(bans, ["b"], {"a": 2}) == {"a": 2}
 
 
-@pytest.mark.parametrize("known", [[], {"a": 0}, {"a": "1"}, {"a": True}, {"a": MOST}])
+@pytest.mark.parametrize("known", [[], {"a": 0}, {"a": "1"}, {"a": True}, {"a": MAX_VERSION}])
 def test_what_are_no_numbers_is_refused(known: object) -> None:
     with pytest.raises(ValueError, match="whole numbers"):
-        numbered({}, [], known)
+        received_versions({}, [], known)
 
 
 def test_it_is_bounded() -> None:

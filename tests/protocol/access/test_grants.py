@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker import _gossip_ext as ext
-from broker.protocol.access.grants import DOMAIN, MAX_LIFE, BadGrant, Claims, check, make, read
+from broker.protocol.access.grants import DOMAIN, MAX_LIFETIME_MS, BadGrant, Claims, check, make, read
 
 KEY, OTHER_KEY = b"h" * 32, b"o" * 32
 HUB, OTHER_HUB = ext.node_id(KEY), ext.node_id(OTHER_KEY)
@@ -26,7 +26,7 @@ claims = st.builds(
     operations=st.frozensets(names, max_size=5),
     scopes=st.lists(names, max_size=3).map(tuple),
     issued=st.just(NOW),
-    until=st.integers(NOW + 1, NOW + MAX_LIFE),
+    until=st.integers(NOW + 1, NOW + MAX_LIFETIME_MS),
 )
 SOME = Claims(caller=ANN, callee=BOB, operations=frozenset({"get"}), issued=NOW, until=NOW + 1_000)
 
@@ -81,7 +81,7 @@ def test_who_shows_it_to_whom_and_when() -> None:
     assert unfit(SOME, caller=EVE) == "other_caller"
     assert unfit(SOME, callee=EVE) == "other_callee"
     assert unfit(SOME, now=SOME.until) == "expired"
-    assert unfit(replace(SOME, until=NOW + MAX_LIFE + 1)) == "too_long"
+    assert unfit(replace(SOME, until=NOW + MAX_LIFETIME_MS + 1)) == "too_long"
     check(SOME, caller=ANN, callee=BOB, now=SOME.until - 1)
 
 

@@ -14,15 +14,15 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from broker.protocol.calls import answering as asked
 from broker.protocol.calls import table as hub
-from broker.protocol.calls.answering import Answering
+from broker.protocol.calls.answering import IncomingCalls
 from broker.protocol.calls.caller import (
-    Caller,
+    CallFailed,
+    CallResolved,
     Effect,
-    Failed,
-    Finished,
-    Item,
-    Resolved,
+    OutgoingCalls,
     Send,
+    StreamFinished,
+    StreamItem,
 )
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.codec import decode, encode
@@ -36,14 +36,14 @@ class Link:
 
     def __init__(self, limits: CallLimits | None = None) -> None:
         self.table = CallTable(limits)
-        self.caller, self.answering = Caller(), Answering()
+        self.caller, self.answering = OutgoingCalls(), IncomingCalls()
         self.wires: dict[tuple[int, str], deque[bytes]] = {
             (peer, way): deque() for peer in (ANN, BOB) for way in ("to hub", "from hub")
         }
         self.now = 0.0
-        self.ended: list[hub.Ended] = []
+        self.ended: list[hub.CallEnded] = []
         self.heard: list[Effect] = []
-        self.started: list[asked.Start] = []
+        self.started: list[asked.StartCall] = []
         self.cancelled: list[str] = []
         self.table.register(ANN, "id-ann", "ann", Registration())
         self.table.register(BOB, "id-bob", "bob", Registration((Operation("watch", "subscription"), Operation("get"))))
@@ -60,22 +60,22 @@ class Link:
         if way == "to hub":
             self.at_hub(peer, type, detail)
         elif peer == ANN:
-            self.at_ann(self.caller.on(type, detail, self.now))
+            self.at_ann(self.caller.on_message(type, detail, self.now))
         else:
-            self.at_bob(self.answering.on(type, detail, self.now))
+            self.at_bob(self.answering.on_message(type, detail, self.now))
 
     def at_hub(self, peer: int, type: str, detail: Any) -> None:
         if type == "call.requested":
-            effects = self.table.requested(peer, {"id": peer}, detail, self.now, 0.0)
+            effects = self.table.on_requested(peer, {"id": peer}, detail, self.now, 0.0)
         else:
             effects = getattr(self.table, type.removeprefix("call."))(peer, detail, self.now)
         self.perform(effects)
 
     def perform(self, effects: list[hub.Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, hub.Send):
+            if isinstance(effect, hub.SendToPeer):
                 self.wires[effect.peer, "from hub"].append(encode(effect.type, effect.detail))
-            elif isinstance(effect, hub.Ended):
+            elif isinstance(effect, hub.CallEnded):
                 self.ended.append(effect)
 
     def at_ann(self, effects: list[Effect]) -> None:
@@ -90,9 +90,9 @@ class Link:
             match effect:
                 case asked.Send(type, detail):
                     self.send(BOB, type, detail)
-                case asked.Start():
+                case asked.StartCall():
                     self.started.append(effect)
-                case asked.Cancel(request_id):
+                case asked.CancelCall(request_id):
                     self.cancelled.append(request_id)
 
     def quiet(self) -> None:
@@ -109,7 +109,7 @@ def test_a_call_through_a_hub() -> None:
     assert (start.operation, start.input, start.identity, start.timeout) == ("get", {"x": 1}, {"id": ANN}, 3.0)
     link.at_bob(link.answering.respond(start.request_id, "yes"))
     link.quiet()
-    assert link.heard == [Resolved("1", "yes")]
+    assert link.heard == [CallResolved("1", "yes")]
     assert (len(link.table), len(link.caller), len(link.answering)) == (0, 0, 0)
 
 
@@ -123,7 +123,7 @@ def test_a_timeout_through_a_hub_comes_before_the_local_one() -> None:
     assert due < local
     link.perform(link.table.tick(due))
     link.quiet()
-    assert [effect.code for effect in link.heard if isinstance(effect, Failed)] == ["TIMEOUT"]
+    assert [effect.code for effect in link.heard if isinstance(effect, CallFailed)] == ["TIMEOUT"]
     assert link.cancelled == [link.started[0].request_id]
     assert len(link.answering) == 0
 
@@ -134,10 +134,10 @@ def test_a_subscription_called_once_stops() -> None:
     link.quiet()
     (start,) = link.started
     assert start.window == 1
-    link.at_bob(link.answering.item(start.request_id, "first") or [])
-    assert link.answering.item(start.request_id, "second") is None
+    link.at_bob(link.answering.send_item(start.request_id, "first") or [])
+    assert link.answering.send_item(start.request_id, "second") is None
     link.quiet()
-    assert link.heard == [Resolved("1", "first")]
+    assert link.heard == [CallResolved("1", "first")]
     assert link.cancelled == [start.request_id]
 
 
@@ -179,7 +179,7 @@ class Streams(RuleBasedStateMachine):
             for _ in range(times):
                 self.produce_one(start)
 
-    def produce_one(self, start: asked.Start) -> bool:
+    def produce_one(self, start: asked.StartCall) -> bool:
         """Whether there was something to send, and credit for it."""
         id, leg = start.input["id"], start.request_id
         n = self.produced.get(leg, 0)
@@ -187,7 +187,7 @@ class Streams(RuleBasedStateMachine):
             self.link.at_bob(self.link.answering.finish(leg))
             self.produced[leg] = n + 1
             return True
-        if n > self.lengths[id] or (effects := self.link.answering.item(leg, n)) is None:
+        if n > self.lengths[id] or (effects := self.link.answering.send_item(leg, n)) is None:
             return False
         self.link.at_bob(effects)
         self.produced[leg] = n + bool(effects)
@@ -199,22 +199,22 @@ class Streams(RuleBasedStateMachine):
         id = ids[which % len(ids)]
         n = min(n, self.unread[id])
         self.unread[id] -= n
-        self.link.at_ann(self.link.caller.consumed(id, n))
+        self.link.at_ann(self.link.caller.on_consumed(id, n))
 
     @rule(which=st.integers(0, 99))
     def give_up(self, which: int) -> None:
         id = str(which)
         if self.done.get(id, self) is None:
-            self.link.at_ann(self.link.caller.give_up(id))
-            self.done[id] = Failed(id, "ABORTED", "mine", None)
+            self.link.at_ann(self.link.caller.abort(id))
+            self.done[id] = CallFailed(id, "ABORTED", "mine", None)
             self.unread[id] = 0
 
     def hear(self) -> None:
         heard, self.link.heard = self.link.heard, []
         for effect in heard:
-            assert isinstance(effect, (Item, Finished)), effect
+            assert isinstance(effect, (StreamItem, StreamFinished)), effect
             assert self.done[effect.request_id] is None
-            if isinstance(effect, Item):
+            if isinstance(effect, StreamItem):
                 self.got[effect.request_id].append(effect.output)
                 self.unread[effect.request_id] += 1
             else:
@@ -240,15 +240,15 @@ class Streams(RuleBasedStateMachine):
             self.hear()
             for id, n in self.unread.items():
                 self.unread[id] = 0
-                self.link.at_ann(self.link.caller.consumed(id, n))
+                self.link.at_ann(self.link.caller.on_consumed(id, n))
                 moving |= n > 0
             for start in self.link.started:
                 moving |= self.produce_one(start)
         for id, length in self.lengths.items():
-            if isinstance(self.done[id], Finished):
+            if isinstance(self.done[id], StreamFinished):
                 assert self.got[id] == list(range(length))
             else:
-                assert isinstance(self.done[id], Failed)
+                assert isinstance(self.done[id], CallFailed)
         assert (len(self.link.table), len(self.link.caller), len(self.link.answering)) == (0, 0, 0)
         assert len(self.link.ended) == len(self.lengths)
 

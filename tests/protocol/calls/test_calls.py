@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from broker.errors import FrameError
-from broker.protocol.calls.table import HUB, Complain, Ended, Send
-from tests.protocol.calls.talk import ANN, BOB, CARL, DORA, NOW_MS, Talk, aborted, code_of, ended, error, responded
+from broker.protocol.calls.table import HUB, CallEnded, SendHubError, SendToPeer
+from tests.protocol.calls.rig import ANN, BOB, CARL, DORA, NOW_MS, TableRig, aborted, code_of, ended, error, responded
 
 # A call
 
 
-def test_a_call_and_its_answer(talk: Talk) -> None:
-    assert talk.asks(ANN, "1", "get", input={"sku": "a"}, identity={"id": "forged"}, timeoutMs=2_000) == [
-        Send(
+def test_a_call_and_its_answer(talk: TableRig) -> None:
+    assert talk.request(ANN, "1", "get", input={"sku": "a"}, identity={"id": "forged"}, timeoutMs=2_000) == [
+        SendToPeer(
             BOB,
             "call.requested",
             {
@@ -34,86 +34,86 @@ def test_a_call_and_its_answer(talk: Talk) -> None:
     ]
     assert (len(talk.table), talk.table.in_flight(BOB), talk.table.in_flight(ANN)) == (1, 1, 0)
     talk.now += 0.5
-    assert talk.says(BOB, "responded", "leg-1", output=7) == [responded(ANN, "1", 7), ended("get", "OK", ANN, BOB, 0.5)]
+    assert talk.send(BOB, "responded", "leg-1", output=7) == [responded(ANN, "1", 7), ended("get", "OK", ANN, BOB, 0.5)]
     assert talk.empty()
     assert talk.table.next_deadline() is None
 
 
-def test_an_error_is_passed_on_also_with_a_code_of_tomorrow(talk: Talk) -> None:
+def test_an_error_is_passed_on_also_with_a_code_of_tomorrow(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "put")
-    assert talk.says(BOB, "error", leg, code="SOLD_OUT", message="none left", details=[1]) == [
+    assert talk.send(BOB, "error", leg, code="SOLD_OUT", message="none left", details=[1]) == [
         error(ANN, "1", "SOLD_OUT", "none left", details=[1]),
         ended("put", "UNKNOWN_ERROR", ANN, BOB),
     ]
     leg = talk.leg(ANN, "1", "put")
-    assert talk.says(BOB, "error", leg, code="ACCESS_DENIED", message="no") == [
+    assert talk.send(BOB, "error", leg, code="ACCESS_DENIED", message="no") == [
         error(ANN, "1", "ACCESS_DENIED", "no"),
         ended("put", "ACCESS_DENIED", ANN, BOB),
     ]
 
 
 @pytest.mark.parametrize("code", [None, 5, "", "x" * 65, {}, True])
-def test_a_malformed_error_is_still_the_end(talk: Talk, code: Any) -> None:
+def test_a_malformed_error_is_still_the_end(talk: TableRig, code: Any) -> None:
     leg = talk.leg(ANN, "1", "put")
-    send, end = talk.says(BOB, "error", leg, code=code, message={"no": "string"})
+    send, end = talk.send(BOB, "error", leg, code=code, message={"no": "string"})
     assert send == error(ANN, "1", "UNKNOWN_ERROR", "the operation failed without a message")
     assert end == ended("put", "UNKNOWN_ERROR", ANN, BOB)
 
 
-def test_whether_a_call_is_open(talk: Talk) -> None:
+def test_whether_a_call_is_open(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
-    assert [talk.table.asks(peer, "1") for peer in (ANN, BOB, DORA)] == [True, False, False]
-    talk.says(BOB, "responded", leg)
-    assert not talk.table.asks(ANN, "1")
+    assert [talk.table.has_call(peer, "1") for peer in (ANN, BOB, DORA)] == [True, False, False]
+    talk.send(BOB, "responded", leg)
+    assert not talk.table.has_call(ANN, "1")
 
 
-def test_an_error_cannot_pass_for_success(talk: Talk) -> None:
-    _, end = talk.says(BOB, "error", talk.leg(ANN, "1", "put"), code="OK", message="")
+def test_an_error_cannot_pass_for_success(talk: TableRig) -> None:
+    _, end = talk.send(BOB, "error", talk.leg(ANN, "1", "put"), code="OK", message="")
     assert end == ended("put", "UNKNOWN_ERROR", ANN, BOB)
 
 
-def test_the_first_answer_wins(talk: Talk) -> None:
+def test_the_first_answer_wins(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
-    assert len(talk.says(BOB, "responded", leg, output=1)) == 2
+    assert len(talk.send(BOB, "responded", leg, output=1)) == 2
     for verb in ("responded", "completed", "error", "aborted", "credit"):
-        assert talk.says(BOB, verb, leg, output=2, code="X", message="", n=1) == []
+        assert talk.send(BOB, verb, leg, output=2, code="X", message="", n=1) == []
     assert talk.table.stray == 5
 
 
-def test_only_the_asked_spoke_answers(talk: Talk) -> None:
+def test_only_the_asked_spoke_answers(talk: TableRig) -> None:
     talk.join(CARL, "put")
     leg = talk.leg(ANN, "1", "get")
     for stranger in (ANN, CARL, DORA, HUB):
         for verb in ("responded", "completed", "error", "aborted"):
-            assert talk.says(stranger, verb, leg, output="forged", code="X", message="") == []
-    assert talk.says(BOB, "responded", "1", output="under the caller's id") == []
-    assert talk.says(BOB, "responded", leg, output="true") == [
+            assert talk.send(stranger, verb, leg, output="forged", code="X", message="") == []
+    assert talk.send(BOB, "responded", "1", output="under the caller's id") == []
+    assert talk.send(BOB, "responded", leg, output="true") == [
         responded(ANN, "1", "true"),
         ended("get", "OK", ANN, BOB),
     ]
 
 
-def test_two_callers_may_use_one_id(talk: Talk) -> None:
+def test_two_callers_may_use_one_id(talk: TableRig) -> None:
     talk.join(CARL)
     of_ann, of_carl = talk.leg(ANN, "same", "get"), talk.leg(CARL, "same", "get")
     assert of_ann != of_carl
-    assert talk.says(BOB, "responded", of_carl, output=1)[0] == responded(CARL, "same", 1)
-    assert talk.says(BOB, "responded", of_ann, output=2)[0] == responded(ANN, "same", 2)
+    assert talk.send(BOB, "responded", of_carl, output=1)[0] == responded(CARL, "same", 1)
+    assert talk.send(BOB, "responded", of_ann, output=2)[0] == responded(ANN, "same", 2)
 
 
-def test_an_id_in_use_is_complained_about_and_the_first_call_goes_on(talk: Talk) -> None:
+def test_an_id_in_use_is_complained_about_and_the_first_call_goes_on(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
-    (complaint,) = talk.asks(ANN, "1", "put")
-    assert isinstance(complaint, Complain)
+    (complaint,) = talk.request(ANN, "1", "put")
+    assert isinstance(complaint, SendHubError)
     assert (complaint.peer, complaint.code, complaint.about) == (ANN, "VALIDATION_ERROR", "call.requested")
-    assert talk.says(BOB, "responded", leg, output=1)[0] == responded(ANN, "1", 1)
+    assert talk.send(BOB, "responded", leg, output=1)[0] == responded(ANN, "1", 1)
     assert talk.leg(ANN, "1", "get") != leg
 
 
-def test_nobody_offers_it(talk: Talk) -> None:
-    assert talk.asks(ANN, "1", "nothing." * 100) == [
+def test_nobody_offers_it(talk: TableRig) -> None:
+    assert talk.request(ANN, "1", "nothing." * 100) == [
         error(ANN, "1", "OPERATION_NOT_FOUND", "no connected spoke offers " + "nothing." * 10),
-        Ended(("nothing." * 100)[:255], None, "OPERATION_NOT_FOUND", 0.0, ANN, None),
+        CallEnded(("nothing." * 100)[:255], None, "OPERATION_NOT_FOUND", 0.0, ANN, None),
     ]
 
 
@@ -139,11 +139,11 @@ def test_nobody_offers_it(talk: Talk) -> None:
         {"operationId": "watch", "all": True},
     ],
 )
-def test_a_malformed_request_is_answered(talk: Talk, more: dict[str, Any]) -> None:
+def test_a_malformed_request_is_answered(talk: TableRig, more: dict[str, Any]) -> None:
     detail = {"requestId": "1", "operationId": "get", **more}
-    send, end = talk.table.requested(ANN, {}, detail, talk.now, NOW_MS)
-    assert isinstance(send, Send)
-    assert isinstance(end, Ended)
+    send, end = talk.table.on_requested(ANN, {}, detail, talk.now, NOW_MS)
+    assert isinstance(send, SendToPeer)
+    assert isinstance(end, CallEnded)
     assert (send.peer, send.type, send.detail["requestId"], send.detail["code"], end.code) == (
         ANN,
         "call.error",
@@ -156,49 +156,49 @@ def test_a_malformed_request_is_answered(talk: Talk, more: dict[str, Any]) -> No
 
 def test_a_request_before_registration_ends_the_connection() -> None:
     with pytest.raises(FrameError, match=r"before hub\.register") as caught:
-        Talk().asks(ANN, "1", "get")
+        TableRig().request(ANN, "1", "get")
     assert caught.value.close_code == 24
 
 
-def test_a_query_that_completes_has_not_answered(talk: Talk) -> None:
+def test_a_query_that_completes_has_not_answered(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
-    assert talk.says(BOB, "completed", leg) == [
+    assert talk.send(BOB, "completed", leg) == [
         error(ANN, "1", "EXECUTION_ERROR", "the operation ended without an answer"),
         ended("get", "EXECUTION_ERROR", ANN, BOB),
     ]
 
 
-def test_a_spoke_may_call_itself(talk: Talk) -> None:
+def test_a_spoke_may_call_itself(talk: TableRig) -> None:
     leg = talk.leg(BOB, "1", "get")
-    assert talk.says(BOB, "responded", leg, output=1) == [responded(BOB, "1", 1), ended("get", "OK", BOB, BOB)]
+    assert talk.send(BOB, "responded", leg, output=1) == [responded(BOB, "1", 1), ended("get", "OK", BOB, BOB)]
     talk.leg(BOB, "2", "get")
-    assert talk.table.gone(BOB, talk.now) == [ended("get", "ABORTED", BOB, BOB)]
+    assert talk.table.on_disconnected(BOB, talk.now) == [ended("get", "ABORTED", BOB, BOB)]
     assert talk.empty()
 
 
-def test_the_hub_answers_and_asks_like_anyone(talk: Talk) -> None:
+def test_the_hub_answers_and_asks_like_anyone(talk: TableRig) -> None:
     talk.join(HUB, "hub.ls")
     leg = talk.leg(ANN, "1", "hub.ls")
-    assert talk.says(HUB, "responded", leg, output=[]) == [responded(ANN, "1", []), ended("hub.ls", "OK", ANN, HUB)]
+    assert talk.send(HUB, "responded", leg, output=[]) == [responded(ANN, "1", []), ended("hub.ls", "OK", ANN, HUB)]
     leg = talk.leg(HUB, "1", "get")
-    assert talk.says(BOB, "responded", leg, output=3)[0] == responded(HUB, "1", 3)
+    assert talk.send(BOB, "responded", leg, output=3)[0] == responded(HUB, "1", 3)
     talk.leg(HUB, "2", "get")
-    assert len(talk.table.gone(HUB, talk.now)) == 2
-    assert talk.asks(HUB, "3", "hub.ls")[0] == error(
+    assert len(talk.table.on_disconnected(HUB, talk.now)) == 2
+    assert talk.request(HUB, "3", "hub.ls")[0] == error(
         HUB, "3", "OPERATION_NOT_FOUND", "no connected spoke offers hub.ls"
     )
 
 
-def test_a_new_registration_leaves_calls_in_flight_alone(talk: Talk) -> None:
+def test_a_new_registration_leaves_calls_in_flight_alone(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
     talk.join(BOB, "put")
-    assert talk.asks(ANN, "2", "get")[0] == error(ANN, "2", "OPERATION_NOT_FOUND", "no connected spoke offers get")
-    assert talk.says(BOB, "responded", leg, output=1)[0] == responded(ANN, "1", 1)
-    assert [operation.id for operation in talk.table.offered(BOB)] == ["put"]
-    assert talk.table.offered(DORA) == ()
+    assert talk.request(ANN, "2", "get")[0] == error(ANN, "2", "OPERATION_NOT_FOUND", "no connected spoke offers get")
+    assert talk.send(BOB, "responded", leg, output=1)[0] == responded(ANN, "1", 1)
+    assert [operation.id for operation in talk.table.operations_of(BOB)] == ["put"]
+    assert talk.table.operations_of(DORA) == ()
 
 
-def test_the_listing(talk: Talk) -> None:
+def test_the_listing(talk: TableRig) -> None:
     talk.join(CARL, "get")
     rows = {row.operation.id: row.spokes for row in talk.table.operations()}
     assert rows == {
@@ -208,19 +208,22 @@ def test_the_listing(talk: Talk) -> None:
     }
 
 
-def test_calls_go_to_the_least_busy(talk: Talk) -> None:
+def test_calls_go_to_the_least_busy(talk: TableRig) -> None:
     talk.join(CARL, "get")
     asked = []
     for n in range(6):
-        (send,) = talk.asks(ANN, str(n), "get")
-        assert isinstance(send, Send)
+        (send,) = talk.request(ANN, str(n), "get")
+        assert isinstance(send, SendToPeer)
         asked.append((send.peer, send.detail["requestId"]))
     assert [peer for peer, _ in asked] == [BOB, CARL] * 3
     for peer, leg in asked:
         if peer == CARL:
-            talk.says(CARL, "responded", leg)
+            talk.send(CARL, "responded", leg)
     assert [
-        effect.peer for n in range(6, 9) for effect in talk.asks(ANN, str(n), "get") if isinstance(effect, Send)
+        effect.peer
+        for n in range(6, 9)
+        for effect in talk.request(ANN, str(n), "get")
+        if isinstance(effect, SendToPeer)
     ] == [
         CARL,
         CARL,
@@ -231,7 +234,7 @@ def test_calls_go_to_the_least_busy(talk: Talk) -> None:
 # Time
 
 
-def test_the_hub_says_timeout_and_tells_the_spoke(talk: Talk) -> None:
+def test_the_hub_says_timeout_and_tells_the_spoke(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get", timeoutMs=1_500)
     assert talk.table.next_deadline() == 1_001.5
     assert talk.table.tick(1_001.4) == []
@@ -263,10 +266,10 @@ def test_the_hub_says_timeout_and_tells_the_spoke(talk: Talk) -> None:
         ({"stream": True}, None),
     ],
 )
-def test_how_long_a_call_may_take(talk: Talk, more: dict[str, Any], seconds: float | None) -> None:
+def test_how_long_a_call_may_take(talk: TableRig, more: dict[str, Any], seconds: float | None) -> None:
     detail = {"requestId": "1", "operationId": "get", **more}
-    (send,) = talk.table.requested(ANN, {}, detail, 0.0, NOW_MS)
-    assert isinstance(send, Send)
+    (send,) = talk.table.on_requested(ANN, {}, detail, 0.0, NOW_MS)
+    assert isinstance(send, SendToPeer)
     assert talk.table.next_deadline() == seconds
     assert send.detail.get("timeoutMs") == (None if seconds is None else max(1, int(seconds * 1_000)))
     assert send.detail.get("deadline") == (None if seconds is None else int(NOW_MS + seconds * 1_000))
@@ -275,30 +278,32 @@ def test_how_long_a_call_may_take(talk: Talk, more: dict[str, Any], seconds: flo
 @pytest.mark.parametrize(
     "more", [{"timeoutMs": 0}, {"timeoutMs": -5}, {"timeoutMs": -(10**400)}, {"deadline": 5}, {"deadline": NOW_MS}]
 )
-def test_a_deadline_in_the_past_is_a_timeout_at_once(talk: Talk, more: dict[str, Any]) -> None:
-    assert talk.asks(ANN, "1", "get", **more) == [
+def test_a_deadline_in_the_past_is_a_timeout_at_once(talk: TableRig, more: dict[str, Any]) -> None:
+    assert talk.request(ANN, "1", "get", **more) == [
         error(ANN, "1", "TIMEOUT", "the deadline had passed when the call arrived"),
-        Ended("get", None, "TIMEOUT", 0.0, ANN, None),
+        CallEnded("get", None, "TIMEOUT", 0.0, ANN, None),
     ]
     assert talk.empty()
 
 
-def test_deadlines_come_in_their_order(talk: Talk) -> None:
+def test_deadlines_come_in_their_order(talk: TableRig) -> None:
     for n, left in enumerate([300, 100, 200]):
         talk.leg(ANN, str(n), "get", timeoutMs=left)
-    sends = [effect for effect in talk.table.tick(1_000.25) if isinstance(effect, Send) and effect.type == "call.error"]
+    sends = [
+        effect for effect in talk.table.tick(1_000.25) if isinstance(effect, SendToPeer) and effect.type == "call.error"
+    ]
     assert [send.detail["requestId"] for send in sends] == ["1", "2"]
     assert talk.table.next_deadline() == 1_000.3
 
 
-def test_deadlines_of_ended_calls_do_not_pile_up(talk: Talk) -> None:
+def test_deadlines_of_ended_calls_do_not_pile_up(talk: TableRig) -> None:
     held = [talk.leg(ANN, f"held-{n}", "get", timeoutMs=3_600_000) for n in range(50)]
     for n in range(20_000):
-        talk.says(BOB, "responded", talk.leg(ANN, str(n), "get"))
+        talk.send(BOB, "responded", talk.leg(ANN, str(n), "get"))
         assert len(talk.table._deadlines) <= 2 * 51 + 1_024
     assert talk.table.next_deadline() == 4_600.0
     for leg in held:
-        talk.says(BOB, "responded", leg)
+        talk.send(BOB, "responded", leg)
     assert talk.table.next_deadline() is None
     assert len(talk.table._deadlines) == 0
 
@@ -309,40 +314,40 @@ BUSY = ("EXECUTION_ERROR", {"retryable": True})
 
 
 def test_a_caller_has_a_limit() -> None:
-    talk = Talk(in_flight_per_peer=2)
+    talk = TableRig(in_flight_per_peer=2)
     talk.join(ANN)
     talk.join(BOB, "get")
     talk.join(CARL, "get")
     for n in range(2):
         talk.leg(ANN, str(n), "get")
-    assert code_of(talk.asks(ANN, "x", "get")) == BUSY
-    talk.says(ANN, "aborted", "0")
+    assert code_of(talk.request(ANN, "x", "get")) == BUSY
+    talk.send(ANN, "aborted", "0")
     talk.leg(ANN, "x", "get")
 
 
 def test_a_spoke_has_a_limit() -> None:
-    talk = Talk(in_flight_per_peer=2)
+    talk = TableRig(in_flight_per_peer=2)
     for peer in (ANN, CARL, DORA):
         talk.join(peer)
     talk.join(BOB, "get")
     talk.leg(ANN, "1", "get")
     talk.leg(CARL, "1", "get")
-    assert code_of(talk.asks(DORA, "1", "get")) == BUSY
-    assert code_of(talk.asks(HUB, "1", "get")) == BUSY
+    assert code_of(talk.request(DORA, "1", "get")) == BUSY
+    assert code_of(talk.request(HUB, "1", "get")) == BUSY
 
 
 def test_the_hub_has_only_the_limit_of_all() -> None:
-    talk = Talk(in_flight_per_peer=1, in_flight=3)
+    talk = TableRig(in_flight_per_peer=1, in_flight=3)
     talk.join(HUB, "hub.ls")
     for n in range(3):
         talk.leg(HUB, str(n), "hub.ls")
-    assert code_of(talk.asks(HUB, "x", "hub.ls")) == BUSY
+    assert code_of(talk.request(HUB, "x", "hub.ls")) == BUSY
 
 
 def test_a_roll_call_counts_every_spoke() -> None:
-    talk = Talk(in_flight=2)
+    talk = TableRig(in_flight=2)
     talk.join(ANN)
     for peer in (BOB, CARL, DORA):
         talk.join(peer, "get")
-    assert code_of(talk.asks(ANN, "r", "get", all=True)) == BUSY
+    assert code_of(talk.request(ANN, "r", "get", all=True)) == BUSY
     assert talk.empty()

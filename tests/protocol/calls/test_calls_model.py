@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from broker.errors import FrameError
-from broker.protocol.calls.table import HUB, CallLimits, CallTable, Complain, Effect, Ended, Send
-from tests.protocol.calls.talk import ANN, BOB, CARL, NOW_MS, Talk, offering
+from broker.protocol.calls.table import HUB, CallEnded, CallLimits, CallTable, Effect, SendHubError, SendToPeer
+from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS, TableRig, offering
 
 # Any JSON
 
@@ -36,25 +36,25 @@ VERBS = ["requested", "responded", "completed", "aborted", "error", "credit"]
 @settings(max_examples=400)
 @given(st.lists(st.tuples(st.sampled_from(VERBS), st.sampled_from([HUB, ANN, BOB, CARL]), details), max_size=8))
 def test_any_json_gives_effects_or_one_frame_error(said: list[tuple[str, int, Any]]) -> None:
-    talk = Talk(slack=2)
+    talk = TableRig(slack=2)
     talk.join(HUB, "hub.ls")
     talk.join(ANN, "get")
     talk.join(BOB, "get", "put", "watch")
-    talk.asks(ANN, "1", "get")
-    talk.asks(ANN, "w", "watch", credit=2)
-    talk.asks(BOB, "r", "get", all=True)
+    talk.request(ANN, "1", "get")
+    talk.request(ANN, "w", "watch", credit=2)
+    talk.request(BOB, "r", "get", all=True)
     codes: set[int] = set()
     for verb, peer, detail in said:
         try:
             if verb == "requested":
-                talk.table.requested(peer, {}, detail, talk.now, NOW_MS)
+                talk.table.on_requested(peer, {}, detail, talk.now, NOW_MS)
             else:
                 getattr(talk.table, verb)(peer, detail, talk.now)
         except FrameError as error:
             codes.add(error.close_code)
     assert codes <= {24}
     for peer in (ANN, BOB, HUB):
-        talk.table.gone(peer, talk.now)
+        talk.table.on_disconnected(peer, talk.now)
     assert talk.empty()
     assert talk.table.next_deadline() is None
     assert talk.table.operations() == []
@@ -122,17 +122,17 @@ class Everything(RuleBasedStateMachine):
             likely = asked if asked and parent % 4 else self.ever
             detail["parentRequestId"] = likely[-1 - parent % len(likely)]
         before = self.calls.get((peer, request_id))
-        effects = self.table.requested(peer, {"stamp": peer}, detail, self.now, NOW_MS)
+        effects = self.table.on_requested(peer, {"stamp": peer}, detail, self.now, NOW_MS)
         if before is not None:
-            assert [type(effect) for effect in effects] == [Complain]
-        elif isinstance(effects[-1], Ended):
-            assert [type(effect) for effect in effects] == [Send, Ended]
+            assert [type(effect) for effect in effects] == [SendHubError]
+        elif isinstance(effects[-1], CallEnded):
+            assert [type(effect) for effect in effects] == [SendToPeer, CallEnded]
             self.refused(peer, request_id, effects[0])
         else:
             self.accepted(peer, detail, effects)
 
     def refused(self, peer: int, request_id: str, send: Effect) -> None:
-        assert isinstance(send, Send)
+        assert isinstance(send, SendToPeer)
         assert (send.peer, send.type, send.detail["requestId"]) == (peer, "call.error", request_id)
 
     def accepted(self, peer: int, detail: dict[str, Any], effects: list[Effect]) -> None:
@@ -147,7 +147,7 @@ class Everything(RuleBasedStateMachine):
         assert effects
         assert call.roll or len(effects) == 1
         for send in effects:
-            assert isinstance(send, Send)
+            assert isinstance(send, SendToPeer)
             assert (send.type, send.detail["identity"]) == ("call.requested", {"stamp": peer})
             assert send.peer in self.here
             leg = send.detail["requestId"]
@@ -189,7 +189,7 @@ class Everything(RuleBasedStateMachine):
             del self.legs[leg]
             # One that took its only answer from a subscription is told to stop.
             if verb == "responded" and call.credit is not None and not call.roll:
-                call.open[leg] = next(e.peer for e in effects if isinstance(e, Send) and e.type == "call.aborted")
+                call.open[leg] = next(e.peer for e in effects if isinstance(e, SendToPeer) and e.type == "call.aborted")
                 self.legs[leg] = call
             else:
                 self.orphan(leg)
@@ -204,22 +204,22 @@ class Everything(RuleBasedStateMachine):
     @rule(peer=peers, request_id=st.sampled_from("12345"))
     def give_up(self, peer: int, request_id: str) -> None:
         stray, known = self.table.stray, (peer, request_id) in self.calls
-        self.read(self.table.aborted(peer, {"requestId": request_id}, self.now), gave_up=(peer, request_id))
+        self.read(self.table.on_aborted(peer, {"requestId": request_id}, self.now), gave_up=(peer, request_id))
         assert self.table.stray == stray + (not known)
 
     @rule(peer=peers, request_id=st.sampled_from("12345"), n=st.sampled_from([1, 2, 50, 10**30, 0, -3, "x", True]))
     def credit(self, peer: int, request_id: str, n: Any) -> None:
         call = self.calls.get((peer, request_id))
-        effects = self.table.credit(peer, {"requestId": request_id, "n": n}, self.now)
+        effects = self.table.on_credit(peer, {"requestId": request_id, "n": n}, self.now)
         if call is None:
             assert effects == []
         elif type(n) is not int or n < 1:
-            assert any(isinstance(effect, Ended) and effect.code == "VALIDATION_ERROR" for effect in effects)
+            assert any(isinstance(effect, CallEnded) and effect.code == "VALIDATION_ERROR" for effect in effects)
         self.read(effects)
 
     @rule(peer=peers)
     def leave(self, peer: int) -> None:
-        effects = self.table.gone(peer, self.now)
+        effects = self.table.on_disconnected(peer, self.now)
         self.here.discard(peer)
         if peer == HUB:
             self.here.add(HUB)
@@ -251,7 +251,7 @@ class Everything(RuleBasedStateMachine):
         assert due is not None
         self.now = max(self.now, due)
         effects = self.table.tick(self.now)
-        assert any(isinstance(effect, Ended) for effect in effects)
+        assert any(isinstance(effect, CallEnded) for effect in effects)
         self.read(effects)
 
     @rule(which=st.integers(0, 30), full=st.booleans())
@@ -260,8 +260,8 @@ class Everything(RuleBasedStateMachine):
         call = self.legs.get(leg)
         if call is None or call.open[leg] not in self.here:
             return
-        send = Send(call.open[leg], "call.requested", {"requestId": leg})
-        effects = self.table.undeliverable(send, "full", self.now, retryable=full)
+        send = SendToPeer(call.open[leg], "call.requested", {"requestId": leg})
+        effects = self.table.on_undeliverable(send, "full", self.now, retryable=full)
         del call.open[leg], self.legs[leg]
         self.orphan(leg)
         self.read(effects)
@@ -270,7 +270,7 @@ class Everything(RuleBasedStateMachine):
 
     def read(self, effects: list[Effect], gave_up: tuple[int, str] | None = None, left: int | None = None) -> None:
         """Every terminal message ends a call that is open, and every end is told once."""
-        ends = sum(isinstance(effect, Ended) for effect in effects)
+        ends = sum(isinstance(effect, CallEnded) for effect in effects)
         if left is not None:
             ends -= self.ended_by_leaving
         if gave_up in self.calls:
@@ -278,7 +278,7 @@ class Everything(RuleBasedStateMachine):
             ends -= 1
             self.closed(self.calls.pop(gave_up), effects)
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, SendToPeer):
                 assert effect.peer in self.here
                 assert effect.peer != left
                 ends -= self.message(effect, effects)
@@ -287,7 +287,7 @@ class Everything(RuleBasedStateMachine):
 
     ended_by_leaving = 0
 
-    def message(self, send: Send, effects: list[Effect]) -> bool:
+    def message(self, send: SendToPeer, effects: list[Effect]) -> bool:
         """Whether it was the last word to a caller."""
         id = send.detail["requestId"]
         if send.type == "call.aborted":
@@ -317,7 +317,7 @@ class Everything(RuleBasedStateMachine):
         self.ended_by_leaving += left is not None
         for leg, peer in call.open.items():
             del self.legs[leg]
-            told = [e for e in effects if isinstance(e, Send) and (e.peer, e.type) == (peer, "call.aborted")]
+            told = [e for e in effects if isinstance(e, SendToPeer) and (e.peer, e.type) == (peer, "call.aborted")]
             assert (leg in [send.detail["requestId"] for send in told]) == (peer != left)
             self.aborted.add(leg)
             if peer == left:
@@ -333,7 +333,7 @@ class Everything(RuleBasedStateMachine):
         assert self.table.legs == len(self.legs) <= self.limits.in_flight
         for peer in self.here:
             assert self.table.in_flight(peer) == sum(call.open.get(leg) == peer for leg, call in self.legs.items())
-            assert self.table.asked(peer) == sum(call.caller == peer for call in self.legs.values())
+            assert self.table.outgoing_legs(peer) == sum(call.caller == peer for call in self.legs.values())
         assert all(call.open for call in self.calls.values())
         assert {id(call) for call in self.legs.values()} == {id(call) for call in self.calls.values()}
 

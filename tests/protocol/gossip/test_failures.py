@@ -1,12 +1,12 @@
 """How long a topic stays on streams after gossip has not helped it."""
 
-from broker.protocol.gossip.failures import MAX_TOPICS, Failures
+from broker.protocol.gossip.failures import MAX_TOPICS, FailedMoves
 
 DAY = 86_400
 
 
 def test_the_wait_grows_with_each_failure_and_starts_again_after_a_good_day():
-    failures, now = Failures(), 0
+    failures, now = FailedMoves(), 0
     for expected in (300, 3_600, DAY, DAY):
         assert failures.add("t", 5.0, now) == expected
         now += expected
@@ -19,7 +19,7 @@ def test_the_wait_grows_with_each_failure_and_starts_again_after_a_good_day():
 
 
 def test_the_oldest_failure_is_forgotten_at_the_limit():
-    failures = Failures()
+    failures = FailedMoves()
     for number in range(MAX_TOPICS + 1):
         failures.add(f"t{number}", 5.0, 0)
     assert (failures.rate("t0", 1), failures.rate("t1", 1)) == (None, 5.0)

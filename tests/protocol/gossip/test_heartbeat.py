@@ -6,18 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.gossip.heartbeat import BEAT, LEAST, LINGER, Heartbeat
+from broker.protocol.gossip.heartbeat import HEARTBEAT_INTERVAL, HEARTBEAT_LINGER, MIN_INTERVAL, HeartbeatSchedule
 
 ROUNDING = 1e-6
 
 
-def needed(now: float) -> Heartbeat:
-    beats = Heartbeat()
-    beats.needed(now)
+def needed(now: float) -> HeartbeatSchedule:
+    beats = HeartbeatSchedule()
+    beats.extend(now)
     return beats
 
 
-def due(beats: Heartbeat) -> float:
+def due(beats: HeartbeatSchedule) -> float:
     assert beats.due is not None
     return beats.due
 
@@ -25,42 +25,44 @@ def due(beats: Heartbeat) -> float:
 def test_heartbeats_stop_soon_after_the_last_change_and_resume_with_the_next() -> None:
     beats, sent = needed(100.0), list[float]()
     while (at := beats.due) is not None:
-        assert at <= 100.0 + LINGER
-        assert beats.tick(at, 3, settling=False)
+        assert at <= 100.0 + HEARTBEAT_LINGER
+        assert beats.tick(at, 3, converging=False)
         sent.append(at)
-    assert sent == [100.0, 100.0 + BEAT, 100.0 + 2 * BEAT]
-    assert not beats.tick(1_000.0, 3, settling=False)
-    beats.told(1_000.0, 3)
+    assert sent == [100.0, 100.0 + HEARTBEAT_INTERVAL, 100.0 + 2 * HEARTBEAT_INTERVAL]
+    assert not beats.tick(1_000.0, 3, converging=False)
+    beats.on_invitation(1_000.0, 3)
     assert beats.due == 1_000.0
 
 
 def test_it_beats_often_while_somebody_settles_and_rarely_after() -> None:
     beats = needed(100.0)
-    assert beats.tick(100.0, 3, settling=False)
-    assert beats.due == 100.0 + BEAT
-    beats.told(100.5, 3)
+    assert beats.tick(100.0, 3, converging=False)
+    assert beats.due == 100.0 + HEARTBEAT_INTERVAL
+    beats.on_invitation(100.5, 3)
     soon = due(beats)
-    assert 100.5 < soon <= 100.5 + 3 * LEAST
-    assert not beats.tick(soon - 0.001, 3, settling=True)
-    assert beats.tick(soon, 3, settling=True)
-    assert due(beats) - soon <= 3 * LEAST
-    assert beats.tick(due(beats), 3, settling=False)
-    assert due(beats) > soon + BEAT
+    assert 100.5 < soon <= 100.5 + 3 * MIN_INTERVAL
+    assert not beats.tick(soon - 0.001, 3, converging=True)
+    assert beats.tick(soon, 3, converging=True)
+    assert due(beats) - soon <= 3 * MIN_INTERVAL
+    assert beats.tick(due(beats), 3, converging=False)
+    assert due(beats) > soon + HEARTBEAT_INTERVAL
 
 
-@pytest.mark.parametrize(("members", "least"), [(2, LEAST), (10, 0.1), (25, 0.25), (50, 0.3), (200, 0.6), (5_000, 1.9)])
+@pytest.mark.parametrize(
+    ("members", "least"), [(2, MIN_INTERVAL), (10, 0.1), (25, 0.25), (50, 0.3), (200, 0.6), (5_000, 1.9)]
+)
 def test_the_more_members_the_longer_a_heartbeat_has_to_be_everywhere(members: int, least: float) -> None:
     beats = needed(7.0)
-    beats.tick(7.0, members, settling=True)
-    assert least <= due(beats) - 7.0 + ROUNDING <= least + 0.1 + LEAST
+    beats.tick(7.0, members, converging=True)
+    assert least <= due(beats) - 7.0 + ROUNDING <= least + 0.1 + MIN_INTERVAL
 
 
 def test_swarms_that_settle_at_once_beat_at_once() -> None:
     dues = set()
     for number in range(200):
         beats = needed(50.0)
-        beats.tick(50.0, 3, settling=False)
-        beats.told(50.001 + number / 5_000, 3)
+        beats.tick(50.0, 3, converging=False)
+        beats.on_invitation(50.001 + number / 5_000, 3)
         dues.add(due(beats))
     assert len(dues) <= 2
 
@@ -72,12 +74,12 @@ def test_however_many_join_it_beats_in_time_and_not_faster_than_it_may(steps: li
         end = now + seconds
         while due(beats) <= end:
             now = max(now, due(beats))
-            assert beats.tick(now, members, settling=tells)
-            beats.needed(now)  # as for a member of a released version
-            assert now - last >= LEAST - ROUNDING
+            assert beats.tick(now, members, converging=tells)
+            beats.extend(now)  # as for a member of a released version
+            assert now - last >= MIN_INTERVAL - ROUNDING
             last = now
         now = end
-        assert now - last <= BEAT + ROUNDING
+        assert now - last <= HEARTBEAT_INTERVAL + ROUNDING
         if tells:
-            beats.told(now, members)
-            assert due(beats) <= now + BEAT + ROUNDING
+            beats.on_invitation(now, members)
+            assert due(beats) <= now + HEARTBEAT_INTERVAL + ROUNDING

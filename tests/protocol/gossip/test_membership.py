@@ -8,39 +8,39 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import (
-    ALONE,
-    ASK_EVERY,
-    LAG_EVERY,
-    MOVE,
-    RESTLESS,
-    SETTLED,
-    SILENT,
-    UNBEATEN,
-    Beat,
+    BOOTSTRAP_REQUEST_INTERVAL,
+    HEARTBEAT_TIMEOUT,
+    HEARTBEATS_TO_JOIN,
+    ISOLATION_TIMEOUT,
+    MIGRATION_TIMEOUT,
+    NEIGHBOUR_RESET_PERIOD,
+    OVERRUN_REPORT_INTERVAL,
+    SILENCE_TIMEOUT,
+    Dismissed,
     Effect,
-    Heard,
+    GossipRequested,
+    HeartbeatReceived,
     HubDown,
     HubUp,
-    Join,
+    Invited,
     JoinPeers,
-    Lagged,
-    Leave,
+    JoinSwarm,
+    LeaveSwarm,
     Membership,
-    Neighbour,
-    NoSwarm,
-    Subscribe,
-    TellHub,
-    Tick,
-    Told,
-    ToldToLeave,
-    Want,
+    MembershipTick,
+    MessageReceived,
+    NeighbourChanged,
+    Overrun,
+    Resubscribe,
+    SendState,
+    SwarmRefused,
 )
 
 HUB = "hub"
 
 
-def told(id: str = "x", generation: int = 1, *bootstrap: str) -> Told:
-    return Told(id, generation, bootstrap or (HUB, "a"), (HUB,))
+def told(id: str = "x", generation: int = 1, *bootstrap: str) -> Invited:
+    return Invited(id, generation, bootstrap or (HUB, "a"), (HUB,))
 
 
 def ids(machine: Membership) -> tuple[str, ...]:
@@ -51,7 +51,7 @@ def joined() -> Membership:
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(told(), 0.0)
-    machine.handle(Neighbour("x", HUB, True), 0.0)
+    machine.handle(NeighbourChanged("x", HUB, True), 0.0)
     beats(machine, "x", 0.0)
     assert machine.joined
     return machine
@@ -59,20 +59,20 @@ def joined() -> Membership:
 
 def beats(machine: Membership, id: str, now: float) -> list[Effect]:
     """As many as it takes; what came of the last."""
-    for _ in range(SETTLED - 1):
-        assert machine.handle(Beat(id), now) == []
-    return machine.handle(Beat(id), now)
+    for _ in range(HEARTBEATS_TO_JOIN - 1):
+        assert machine.handle(HeartbeatReceived(id), now) == []
+    return machine.handle(HeartbeatReceived(id), now)
 
 
 def test_told_to_join_it_joins_and_says_so_once_it_hears() -> None:
     machine = Membership(lambda: 0.0)
     assert machine.handle(HubUp(), 0.0) == []
-    assert machine.handle(told(), 0.0) == [Join("x", (HUB, "a"))]
-    assert machine.handle(Neighbour("x", "a", True), 0.1) == [], "a neighbour that may be as alone as we are"
+    assert machine.handle(told(), 0.0) == [JoinSwarm("x", (HUB, "a"))]
+    assert machine.handle(NeighbourChanged("x", "a", True), 0.1) == [], "a neighbour that may be as alone as we are"
     assert ids(machine) == ()
-    assert machine.handle(Heard("x"), 0.2) == [], "others may be heard, and the tree not be there yet"
-    assert beats(machine, "x", 0.2) == [TellHub(1, True, 1)]
-    assert machine.handle(Heard("x"), 0.3) == []
+    assert machine.handle(MessageReceived("x"), 0.2) == [], "others may be heard, and the tree not be there yet"
+    assert beats(machine, "x", 0.2) == [SendState(1, True, 1)]
+    assert machine.handle(MessageReceived("x"), 0.3) == []
     assert ids(machine) == ("x",)
 
 
@@ -81,11 +81,11 @@ def test_a_new_neighbour_bends_the_tree_so_heartbeats_count_anew() -> None:
     machine.handle(HubUp(), 0.0)
     machine.handle(told(), 0.0)
     for second in range(4):
-        assert machine.handle(Neighbour("x", f"n{second}", True), float(second)) == []
-        for _ in range(SETTLED - 1):
-            assert machine.handle(Beat("x"), float(second)) == []
-    assert machine.handle(Beat("x"), 3.5) == [TellHub(1, True, 4)]
-    assert machine.handle(Neighbour("x", "late", True), 3.6) == [], "what is heard once goes on being heard"
+        assert machine.handle(NeighbourChanged("x", f"n{second}", True), float(second)) == []
+        for _ in range(HEARTBEATS_TO_JOIN - 1):
+            assert machine.handle(HeartbeatReceived("x"), float(second)) == []
+    assert machine.handle(HeartbeatReceived("x"), 3.5) == [SendState(1, True, 4)]
+    assert machine.handle(NeighbourChanged("x", "late", True), 3.6) == [], "what is heard once goes on being heard"
     assert machine.joined
 
 
@@ -93,36 +93,38 @@ def test_a_swarm_that_many_join_is_heard_in_the_end() -> None:
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(told(), 0.0)
-    for beat in range(SETTLED):
+    for beat in range(HEARTBEATS_TO_JOIN):
         assert not machine.joined
-        machine.handle(Neighbour("x", f"n{beat}", True), RESTLESS + beat)
-        machine.handle(Beat("x"), RESTLESS + beat)
+        machine.handle(NeighbourChanged("x", f"n{beat}", True), NEIGHBOUR_RESET_PERIOD + beat)
+        machine.handle(HeartbeatReceived("x"), NEIGHBOUR_RESET_PERIOD + beat)
     assert machine.joined
 
 
 def test_that_it_was_overrun_is_said_once_a_wave_and_only_of_what_it_hears() -> None:
     machine = joined()
-    assert machine.handle(Lagged("x"), 1.0) == [TellHub(1, True, 1, lagged=True)]
-    assert machine.handle(Lagged("x"), 1.0 + LAG_EVERY / 2) == []
-    assert machine.handle(Lagged("y"), 2.0) == []
-    assert machine.handle(Lagged("x"), 2.0) == [TellHub(1, True, 1, lagged=True)]
+    assert machine.handle(Overrun("x"), 1.0) == [SendState(1, True, 1, lagged=True)]
+    assert machine.handle(Overrun("x"), 1.0 + OVERRUN_REPORT_INTERVAL / 2) == []
+    assert machine.handle(Overrun("y"), 2.0) == []
+    assert machine.handle(Overrun("x"), 2.0) == [SendState(1, True, 1, lagged=True)]
     machine.handle(HubDown(), 3.0)
-    assert machine.handle(Lagged("x"), 4.0) == []
+    assert machine.handle(Overrun("x"), 4.0) == []
     deaf = Membership(lambda: 0.0)
     deaf.handle(HubUp(), 0.0)
     deaf.handle(told(), 0.0)
-    assert deaf.handle(Lagged("x"), 1.0) == []
+    assert deaf.handle(Overrun("x"), 1.0) == []
 
 
 def test_silence_is_said_before_it_subscribes_again_and_hearing_ends_it() -> None:
     machine = joined()
-    assert machine.next_due() == SILENT
-    assert machine.handle(Tick(), SILENT - 0.01) == []
-    assert machine.handle(Tick(), SILENT) == [TellHub(1, False, 1, want=True), Subscribe()]
-    assert machine.handle(Tick(), SILENT + ASK_EVERY - 0.01) == []
-    assert machine.handle(Tick(), SILENT + ASK_EVERY) == [TellHub(1, False, 1, want=True)]
+    assert machine.next_due() == SILENCE_TIMEOUT
+    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT - 0.01) == []
+    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT) == [SendState(1, False, 1, want=True), Resubscribe()]
+    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT + BOOTSTRAP_REQUEST_INTERVAL - 0.01) == []
+    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT + BOOTSTRAP_REQUEST_INTERVAL) == [
+        SendState(1, False, 1, want=True)
+    ]
     assert machine.handle(told(), 8.0) == [JoinPeers("x", (HUB, "a"))]
-    assert beats(machine, "x", 8.1) == [TellHub(1, True, 1)], "what it heard before does not count"
+    assert beats(machine, "x", 8.1) == [SendState(1, True, 1)], "what it heard before does not count"
 
 
 def test_who_hears_the_swarm_joins_no_more_peers_but_a_hub_that_came_back() -> None:
@@ -133,7 +135,7 @@ def test_who_hears_the_swarm_joins_no_more_peers_but_a_hub_that_came_back() -> N
     machine.handle(HubUp(), 3.0)
     assert machine.handle(told(), 3.1) == [JoinPeers("x", (HUB, "a"))]
     assert machine.handle(told(), 3.2) == []
-    machine.handle(Neighbour("x", HUB, False), 4.0)
+    machine.handle(NeighbourChanged("x", HUB, False), 4.0)
     assert machine.neighbours == 0
     assert machine.handle(told(), 4.1) == [JoinPeers("x", (HUB, "a"))]
 
@@ -141,117 +143,129 @@ def test_who_hears_the_swarm_joins_no_more_peers_but_a_hub_that_came_back() -> N
 def test_what_others_say_does_not_prove_that_the_hub_is_heard() -> None:
     machine = joined()
     for second in range(1, 7):
-        machine.handle(Heard("x"), float(second))
-        assert machine.handle(Tick(), float(second)) == []
-    assert machine.next_due() == UNBEATEN
-    assert machine.handle(Tick(), UNBEATEN) == [TellHub(1, False, 1, want=True), Subscribe()]
+        machine.handle(MessageReceived("x"), float(second))
+        assert machine.handle(MembershipTick(), float(second)) == []
+    assert machine.next_due() == HEARTBEAT_TIMEOUT
+    assert machine.handle(MembershipTick(), HEARTBEAT_TIMEOUT) == [SendState(1, False, 1, want=True), Resubscribe()]
 
 
 def test_without_neighbours_it_does_not_publish_and_soon_says_so() -> None:
     machine = joined()
-    assert machine.handle(Neighbour("x", HUB, False), 1.0) == []
+    assert machine.handle(NeighbourChanged("x", HUB, False), 1.0) == []
     assert ids(machine) == ()
-    assert machine.next_due() == 1.0 + ALONE
-    assert machine.handle(Tick(), 1.0 + ALONE) == [TellHub(1, False, 0, want=True), Subscribe()]
+    assert machine.next_due() == 1.0 + ISOLATION_TIMEOUT
+    assert machine.handle(MembershipTick(), 1.0 + ISOLATION_TIMEOUT) == [
+        SendState(1, False, 0, want=True),
+        Resubscribe(),
+    ]
 
 
 def test_a_neighbour_that_is_replaced_in_time_is_not_missed() -> None:
     machine = joined()
-    machine.handle(Neighbour("x", HUB, False), 1.0)
-    machine.handle(Neighbour("x", "b", True), 1.5)
-    assert machine.handle(Tick(), 1.0 + ALONE) == []
+    machine.handle(NeighbourChanged("x", HUB, False), 1.0)
+    machine.handle(NeighbourChanged("x", "b", True), 1.5)
+    assert machine.handle(MembershipTick(), 1.0 + ISOLATION_TIMEOUT) == []
     assert ids(machine) == ("x",)
 
 
 def test_a_new_generation_is_joined_before_the_old_one_is_left() -> None:
     machine = joined()
-    assert machine.handle(told("y", 2), 1.0) == [Join("y", (HUB, "a"))]
+    assert machine.handle(told("y", 2), 1.0) == [JoinSwarm("y", (HUB, "a"))]
     assert ids(machine) == ("x",)
-    machine.handle(Neighbour("y", "a", True), 1.1)
+    machine.handle(NeighbourChanged("y", "a", True), 1.1)
     assert ids(machine) == ("x", "y"), "who has moved already would not hear the old one"
-    assert beats(machine, "y", 1.2) == [TellHub(2, True, 1), Leave("x")]
+    assert beats(machine, "y", 1.2) == [SendState(2, True, 1), LeaveSwarm("x")]
     assert ids(machine) == ("y",)
 
 
 def test_a_new_generation_that_is_not_heard_in_time_leaves_it_to_the_stream() -> None:
     machine = joined()
     machine.handle(told("y", 2), 1.0)
-    machine.handle(Beat("x"), 1.0)
-    assert machine.next_due() == 1.0 + MOVE
-    assert machine.handle(Tick(), 1.0 + MOVE) == [TellHub(2, False, 0, want=True), Subscribe(), Leave("x")]
-    machine.handle(Neighbour("y", HUB, True), 5.0)
-    assert beats(machine, "y", 5.1) == [TellHub(2, True, 1)]
+    machine.handle(HeartbeatReceived("x"), 1.0)
+    assert machine.next_due() == 1.0 + MIGRATION_TIMEOUT
+    assert machine.handle(MembershipTick(), 1.0 + MIGRATION_TIMEOUT) == [
+        SendState(2, False, 0, want=True),
+        Resubscribe(),
+        LeaveSwarm("x"),
+    ]
+    machine.handle(NeighbourChanged("y", HUB, True), 5.0)
+    assert beats(machine, "y", 5.1) == [SendState(2, True, 1)]
     assert ids(machine) == ("y",)
 
 
 def test_what_is_fed_by_stream_already_does_not_subscribe_again() -> None:
     machine = joined()
-    machine.handle(told("y", 2), SILENT - 1)
-    machine.handle(Tick(), SILENT)
-    assert machine.handle(Tick(), SILENT - 1 + MOVE) == [TellHub(2, False, 0, want=True), Leave("x")]
+    machine.handle(told("y", 2), SILENCE_TIMEOUT - 1)
+    machine.handle(MembershipTick(), SILENCE_TIMEOUT)
+    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT - 1 + MIGRATION_TIMEOUT) == [
+        SendState(2, False, 0, want=True),
+        LeaveSwarm("x"),
+    ]
 
 
 def test_told_to_leave_it_says_so_subscribes_and_then_leaves() -> None:
     machine = joined()
-    assert machine.handle(ToldToLeave(), 1.0) == [TellHub(1, False, 1), Subscribe(), Leave("x")]
+    assert machine.handle(Dismissed(), 1.0) == [SendState(1, False, 1), Resubscribe(), LeaveSwarm("x")]
     assert machine.idle
     assert machine.next_due() is None
-    assert machine.handle(ToldToLeave(), 1.0) == [TellHub(0, False, 0)], "the hub may wait for the answer"
+    assert machine.handle(Dismissed(), 1.0) == [SendState(0, False, 0)], "the hub may wait for the answer"
 
 
 def test_a_program_that_wants_a_swarm_asks_until_it_is_told() -> None:
     machine = Membership(lambda: 0.5)
-    assert machine.handle(Want(), 0.0) == []
-    assert machine.handle(HubUp(), 1.0) == [TellHub(0, False, 0, want=True)]
-    assert machine.handle(Want(), 1.1) == []
-    assert machine.next_due() == 1.0 + ASK_EVERY * 1.25
-    assert machine.handle(Tick(), 1.0 + ASK_EVERY * 1.25) == [TellHub(0, False, 0, want=True)]
-    machine.handle(NoSwarm(), 4.0)
+    assert machine.handle(GossipRequested(), 0.0) == []
+    assert machine.handle(HubUp(), 1.0) == [SendState(0, False, 0, want=True)]
+    assert machine.handle(GossipRequested(), 1.1) == []
+    assert machine.next_due() == 1.0 + BOOTSTRAP_REQUEST_INTERVAL * 1.25
+    assert machine.handle(MembershipTick(), 1.0 + BOOTSTRAP_REQUEST_INTERVAL * 1.25) == [
+        SendState(0, False, 0, want=True)
+    ]
+    machine.handle(SwarmRefused(), 4.0)
     assert (machine.idle, machine.next_due()) == (True, None)
 
 
 def test_while_the_hub_is_away_the_swarm_goes_on_and_helps_itself() -> None:
     machine = joined()
-    machine.handle(Neighbour("x", "b", True), 0.5)
+    machine.handle(NeighbourChanged("x", "b", True), 0.5)
     machine.handle(HubDown(), 1.0)
-    assert machine.handle(Tick(), 100.0) == []
+    assert machine.handle(MembershipTick(), 100.0) == []
     assert ids(machine) == ("x",)
-    machine.handle(Neighbour("x", HUB, False), 101.0)
-    machine.handle(Neighbour("x", "b", False), 101.0)
+    machine.handle(NeighbourChanged("x", HUB, False), 101.0)
+    machine.handle(NeighbourChanged("x", "b", False), 101.0)
     assert ids(machine) == ()
     due = machine.next_due()
-    assert due == 101.0 + ALONE
-    assert machine.handle(Tick(), due) == [JoinPeers("x", ("a", HUB, "b"))]
-    assert machine.next_due() == due + ASK_EVERY
-    machine.handle(Neighbour("x", "b", True), 103.0)
+    assert due == 101.0 + ISOLATION_TIMEOUT
+    assert machine.handle(MembershipTick(), due) == [JoinPeers("x", ("a", HUB, "b"))]
+    assert machine.next_due() == due + BOOTSTRAP_REQUEST_INTERVAL
+    machine.handle(NeighbourChanged("x", "b", True), 103.0)
     assert ids(machine) == ("x",)
-    assert machine.handle(HubUp(), 200.0) == [TellHub(1, True, 1)]
-    assert machine.next_due() == 200.0 + SILENT
+    assert machine.handle(HubUp(), 200.0) == [SendState(1, True, 1)]
+    assert machine.next_due() == 200.0 + SILENCE_TIMEOUT
 
 
 def test_silence_that_was_the_hubs_end_does_not_end_the_swarm() -> None:
     """A hub that was killed is silent before its connection is known to be gone."""
     machine = joined()
-    machine.handle(Neighbour("x", "a", True), 1.0)
-    machine.handle(Tick(), SILENT)
+    machine.handle(NeighbourChanged("x", "a", True), 1.0)
+    machine.handle(MembershipTick(), SILENCE_TIMEOUT)
     assert ids(machine) == ()
-    machine.handle(HubDown(), SILENT + 1)
+    machine.handle(HubDown(), SILENCE_TIMEOUT + 1)
     assert ids(machine) == ("x",)
-    machine.handle(Heard("x"), SILENT + 2)
-    assert machine.handle(HubUp(), 20.0) == [TellHub(1, True, 2)]
+    machine.handle(MessageReceived("x"), SILENCE_TIMEOUT + 2)
+    assert machine.handle(HubUp(), 20.0) == [SendState(1, True, 2)]
 
 
 def test_a_hub_that_comes_back_to_a_lonely_spoke_is_asked() -> None:
     machine = joined()
     machine.handle(HubDown(), 1.0)
-    machine.handle(Neighbour("x", HUB, False), 1.0)
-    assert machine.handle(HubUp(), 9.0) == [TellHub(1, False, 0, want=True)]
+    machine.handle(NeighbourChanged("x", HUB, False), 1.0)
+    assert machine.handle(HubUp(), 9.0) == [SendState(1, False, 0, want=True)]
 
 
 def test_heads_come_soon_and_then_rarely() -> None:
     schedule, told_at, now = HeadSchedule(), list[float](), 0.0
     assert not schedule.tick(1e9)
-    schedule.published(100.0)
+    schedule.on_publish(100.0)
     while now < 140.0:
         assert schedule.due is not None
         now = schedule.due
@@ -259,7 +273,7 @@ def test_heads_come_soon_and_then_rarely() -> None:
         assert schedule.tick(now)
         told_at.append(now - 100.0)
     assert told_at[:6] == [1.0, 2.0, 4.0, 8.0, 18.0, 28.0]
-    schedule.published(now)
+    schedule.on_publish(now)
     assert schedule.due == now + 1.0
 
 
@@ -286,26 +300,26 @@ class AgainstAHub(RuleBasedStateMachine):
         was_out, subscribed = self.hub_says_out, False
         for effect in effects:
             match effect:
-                case Join(id):
+                case JoinSwarm(id):
                     assert id not in self.inside
                     self.inside.add(id)
                     self.peers[id] = set()
                     self.beats[id] = 0
                 case JoinPeers(id):
                     assert id in self.inside
-                case Leave(id):
+                case LeaveSwarm(id):
                     self.inside.remove(id)
                     self.heard.discard(id)
                     self.by_word.discard(id)
-                case TellHub():
+                case SendState():
                     assert self.up, "nothing is said to a hub that is away"
                     assert not subscribed, "it is said before the new subscription"
                     assert not (effect.joined and effect.want)
                     if effect.joined:
-                        heard = (id for id in self.inside if self.beats[id] >= SETTLED or id in self.by_word)
+                        heard = (id for id in self.inside if self.beats[id] >= HEARTBEATS_TO_JOIN or id in self.by_word)
                         assert any(self.peers[id] for id in heard)
                     self.hub_says_out = effect.joined
-                case Subscribe():
+                case Resubscribe():
                     assert not self.hub_says_out
                     subscribed = True
         if self.up:
@@ -324,7 +338,7 @@ class AgainstAHub(RuleBasedStateMachine):
     @rule()
     def leave(self) -> None:
         if self.up:
-            self.apply(self.machine.handle(ToldToLeave(), self.now))
+            self.apply(self.machine.handle(Dismissed(), self.now))
 
     @rule(data=st.data(), peer=st.sampled_from([HUB, "a", "b"]), up=st.booleans())
     def neighbour(self, data: st.DataObject, peer: str, up: bool) -> None:
@@ -332,7 +346,7 @@ class AgainstAHub(RuleBasedStateMachine):
             id = data.draw(st.sampled_from(sorted(self.inside)))
             (self.peers[id].add if up else self.peers[id].discard)(peer)
             self.look(id)
-            self.apply(self.machine.handle(Neighbour(id, peer, up), self.now))
+            self.apply(self.machine.handle(NeighbourChanged(id, peer, up), self.now))
 
     @rule(data=st.data(), beat=st.booleans())
     def hear(self, data: st.DataObject, beat: bool) -> None:
@@ -341,16 +355,16 @@ class AgainstAHub(RuleBasedStateMachine):
             self.beats[id] += beat
             self.heard.add(id)
             self.look(id)
-            self.apply(self.machine.handle(Beat(id) if beat else Heard(id), self.now))
+            self.apply(self.machine.handle(HeartbeatReceived(id) if beat else MessageReceived(id), self.now))
 
     @rule()
     def want(self) -> None:
-        self.apply(self.machine.handle(Want(), self.now))
+        self.apply(self.machine.handle(GossipRequested(), self.now))
 
     @rule()
     def refused(self) -> None:
         if self.up:
-            self.apply(self.machine.handle(NoSwarm(), self.now))
+            self.apply(self.machine.handle(SwarmRefused(), self.now))
 
     @rule()
     def hub(self) -> None:
@@ -358,7 +372,7 @@ class AgainstAHub(RuleBasedStateMachine):
         self.hub_says_out = False
         effects = self.machine.handle(HubUp() if self.up else HubDown(), self.now)
         # The subscriptions were made with the connection, so there is nothing to make again.
-        assert Subscribe() not in effects
+        assert Resubscribe() not in effects
         self.apply(effects)
 
     @rule(seconds=st.sampled_from([0.1, 1.0, 2.5, 6.0]))
@@ -369,7 +383,7 @@ class AgainstAHub(RuleBasedStateMachine):
             if due is None or due > end:
                 break
             self.now = max(self.now, due)
-            effects = self.machine.handle(Tick(), self.now)
+            effects = self.machine.handle(MembershipTick(), self.now)
             assert effects, "a tick that is due has something to do"
             self.apply(effects)
         else:

@@ -12,36 +12,36 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.overlay import (
-    ATTEMPTS,
-    BACKOFF,
-    CANDIDATES,
-    MOVE,
-    OVERLAP,
-    SETTLES,
-    SMALL,
-    WANT_INTERVAL,
+    CANDIDATE_PEERS,
+    CONVERGENCE_TIMEOUT,
+    MAX_JOIN_ATTEMPTS,
+    MIGRATION_TIMEOUT,
+    MIN_INVITATION_INTERVAL,
+    REJOIN_BACKOFF,
+    SMALL_SWARM_SIZE,
+    STREAM_OVERLAP,
     Admit,
+    AllowListsChanged,
     Banned,
-    Changed,
+    BootstrapRequested,
     Dismiss,
     Effect,
-    Ended,
-    Enter,
-    Finished,
-    Gone,
+    EndSwarm,
+    Invite,
     Joined,
-    Lagged,
-    Leave,
+    JoinGeneration,
+    LeaveGeneration,
     Linked,
+    MemberDisconnected,
+    MemberLagged,
     ModeChanged,
     NotJoined,
     Overlay,
-    PutBack,
+    OverlayTick,
+    ResumeStream,
     Revoke,
-    TakeOut,
-    Tell,
-    Tick,
-    Wanted,
+    StopStream,
+    SwarmFinished,
 )
 from broker.protocol.messages import Mode
 
@@ -54,7 +54,7 @@ def first(among: Sequence[str], most: int) -> list[str]:
 
 def swarm(*members: int, joined: bool = True) -> Overlay:
     one = Overlay(HUB, 1, first)
-    assert one.begin() == [Enter(1)]
+    assert one.begin() == [JoinGeneration(1)]
     for peer in members:
         one.handle(Admit(peer, f"n{peer}", True), 0.0)
         if joined:
@@ -64,58 +64,58 @@ def swarm(*members: int, joined: bool = True) -> Overlay:
 
 def test_somebody_settles_from_when_it_is_told_until_it_hears_the_swarm() -> None:
     one = swarm(1)
-    assert (one.settles(0.0), one.listens) == (False, True)
+    assert (one.is_converging(0.0), one.has_receivers) == (False, True)
     one.handle(Admit(2, "n2", True), 1.0)
-    assert one.settles(1.0)
+    assert one.is_converging(1.0)
     one.handle(Joined(2, 1), 2.0)
-    assert not one.settles(2.0)
+    assert not one.is_converging(2.0)
     one.handle(NotJoined(2), 50.0)
-    one.handle(Wanted(2), 50.0)
-    assert one.settles(50.0), "it has lost the swarm, and is to hear it again"
+    one.handle(BootstrapRequested(2), 50.0)
+    assert one.is_converging(50.0), "it has lost the swarm, and is to hear it again"
     one.handle(Joined(2, 1), 51.0)
     one.handle(Banned(frozenset({"n1"}), 2), 60.0)
-    assert one.settles(60.0), "another generation is another swarm"
+    assert one.is_converging(60.0), "another generation is another swarm"
 
 
 def test_who_never_comes_to_hear_the_swarm_does_not_settle_for_ever() -> None:
     one = swarm(1, joined=False)
-    assert not one.listens
+    assert not one.has_receivers
     now = 0.0
-    while one.settles(now):
-        now += WANT_INTERVAL
-        one.handle(Wanted(1), now)
-        assert now < SETTLES + WANT_INTERVAL
-    assert now >= SETTLES
-    one.handle(Wanted(1), now + 100.0)
-    assert not one.settles(now + 100.0)
+    while one.is_converging(now):
+        now += MIN_INVITATION_INTERVAL
+        one.handle(BootstrapRequested(1), now)
+        assert now < CONVERGENCE_TIMEOUT + MIN_INVITATION_INTERVAL
+    assert now >= CONVERGENCE_TIMEOUT
+    one.handle(BootstrapRequested(1), now + 100.0)
+    assert not one.is_converging(now + 100.0)
 
 
 def test_a_spoke_is_told_of_the_hub_first_and_of_few_that_are_joined() -> None:
     one = swarm(1, 2, 3, 4, 5, 6)
     one.handle(Admit(7, "n7", True), 1.0)
     (told,) = one.handle(Admit(8, "n8", False), 1.0)
-    assert told == Tell(8, (HUB, "n1", "n2"))
+    assert told == Invite(8, (HUB, "n1", "n2"))
 
 
 def test_the_freshest_come_first_and_a_spoke_is_never_told_of_itself() -> None:
     one = swarm(1, 2, 3)
     one.handle(Joined(3, 1), 5.0)
-    assert one.handle(Wanted(1), 9.0) == [Tell(1, (HUB, "n3", "n2"))]
+    assert one.handle(BootstrapRequested(1), 9.0) == [Invite(1, (HUB, "n3", "n2"))]
     for moment in (0.2, 0.4):
-        assert one.handle(Wanted(1), 9.0 + moment) == [], "not at any rate that it likes"
-    one.handle(Tick(), 9.9)
-    assert one.next_due() == 9.0 + WANT_INTERVAL
-    assert one.handle(Tick(), 9.0 + WANT_INTERVAL) == [Tell(1, (HUB, "n3", "n2"))]
+        assert one.handle(BootstrapRequested(1), 9.0 + moment) == [], "not at any rate that it likes"
+    one.handle(OverlayTick(), 9.9)
+    assert one.next_due() == 9.0 + MIN_INVITATION_INTERVAL
+    assert one.handle(OverlayTick(), 9.0 + MIN_INVITATION_INTERVAL) == [Invite(1, (HUB, "n3", "n2"))]
 
 
 def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined() -> None:
     one = swarm(1)
-    assert one.next_due() == OVERLAP
-    assert one.handle(Tick(), OVERLAP - 0.01) == []
-    assert one.handle(Tick(), OVERLAP) == [TakeOut(1)]
-    assert one.is_out(1)
-    assert one.handle(NotJoined(1), 1.0) == [PutBack(1)]
-    assert not one.is_out(1)
+    assert one.next_due() == STREAM_OVERLAP
+    assert one.handle(OverlayTick(), STREAM_OVERLAP - 0.01) == []
+    assert one.handle(OverlayTick(), STREAM_OVERLAP) == [StopStream(1)]
+    assert one.is_stream_stopped(1)
+    assert one.handle(NotJoined(1), 1.0) == [ResumeStream(1)]
+    assert not one.is_stream_stopped(1)
     assert one.handle(NotJoined(1), 1.0) == []
 
 
@@ -123,38 +123,40 @@ def test_a_publisher_that_reads_nothing_is_not_taken_out_of_anything() -> None:
     one = swarm()
     one.handle(Admit(1, "n1", False), 0.0)
     one.handle(Joined(1, 1), 0.0)
-    assert one.handle(Tick(), 99.0) == []
-    assert one.readers == 0
+    assert one.handle(OverlayTick(), 99.0) == []
+    assert one.subscriber_count == 0
     one.handle(Admit(1, "n1", True), 99.0)
-    assert one.handle(Tick(), 99.0 + OVERLAP) == [TakeOut(1)], "until it subscribes"
+    assert one.handle(OverlayTick(), 99.0 + STREAM_OVERLAP) == [StopStream(1)], "until it subscribes"
 
 
 def test_who_was_not_told_of_this_generation_cannot_have_joined_it() -> None:
     one = swarm(1)
     assert one.handle(Joined(9, 1), 0.0) == [], "a stranger"
-    assert one.handle(Joined(1, 7), 2.0) == [Tell(1, (HUB,))], "one that is elsewhere is told again"
+    assert one.handle(Joined(1, 7), 2.0) == [Invite(1, (HUB,))], "one that is elsewhere is told again"
 
 
 def test_a_ban_raises_the_generation_and_the_others_move() -> None:
     one = swarm(1, 2, 3)
-    one.handle(Tick(), OVERLAP)
+    one.handle(OverlayTick(), STREAM_OVERLAP)
     effects = one.handle(Banned(frozenset({"n2"}), 4), 1.0)
-    assert effects[:2] == [PutBack(2), Dismiss(2)]
-    assert Enter(4) in effects
-    assert {effect.peer for effect in effects if isinstance(effect, Tell)} == {1, 3}
-    assert not one.knew("n2")
-    assert [one.is_out(1), one.is_out(3)] == [True, True], "they hear the old one until they hear the new one"
+    assert effects[:2] == [ResumeStream(2), Dismiss(2)]
+    assert JoinGeneration(4) in effects
+    assert {effect.peer for effect in effects if isinstance(effect, Invite)} == {1, 3}
+    assert not one.may_know_id("n2")
+    assert [one.is_stream_stopped(1), one.is_stream_stopped(3)] == [True, True], (
+        "they hear the old one until they hear the new one"
+    )
     assert one.handle(Joined(1, 4), 1.1) == []
-    assert one.handle(Joined(3, 4), 1.2) == [Leave(1)], "all have moved"
+    assert one.handle(Joined(3, 4), 1.2) == [LeaveGeneration(1)], "all have moved"
 
 
 def test_who_does_not_move_is_fed_by_stream_again() -> None:
     one = swarm(1, 2, 3)
-    one.handle(Tick(), OVERLAP)
+    one.handle(OverlayTick(), STREAM_OVERLAP)
     one.handle(Banned(frozenset({"n3"}), 2), 1.0)
     one.handle(Joined(1, 2), 1.1)
-    assert one.handle(Tick(), 1.0 + MOVE) == [PutBack(2), Leave(1)]
-    assert one.is_out(1)
+    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(2), LeaveGeneration(1)]
+    assert one.is_stream_stopped(1)
 
 
 def test_a_ban_of_somebody_who_never_knew_costs_nothing() -> None:
@@ -164,45 +166,45 @@ def test_a_ban_of_somebody_who_never_knew_costs_nothing() -> None:
 
 
 def test_beyond_its_memory_everybody_counts_as_knowing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overlay, "KNEW", 1)
+    monkeypatch.setattr(overlay, "MAX_INFORMED_NODES", 1)
     one = swarm(1, 2)
-    assert one.knew("n9")
-    assert Enter(2) in one.handle(Banned(frozenset({"n9"}), 2), 1.0)
+    assert one.may_know_id("n9")
+    assert JoinGeneration(2) in one.handle(Banned(frozenset({"n9"}), 2), 1.0)
 
 
 def test_several_are_banned_at_once() -> None:
     one = swarm(1, 2, 3)
     effects = one.handle(Banned(frozenset({"n1", "n2"}), 2), 1.0)
-    assert [effect for effect in effects if isinstance(effect, Enter)] == [Enter(2)]
+    assert [effect for effect in effects if isinstance(effect, JoinGeneration)] == [JoinGeneration(2)]
     assert one.members() == [3]
 
 
 def test_who_knew_a_generation_from_before_is_not_known() -> None:
-    one = Overlay(HUB, 3, first, unsure=True)
+    one = Overlay(HUB, 3, first, inherited=True)
     one.begin()
-    assert Enter(4) in one.handle(Banned(frozenset({"n9"}), 4), 1.0)
+    assert JoinGeneration(4) in one.handle(Banned(frozenset({"n9"}), 4), 1.0)
     assert one.handle(Banned(frozenset({"n8"}), 5), 1.0) == []
 
 
 def test_the_end_waits_for_those_who_leave() -> None:
     one = swarm(1, 2)
-    one.handle(Tick(), OVERLAP)
-    assert one.handle(Ended(), 1.0) == [Dismiss(1), Dismiss(2)]
+    one.handle(OverlayTick(), STREAM_OVERLAP)
+    assert one.handle(EndSwarm(), 1.0) == [Dismiss(1), Dismiss(2)]
     assert one.handle(Admit(3, "n3", True), 1.0) == [], "nobody joins what ends"
-    assert one.handle(NotJoined(1), 1.1) == [PutBack(1)]
-    assert one.handle(Tick(), 1.0 + MOVE) == [PutBack(2), Leave(1), Finished()]
+    assert one.handle(NotJoined(1), 1.1) == [ResumeStream(1)]
+    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(2), LeaveGeneration(1), SwarmFinished()]
     assert len(one) == 0
 
 
 def test_who_knew_is_remembered_after_it_has_gone() -> None:
     one = swarm(1, 2)
-    assert one.handle(Gone(2), 1.0) == []
-    assert Enter(2) in one.handle(Banned(frozenset({"n2"}), 2), 2.0)
+    assert one.handle(MemberDisconnected(2), 1.0) == []
+    assert JoinGeneration(2) in one.handle(Banned(frozenset({"n2"}), 2), 2.0)
 
 
 def test_new_lists_are_told_to_everybody() -> None:
     one = swarm(1, 2)
-    assert one.handle(Changed(), 1.0) == [Tell(1, (HUB, "n2")), Tell(2, (HUB, "n1"))]
+    assert one.handle(AllowListsChanged(), 1.0) == [Invite(1, (HUB, "n2")), Invite(2, (HUB, "n1"))]
 
 
 def managed(members: int, mode: Mode = "hub") -> Overlay:
@@ -213,21 +215,21 @@ def managed(members: int, mode: Mode = "hub") -> Overlay:
     for peer in one.members():
         one.handle(Linked(peer), 0.0)
         one.handle(Joined(peer, 1), 0.0)
-    one.handle(Tick(), OVERLAP)
+    one.handle(OverlayTick(), STREAM_OVERLAP)
     return one
 
 
-def tells(effects: list[Effect]) -> dict[int, Tell]:
-    return {effect.peer: effect for effect in effects if isinstance(effect, Tell)}
+def tells(effects: list[Effect]) -> dict[int, Invite]:
+    return {effect.peer: effect for effect in effects if isinstance(effect, Invite)}
 
 
 def test_only_released_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
-    one = managed(SMALL - 1)
+    one = managed(SMALL_SWARM_SIZE - 1)
     assert tells(one.handle(Admit(3, "n3", True, "spoke"), 1.0))[3].bootstrap[0] == HUB
     told = tells(one.handle(Admit(4, "n4", True, "spoke"), 1.0))
     assert sorted(told) == [1, 2, 3, 4], "the first ones give up their place beside the hub"
     assert not any(HUB in tell.bootstrap for tell in told.values())
-    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [Tell(5, (HUB, "n1", "n2"))]
+    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [Invite(5, (HUB, "n1", "n2"))]
 
 
 def test_spokes_that_are_invited_together_are_each_others_bootstrap() -> None:
@@ -235,59 +237,59 @@ def test_spokes_that_are_invited_together_are_each_others_bootstrap() -> None:
     told = tells(one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(20)], 0.0))
     assert len(told) == 20
     for peer, tell in told.items():
-        assert len(set(tell.bootstrap) - {HUB, f"n{peer}"}) == CANDIDATES
-    assert one.forming(0.0)
-    assert not one.forming(SETTLES)
+        assert len(set(tell.bootstrap) - {HUB, f"n{peer}"}) == CANDIDATE_PEERS
+    assert one.is_forming(0.0)
+    assert not one.is_forming(CONVERGENCE_TIMEOUT)
 
 
 def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time() -> None:
     one, now = managed(5), 0.0
     one.handle(Admit(9, "n9", True, "spoke"), now)
-    for _ in range(ATTEMPTS - 1):
+    for _ in range(MAX_JOIN_ATTEMPTS - 1):
         now += 2.0
-        assert not tells(one.handle(Wanted(9), now))[9].reserve
-    for backoff in (*BACKOFF, BACKOFF[-1]):
+        assert not tells(one.handle(BootstrapRequested(9), now))[9].reserve
+    for backoff in (*REJOIN_BACKOFF, REJOIN_BACKOFF[-1]):
         now += 2.0
-        assert tells(one.handle(Wanted(9), now))[9].reserve
+        assert tells(one.handle(BootstrapRequested(9), now))[9].reserve
         now += backoff
         assert one.next_due() == now
-        assert not tells(one.handle(Tick(), now))[9].reserve
+        assert not tells(one.handle(OverlayTick(), now))[9].reserve
 
 
-@pytest.mark.parametrize(("slow", "backoff"), [(False, BACKOFF[0]), (True, BACKOFF[1])])
+@pytest.mark.parametrize(("slow", "backoff"), [(False, REJOIN_BACKOFF[0]), (True, REJOIN_BACKOFF[1])])
 def test_a_member_that_lags_is_put_back_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
     one = managed(5)
-    effects = one.handle(Lagged(1, slow), 1.0)
+    effects = one.handle(MemberLagged(1, slow), 1.0)
     assert tells(effects)[1].reserve
-    assert (PutBack(1) in effects, PutBack(1) in one.handle(NotJoined(1), 1.0)) == (not slow, slow)
+    assert (ResumeStream(1) in effects, ResumeStream(1) in one.handle(NotJoined(1), 1.0)) == (not slow, slow)
     one.handle(Linked(1), 1.0)
     one.handle(Joined(1, 1), 1.0)
-    assert one.handle(Tick(), 1.0 + OVERLAP) == []
+    assert one.handle(OverlayTick(), 1.0 + STREAM_OVERLAP) == []
     assert "n1" not in tells(one.handle(Admit(9, "n9", True, "spoke"), 2.0))[9].bootstrap
     assert one.next_due() == 1.0 + backoff
 
 
 def test_a_slow_member_that_does_not_answer_is_put_back_all_the_same() -> None:
     one = managed(5)
-    one.handle(Lagged(1, True), 1.0)
-    assert one.next_due() == 1.0 + MOVE
-    assert one.handle(Tick(), 1.0 + MOVE) == [PutBack(1)]
+    one.handle(MemberLagged(1, True), 1.0)
+    assert one.next_due() == 1.0 + MIGRATION_TIMEOUT
+    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(1)]
 
 
 def test_a_released_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
     one = swarm(1, joined=False)
-    answers = [bool(one.handle(Wanted(1), 1.0 + attempt)) for attempt in range(ATTEMPTS + 1)]
-    assert answers == [True] * (ATTEMPTS - 1) + [False, False]
-    assert one.handle(Tick(), ATTEMPTS + BACKOFF[0]) == [Tell(1, (HUB,))]
+    answers = [bool(one.handle(BootstrapRequested(1), 1.0 + attempt)) for attempt in range(MAX_JOIN_ATTEMPTS + 1)]
+    assert answers == [True] * (MAX_JOIN_ATTEMPTS - 1) + [False, False]
+    assert one.handle(OverlayTick(), MAX_JOIN_ATTEMPTS + REJOIN_BACKOFF[0]) == [Invite(1, (HUB,))]
 
 
 def test_members_leave_the_stream_only_while_the_swarm_is_not_on_standby() -> None:
     one, peers = managed(5, "standby"), range(1, 6)
-    assert not any(map(one.is_out, peers))
+    assert not any(map(one.is_stream_stopped, peers))
     effects = one.handle(ModeChanged("hub"), 1.0)
-    assert effects[:5] == [TakeOut(peer) for peer in peers]
+    assert effects[:5] == [StopStream(peer) for peer in peers]
     assert list(tells(effects)) == list(peers)
-    assert one.handle(ModeChanged("standby"), 2.0)[:5] == [PutBack(peer) for peer in peers]
+    assert one.handle(ModeChanged("standby"), 2.0)[:5] == [ResumeStream(peer) for peer in peers]
 
 
 def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -> None:
@@ -299,10 +301,10 @@ def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -
 @pytest.mark.parametrize("slow", [False, True])
 def test_a_new_generation_does_not_wait_for_spokes_in_reserve(slow: bool) -> None:
     one = managed(3)
-    one.handle(Lagged(1, slow), 1.0)
+    one.handle(MemberLagged(1, slow), 1.0)
     one.handle(NotJoined(1), 1.1)
     assert tells(one.handle(Banned(frozenset({"n3"}), 2), 2.0))[1].reserve, "it needs the new id if the hub goes"
-    assert one.handle(Joined(2, 2), 2.1) == [Leave(1)]
+    assert one.handle(Joined(2, 2), 2.1) == [LeaveGeneration(1)]
 
 
 class Swarms(RuleBasedStateMachine):
@@ -328,13 +330,15 @@ class Swarms(RuleBasedStateMachine):
         for effect in effects:
             assert not self.finished, "nothing comes after the end"
             match effect:
-                case Enter(generation):
+                case JoinGeneration(generation):
                     assert generation not in self.entered
                     self.entered.add(generation)
-                case Leave(generation):
+                case LeaveGeneration(generation):
                     self.entered.remove(generation)
-                case Tell(peer, bootstrap):
-                    by_hub = self.one.kind(peer) != "spoke" or (len(self.one) <= SMALL and not effect.reserve)
+                case Invite(peer, bootstrap):
+                    by_hub = self.one.kind(peer) != "spoke" or (
+                        len(self.one) <= SMALL_SWARM_SIZE and not effect.reserve
+                    )
                     assert (HUB in bootstrap) == by_hub
                     unserved = effect.reserve and peer in self.out and peer not in self.slow_until
                     assert not unserved, "the stream feeds a spoke in reserve"
@@ -344,18 +348,18 @@ class Swarms(RuleBasedStateMachine):
                     joined = {self.nodes[one] for one in self.one.joined()}
                     assert not by_hub or (bootstrap[0] == HUB and set(bootstrap[1:]) <= joined)
                     self.told.setdefault(self.one.generation, set()).add(peer)
-                case TakeOut(peer):
+                case StopStream(peer):
                     assert self.said.get(peer) == self.one.generation, "it said that it hears it"
                     assert peer not in self.out
                     self.out.add(peer)
                     self.slow_until.pop(peer, None)
-                case PutBack(peer):
+                case ResumeStream(peer):
                     self.out.remove(peer)
                 case Dismiss(peer):
                     if peer not in self.one:
                         self.out.discard(peer)
                         self.said.pop(peer, None)
-                case Finished():
+                case SwarmFinished():
                     assert not self.out
                     assert not self.entered
                     self.finished = True
@@ -377,8 +381,8 @@ class Swarms(RuleBasedStateMachine):
     @rule(peer=peers, slow=st.booleans())
     def lagged(self, peer: int, slow: bool) -> None:
         if slow and peer in self.out:
-            self.slow_until[peer] = self.now + MOVE
-        self.step(Lagged(peer, slow))
+            self.slow_until[peer] = self.now + MIGRATION_TIMEOUT
+        self.step(MemberLagged(peer, slow))
         assert self.one.ending or peer not in self.out or peer in self.slow_until
 
     @rule(mode=st.sampled_from(["gossip", "hub", "standby"]))
@@ -401,7 +405,7 @@ class Swarms(RuleBasedStateMachine):
 
     @rule(peer=peers)
     def wanted(self, peer: int) -> None:
-        self.step(Wanted(peer))
+        self.step(BootstrapRequested(peer))
 
     @rule(peer=peers)
     def revoke(self, peer: int) -> None:
@@ -412,13 +416,13 @@ class Swarms(RuleBasedStateMachine):
     def gone(self, peer: int) -> None:
         self.out.discard(peer)  # its connection and all that was sent on it are gone
         self.said.pop(peer, None)
-        self.step(Gone(peer))
+        self.step(MemberDisconnected(peer))
 
     @rule(node=st.integers(1, 5), seconds=st.sampled_from([0.0, 1.0]))
     def ban(self, node: int, seconds: float) -> None:
         self.now += seconds
         name = f"n{node}"
-        knew, before = self.one.knew(name), self.one.generation
+        knew, before = self.one.may_know_id(name), self.one.generation
         self.banned.add(name)
         self.step(Banned(frozenset({name}), before + 1))
         if not self.one.ending:
@@ -427,12 +431,12 @@ class Swarms(RuleBasedStateMachine):
 
     @rule()
     def changed(self) -> None:
-        self.step(Changed())
+        self.step(AllowListsChanged())
 
-    @rule(seconds=st.sampled_from([0.1, OVERLAP, 3.0, MOVE]))
+    @rule(seconds=st.sampled_from([0.1, STREAM_OVERLAP, 3.0, MIGRATION_TIMEOUT]))
     def wait(self, seconds: float) -> None:
         self.now += seconds
-        self.step(Tick())
+        self.step(OverlayTick())
         due = self.one.next_due()
         assert due is None or due > self.now
         assert all(self.now < until for peer, until in self.slow_until.items() if peer in self.out)
@@ -441,13 +445,13 @@ class Swarms(RuleBasedStateMachine):
     @rule(really=st.integers(0, 5))
     def end(self, really: int) -> None:
         if not really:
-            self.step(Ended())
+            self.step(EndSwarm())
 
     @invariant()
     def agrees(self) -> None:
         if not hasattr(self, "one"):
             return
-        assert self.out == {peer for peer in range(1, 7) if self.one.is_out(peer)}
+        assert self.out == {peer for peer in range(1, 7) if self.one.is_stream_stopped(peer)}
         assert len(self.entered) <= 2
         assert self.one.ending or self.one.mode != "standby" or not self.out
         if not self.one.ending:

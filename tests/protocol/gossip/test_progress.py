@@ -14,9 +14,9 @@ from broker.protocol.gossip.progress import (
     MAX_SILENCE,
     MIN_RATE,
     REPORT_DELAY,
-    WINDOW,
+    WINDOW_BYTES,
     Lagging,
-    Progress,
+    SwarmProgress,
 )
 
 KEY = ("publisher", "epoch")
@@ -24,9 +24,9 @@ PEERS = range(10)
 FAST = 1e9
 
 
-def swarm(events: int, uplink: float = FAST) -> Progress:
+def swarm(events: int, uplink: float = FAST) -> SwarmProgress:
     """`PEERS`, and events of one checkpoint each that entered the swarm at time 0."""
-    progress = Progress(uplink)
+    progress = SwarmProgress(uplink)
     for peer in PEERS:
         progress.follow(peer, f"n{peer}", 0.0)
     for seq in range(1, events + 1):
@@ -34,19 +34,19 @@ def swarm(events: int, uplink: float = FAST) -> Progress:
     return progress
 
 
-def report(progress: Progress, peers: Iterable[int], seq: int, now: float) -> None:
+def report(progress: SwarmProgress, peers: Iterable[int], seq: int, now: float) -> None:
     for peer in peers:
-        progress.reported(peer, KEY, seq, now)
+        progress.on_report(peer, KEY, seq, now)
 
 
 def test_the_slowest_member_decides_the_window() -> None:
-    progress = swarm(WINDOW // CHECKPOINT_BYTES)
+    progress = swarm(WINDOW_BYTES // CHECKPOINT_BYTES)
     report(progress, PEERS[1:], 1_000, 0.1)
-    assert (progress.room, progress.unsent) == (0, 0)
+    assert (progress.capacity, progress.unsent) == (0, 0)
     report(progress, [0], 2, 0.1)
-    assert progress.room == 2 * CHECKPOINT_BYTES
+    assert progress.capacity == 2 * CHECKPOINT_BYTES
     progress.unfollow(0, 0.2)
-    assert (progress.room, progress.idle, progress.next_due()) == (WINDOW, True, None)
+    assert (progress.capacity, progress.idle, progress.next_due()) == (WINDOW_BYTES, True, None)
 
 
 def test_a_member_owes_nothing_from_before_it_joined_nor_its_own_events() -> None:
@@ -56,14 +56,14 @@ def test_a_member_owes_nothing_from_before_it_joined_nor_its_own_events() -> Non
     assert progress.idle
     progress.add(("late", "epoch"), 1, 10, 0.2)
     for peer in PEERS:
-        progress.reported(peer, ("late", "epoch"), 1, 0.3)
+        progress.on_report(peer, ("late", "epoch"), 1, 0.3)
     assert progress.check(0.2 + REPORT_DELAY) == []
     assert progress.idle
 
 
 def test_a_report_counts_that_came_before_the_member_was_followed() -> None:
-    progress = Progress(FAST)
-    progress.reported(1, KEY, 5, 0.0)
+    progress = SwarmProgress(FAST)
+    progress.on_report(1, KEY, 5, 0.0)
     progress.follow(1, "n1", 0.5)
     progress.add(KEY, 5, 10, 1.0)
     assert progress.check(100.0) == []
@@ -92,13 +92,13 @@ def test_nobody_is_cut_off_while_a_checkpoint_still_spreads() -> None:
     assert progress.check(4 * limit) == [Lagging(peer, slow=False) for peer in PEERS[3:]]
 
 
-def verdict(progress: Progress, leaders: Iterable[int], seconds_each: float, events: int = 30) -> float | None:
+def verdict(progress: SwarmProgress, leaders: Iterable[int], seconds_each: float, events: int = 30) -> float | None:
     """The ``leaders`` confirm everything at once, and the other members one event every ``seconds_each``."""
     report(progress, leaders, events, 0.1)
     for seq in range(1, events + 1):
         now = 0.1 + seq * seconds_each
         assert all(one.peer in leaders for one in progress.check(now)), "members that are equally slow do not lag"
-        if (rate := progress.too_slow(now)) is not None:
+        if (rate := progress.failing_rate(now)) is not None:
             return rate
         report(progress, set(PEERS).difference(leaders), seq, now)
     return None
@@ -122,24 +122,24 @@ def test_one_member_that_claims_to_have_everything_cannot_decide_the_verdict() -
 
 def test_one_member_that_claims_to_have_nothing_cannot_decide_the_verdict() -> None:
     progress = swarm(30)
-    progress.repaired(0, 10**9)
-    assert progress.too_slow(0.1) is None
+    progress.on_repair(0, 10**9)
+    assert progress.failing_rate(0.1) is None
     report(progress, PEERS[1:], 30, 0.2)
-    assert progress.too_slow(1_000.0) is None
+    assert progress.failing_rate(1_000.0) is None
     assert progress.check(1_000.0) == [Lagging(0, slow=False)]
 
 
 def test_gossip_does_not_help_when_most_members_fetch_most_bytes_as_repairs() -> None:
     progress = swarm(4)
     for peer in PEERS[:6]:
-        assert progress.too_slow(0.1) is None
-        progress.repaired(peer, 3 * CHECKPOINT_BYTES)
-    assert progress.too_slow(0.1) is not None
+        assert progress.failing_rate(0.1) is None
+        progress.on_repair(peer, 3 * CHECKPOINT_BYTES)
+    assert progress.failing_rate(0.1) is not None
 
 
 @given(st.lists(st.tuples(st.sampled_from("+-art"), st.integers(0, 3), st.integers(1, 100_000)), max_size=60))
 def test_the_whole_window_is_free_once_all_members_have_confirmed_all(steps: list[tuple[str, int, int]]) -> None:
-    progress, now, seq = Progress(FAST), 0.0, 0
+    progress, now, seq = SwarmProgress(FAST), 0.0, 0
     for step, peer, number in steps:
         if step == "+":
             progress.follow(peer, f"n{peer}", now)
@@ -149,13 +149,13 @@ def test_the_whole_window_is_free_once_all_members_have_confirmed_all(steps: lis
             seq += 1
             progress.add(KEY, seq, number, now)
         elif step == "r":
-            progress.reported(peer, KEY, number % (seq + 1), now)
+            progress.on_report(peer, KEY, number % (seq + 1), now)
         else:
             now += number / 10_000
-            progress.too_slow(now)
+            progress.failing_rate(now)
             for lagging in progress.check(now):
                 progress.unfollow(lagging.peer, now)
-        assert 0 <= progress.unsent <= WINDOW - progress.room
+        assert 0 <= progress.unsent <= WINDOW_BYTES - progress.capacity
     report(progress, range(4), seq, now)
     assert progress.check(now + 1.0) == []
-    assert (progress.idle, progress.room) == (True, WINDOW)
+    assert (progress.idle, progress.capacity) == (True, WINDOW_BYTES)

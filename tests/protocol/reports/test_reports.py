@@ -14,7 +14,7 @@ from broker.protocol.reports.departures import MAX_PATTERNS, UNSUBSCRIBE_GRACE, 
 from broker.protocol.reports.message import MAX_SAMPLES, Counts, SequenceReport
 from broker.protocol.reports.positions import MAX_AGE, PositionTable
 from broker.protocol.reports.savings import Totals, diagnose
-from broker.protocol.reports.tally import Arrivals, Reading, Tally
+from broker.protocol.reports.tally import Arrivals, SequenceView, Tally
 from broker.protocol.topics.sequence import Sequences
 
 KEY = ("t", "a", "e")
@@ -36,11 +36,11 @@ def test_the_hub_lists_as_received_only_what_was_delivered(steps):
     sequences, tally, table, delivered = Sequences("start"), Tally(), PositionTable(), set()
     for step, seq in [*steps, ("report", 0)]:
         if step == "event":
-            delivered.update(sequences.event(*KEY, seq, seq, 0.0))
+            delivered.update(sequences.on_event(*KEY, seq, seq, 0.0))
         elif step == "lost":
-            delivered.update(sequences.lost(*KEY, seq, seq, 0.0))
+            delivered.update(sequences.on_lost(*KEY, seq, seq, 0.0))
         elif (verdict := sequences.verdict(*KEY)) is not None:
-            for one in tally.rows({"1": Reading(verdict)}, Arrivals()):
+            for one in tally.rows({"1": SequenceView(verdict)}, Arrivals()):
                 table.record("n", one, 0.0, returning=False)
     position = table.get("n", KEY)
     listed = {seq for seq in range(1, 81) if position and position.outcome(seq, seq) == "received"}
@@ -51,9 +51,9 @@ def test_the_hub_lists_as_received_only_what_was_delivered(steps):
 def test_merging_many_lost_ranges_never_claims_a_lost_event():
     sequences, table = Sequences("start"), PositionTable()
     for seq in range(1, 100, 2):
-        sequences.lost(*KEY, seq, seq, 0.0)
-        sequences.event(*KEY, seq + 1, None, 0.0)
-    (report,) = Tally().rows({"1": Reading(sequences.verdict(*KEY))}, Arrivals())
+        sequences.on_lost(*KEY, seq, seq, 0.0)
+        sequences.on_event(*KEY, seq + 1, None, 0.0)
+    (report,) = Tally().rows({"1": SequenceView(sequences.verdict(*KEY))}, Arrivals())
     table.record("n", report, 0.0, returning=False)
     assert {table.get("n", KEY).outcome(seq, seq) for seq in range(1, 100, 2)} == {"missed"}
     assert table.get("n", KEY).outcome(100, 100) == "received"
@@ -61,8 +61,8 @@ def test_merging_many_lost_ranges_never_claims_a_lost_event():
 
 def test_events_before_an_uncertain_start_are_missed_and_not_late():
     sequences, table = Sequences(), PositionTable()
-    sequences.event(*KEY, 5, None, 0.0)
-    (report,) = Tally().rows({"1": Reading(replace(sequences.verdict(*KEY), unsure=True))}, Arrivals())
+    sequences.on_event(*KEY, 5, None, 0.0)
+    (report,) = Tally().rows({"1": SequenceView(replace(sequences.verdict(*KEY), unsure=True))}, Arrivals())
     table.record("n", report, 0.0, returning=False)
     assert [table.get("n", KEY).outcome(seq, seq) for seq in (4, 5)] == ["missed", "received"]
 
@@ -70,8 +70,8 @@ def test_events_before_an_uncertain_start_are_missed_and_not_late():
 def test_an_event_that_also_came_by_stream_does_not_count_for_gossip():
     sequences, tally, reported = Sequences("start"), Tally(), []
     for first, new, came in [(1, 10, arrivals(4, 10)), (11, 0, arrivals(3, 0)), (11, 10, arrivals(0, 10))]:
-        sequences.run(*KEY, first, [None] * new, 0.0)
-        reported += [one.counts for one in tally.rows({"1": Reading(sequences.verdict(*KEY))}, came)]
+        sequences.on_run(*KEY, first, [None] * new, 0.0)
+        reported += [one.counts for one in tally.rows({"1": SequenceView(sequences.verdict(*KEY))}, came)]
     assert reported == [Counts(4, 400, 6, 600), Counts(3, 300, 7, 700)]
 
 
@@ -98,9 +98,9 @@ def test_positions_are_bounded_and_a_flood_evicts_only_its_own():
 def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
     departures = Departures()
     for node_id in ("stays", "stops"):
-        departures.unsubscribed(node_id, node_id, ["a.*"], 0.0)
-    departures.disconnected("stops", "stops", [], 1.0)
-    departures.disconnected("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
+        departures.on_unsubscribe(node_id, node_id, ["a.*"], 0.0)
+    departures.on_disconnect("stops", "stops", [], 1.0)
+    departures.on_disconnect("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
     assert set(departures.of_topic("a.b", UNSUBSCRIBE_GRACE + 2)) == {"stops"}
     departures.expire(MAX_AGE + 1)
     assert (len(departures), departures.of_topic("a.b", 0.0)) == (0, {})
@@ -108,10 +108,10 @@ def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
 
 def test_departures_are_bounded():
     departures = Departures(capacity=MAX_PATTERNS + 5)
-    departures.disconnected("first", "", ["a"], 0.0)
-    assert departures.disconnected("flood", "", map(str, range(MAX_PATTERNS + 7)), 0.0) == 7
+    departures.on_disconnect("first", "", ["a"], 0.0)
+    assert departures.on_disconnect("flood", "", map(str, range(MAX_PATTERNS + 7)), 0.0) == 7
     assert set(departures.of_topic("a", 0.0)) == {"first"}
-    assert sum(departures.disconnected(str(number), "", ["a"], 0.0) for number in range(10)) == 6
+    assert sum(departures.on_disconnect(str(number), "", ["a"], 0.0) for number in range(10)) == 6
     assert len(departures) == MAX_PATTERNS + 5
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.topics.cursor import Source
-from broker.protocol.topics.entries import SLACK, Entries
+from broker.protocol.topics.cursor import RingSequence
+from broker.protocol.topics.entries import COMPACTION_THRESHOLD, Entries
 
-SOURCE = Source("a", "e", 1)
+SOURCE = RingSequence("a", "e", 1)
 
 Sizes = list[int]
 
@@ -39,25 +39,25 @@ def test_a_batch_is_what_a_walk_would_find(sizes: Sizes, max_events: int, max_by
     entries, frames = filled(sizes, data.draw(st.integers(0, len(sizes))))
     gone = data.draw(st.integers(0, len(sizes)))
     for index in range(gone):
-        assert entries.give_up(index) == (SOURCE, sizes[index])
+        assert entries.evict(index) == (SOURCE, sizes[index])
     begin = data.draw(st.integers(gone, len(sizes)))
-    end = entries.end_of(begin, max_events, max_bytes)
+    end = entries.batch_end(begin, max_events, max_bytes)
     assert end == walked(sizes, begin, max_events, max_bytes)
     assert entries.frames(begin, end) == frames[begin:end]
     assert entries.bytes(begin, end) == sum(sizes[begin:end])
     for index in range(begin, len(sizes)):
-        assert (entries.of(index), entries.frame(index)) == ((SOURCE, index + 1), frames[index])
+        assert (entries.origin_at(index), entries.frame(index)) == ((SOURCE, index + 1), frames[index])
 
 
 @given(st.integers(1, 50))
 def test_places_are_the_same_after_what_was_given_up_is_cut_off(kept: int) -> None:
-    count = 2 * SLACK + kept
+    count = 2 * COMPACTION_THRESHOLD + kept
     entries, frames = filled([3] * count)
     for index in range(count - kept):
-        entries.give_up(index)
-    assert len(entries) < SLACK + kept
+        entries.evict(index)
+    assert len(entries) < COMPACTION_THRESHOLD + kept
     entries.append(SOURCE, count + 1, b"new")
     assert entries.frames(count - kept, count + 1) == [*frames[-kept:], b"new"]
     assert entries.bytes(count - kept, count + 1) == 3 * (kept + 1)
-    assert entries.end_of(count - kept, count, 3 * kept) == count
-    assert entries.of(count) == (SOURCE, count + 1)
+    assert entries.batch_end(count - kept, count, 3 * kept) == count
+    assert entries.origin_at(count) == (SOURCE, count + 1)

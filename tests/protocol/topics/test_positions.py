@@ -7,23 +7,23 @@ from typing import Any
 import pytest
 
 from broker.errors import FrameError
-from broker.protocol.topics.positions import Origin, origin, parse_since
+from broker.protocol.topics.positions import Origin, parse_origin, parse_since
 
 T, A, E = "t", "a" * 64, "0" * 16
 
 
 def test_origin() -> None:
-    assert origin(None) is None
-    assert origin({"id": 1}) is None
-    assert origin({"author": A, "epoch": E, "seq": 3, "x": 1}) == Origin(A, E, 3)
+    assert parse_origin(None) is None
+    assert parse_origin({"id": 1}) is None
+    assert parse_origin({"author": A, "epoch": E, "seq": 3, "x": 1}) == Origin(A, E, 3)
     good = {"author": A, "epoch": E, "seq": 3}
     bad: dict[str, Any]
     for bad in ({"seq": True}, {"seq": 0}, {"seq": 1.0}, {"epoch": 7}, {"author": ""}, {"author": "x" * 1_000}):
         with pytest.raises(FrameError):
-            origin({**good, **bad})
+            parse_origin({**good, **bad})
     for key in good:
         with pytest.raises(FrameError):
-            origin({k: v for k, v in good.items() if k != key})
+            parse_origin({k: v for k, v in good.items() if k != key})
 
 
 def test_parse_since() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
-from broker.protocol.topics.publication import Publication, PublicationLimits, Resume
+from broker.protocol.topics.publication import Publication, PublicationLimits, ResumeResult
 
 A, E = "a" * 64, "0123456789abcdef"
 
@@ -88,7 +88,7 @@ def sizes(*widths: int, **limits: int) -> Publication:
 def test_what_is_too_large_for_the_next_hub_is_given_up_and_the_rest_goes_on() -> None:
     pub = sizes(1, 1_000, 1, 2_000, 1)
     pub.ack(1)
-    gone = pub.limit(500)
+    gone = pub.set_max_event_bytes(500)
     assert [seq for seq, _ in gone] == [2, 4]
     assert all(1_000 < size < 2_200 for _, size in gone)
     assert (pub.acked, pub.unacked) == (2, 3), "nobody acknowledges a number that nobody gets"
@@ -97,7 +97,7 @@ def test_what_is_too_large_for_the_next_hub_is_given_up_and_the_rest_goes_on() -
     assert pub.unacked_bytes == sum(map(len, resume.frames))
     assert pub.ack(3) == 1
     assert pub.acked == 4
-    assert pub.limit(500) == [], "each is told once"
+    assert pub.set_max_event_bytes(500) == [], "each is told once"
     with pytest.raises(EventTooLarge) as caught:
         pub.publish("x" * 1_000)
     assert caught.value.limit == 500
@@ -107,7 +107,7 @@ def test_what_is_too_large_for_the_next_hub_is_given_up_and_the_rest_goes_on() -
 
 def test_the_newest_that_is_given_up_is_waited_for_by_nobody() -> None:
     pub = sizes(1, 1_000, 1_000)
-    assert len(pub.limit(500)) == 2
+    assert len(pub.set_max_event_bytes(500)) == 2
     assert pub.ack(1) == 1
     assert (pub.acked, pub.unacked, pub.unacked_bytes) == (3, 0, 0)
     assert pub.resume(0).frames == [pub.resume(0).frames[0]], "the first refills a hub without memory"
@@ -116,7 +116,7 @@ def test_the_newest_that_is_given_up_is_waited_for_by_nobody() -> None:
 def test_what_was_acknowledged_is_not_told_when_a_smaller_hub_cannot_be_refilled_with_it() -> None:
     pub = sizes(1, 1_000, 1, retained_events=2)
     pub.ack(3)
-    assert pub.limit(500) == []
+    assert pub.set_max_event_bytes(500) == []
     assert seqs(pub.resume(0).frames) == [3]
     pub.publish(1)
     pub.ack(4)
@@ -126,13 +126,13 @@ def test_what_was_acknowledged_is_not_told_when_a_smaller_hub_cannot_be_refilled
 def test_a_given_up_event_makes_room() -> None:
     pub = sizes(1_000, 1_000, unacked_bytes=2_000)
     assert pub.full
-    pub.limit(500)
+    pub.set_max_event_bytes(500)
     assert not pub.full
 
 
 def test_an_acknowledgement_past_a_given_up_event_settles_the_bytes_of_the_others() -> None:
     pub = sizes(1, 1_000, 1, 1)
-    pub.limit(500)
+    pub.set_max_event_bytes(500)
     kept = pub.unacked_bytes
     pub.ack(3)
     assert (pub.unacked, 3 * pub.unacked_bytes) == (1, kept)
@@ -172,7 +172,7 @@ def test_a_hub_that_has_some_gets_the_rest() -> None:
     resume = pub.resume(3)
     assert (seqs(resume.frames), resume.first, resume.gone) == ([4, 5], 4, None)
     assert pub.acked == 3
-    assert pub.resume(5) == Resume([], 6, None)
+    assert pub.resume(5) == ResumeResult([], 6, None)
 
 
 def test_a_hub_that_lost_its_memory_is_refilled() -> None:
@@ -194,13 +194,13 @@ def test_what_is_kept_no_longer_is_named() -> None:
     assert (seqs(resume.frames), resume.first, resume.gone) == ([4, 5, 6], 4, (1, 3))
     assert pub.head()["first"] == 4
     assert pub.resume(3).gone is None
-    assert book(retained_events=0).resume(0) == Resume([], 1, None)
+    assert book(retained_events=0).resume(0) == ResumeResult([], 1, None)
 
 
 def test_a_hub_that_claims_more_than_was_sent_is_not_believed() -> None:
     pub = book()
     pub.publish(1)
-    assert pub.resume(2) == Resume([], 2, None)
+    assert pub.resume(2) == ResumeResult([], 2, None)
     assert pub.unacked == 1
 
 

@@ -26,11 +26,11 @@ def test_what_others_have_had_makes_room_and_is_named_when_the_hub_is_back() -> 
         pub.publish(number)
     assert pub.full
     for number in range(3, 7):
-        pub.given = number
+        pub.gossiped_offline = number
         assert not pub.full
         pub.publish(number)
     assert (pub.first, pub.next_seq, pub.unacked) == (4, 8, 7)
-    pub.given = None
+    pub.gossiped_offline = None
     assert pub.full, "back with a hub it waits for its acknowledgements"
     resume = pub.resume(1)
     assert (seqs(resume.frames), resume.first, resume.gone) == ([4, 5, 6, 7], 4, (2, 3))
@@ -43,7 +43,7 @@ def test_what_was_acknowledged_makes_room_before_what_was_not() -> None:
     for number in range(4):
         pub.publish(number)
     pub.ack(2)
-    pub.given = 4
+    pub.gossiped_offline = 4
     pub.publish(4)
     pub.publish(5)
     assert (pub.first, pub.retained, pub.unacked) == (3, 0, 4)
@@ -54,10 +54,10 @@ def test_what_was_acknowledged_makes_room_before_what_was_not() -> None:
 def test_bytes_bound_it_too_and_the_newest_stays() -> None:
     pub = book(retained_bytes=500)
     for number in range(10):
-        pub.given = number
+        pub.gossiped_offline = number
         pub.publish("x" * 100)
     assert pub.unacked_bytes <= 500
-    pub.given = 10
+    pub.gossiped_offline = 10
     pub.publish("x" * 1_000)
     assert pub.first == pub.next_seq - 1, "an event larger than the bound is kept alone"
 
@@ -65,12 +65,12 @@ def test_bytes_bound_it_too_and_the_newest_stays() -> None:
 def test_what_nobody_has_had_makes_no_room_and_is_waited_for() -> None:
     pub = book(unacked_bytes=1_000, retained_bytes=1_500)
     pub.publish("x")
-    pub.given = 1
+    pub.gossiped_offline = 1
     while not pub.full:
         pub.publish("x" * 100)
     assert pub.first == 2, "all that others have had is gone, and nothing else"
     assert 1_000 <= pub.unacked_bytes <= 1_700
-    pub.given = 2
+    pub.gossiped_offline = 2
     assert not pub.full
     few = book(unacked_events=3)
     few.given = 0
@@ -85,7 +85,7 @@ def test_runs_are_consecutive_and_stop_at_what_was_given_up() -> None:
     for width in (1, 1, 900, 1, 1):
         pub.publish("x" * width)
     assert [(first, seqs(frames)) for first, frames in pub.runs(2, 9)] == [(2, [2, 3, 4, 5])]
-    pub.limit(500)
+    pub.set_max_event_bytes(500)
     assert [(first, seqs(frames)) for first, frames in pub.runs(2, 9)] == [(2, [2]), (4, [4, 5])]
     assert pub.runs(6, 9) == []
     assert pub.runs(3, 3) == []
@@ -118,16 +118,16 @@ def test_every_number_is_sent_again_acknowledged_or_named(
     for what, number in steps:
         if what == "pub" and not pub.full:
             if len(log) < 60:
-                pub.limit(1_000)
+                pub.set_max_event_bytes(1_000)
                 log.append(pub.publish("x" * number))
         elif what == "ack":
             pub.ack(number)
         elif what == "back":
-            pub.given = None
+            pub.gossiped_offline = None
         elif what == "gave":
-            given = pub.given = min(given + number, len(log))
+            given = pub.gossiped_offline = min(given + number, len(log))
         elif what == "limit":
-            pub.limit(number)
+            pub.set_max_event_bytes(number)
             given_up.update(seq for seq, frame in enumerate(log, 1) if len(frame) > number and seq >= pub.first)
         elif what == "resume" and number <= len(log):
             resume = pub.resume(number)
@@ -142,5 +142,5 @@ def test_every_number_is_sent_again_acknowledged_or_named(
         assert pub.unacked_bytes == sum(map(len, after))
         assert pub.acked + pub.unacked == len(log)
         assert pub.first - 1 <= max(given, pub.acked), "nobody has had it"
-        if pub.given is not None and what == "pub":
+        if pub.gossiped_offline is not None and what == "pub":
             assert len(log) + 1 - pub.first <= max(events, retained)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from broker.protocol.topics.patterns import SubscribeOptions
-from broker.protocol.topics.ring import Batch, Demoted, Disconnect, Head, Outcome, Ring
+from broker.protocol.topics.ring import AppendOutcome, Demoted, Disconnect, ReadResult, Ring, SequenceHead
 
 BLOCK = SubscribeOptions()
 DROP = SubscribeOptions(policy="drop_oldest")
@@ -65,7 +65,7 @@ class Against(RuleBasedStateMachine):
             fresh = entry.seq >= self.next.get(entry.source, 1)
             frame = name(author, entry.seq, epoch, size)
             outcome = self.ring.append(*entry, frame)
-            assert outcome is (Outcome.ACCEPTED if fresh else Outcome.DUPLICATE)
+            assert outcome is (AppendOutcome.ACCEPTED if fresh else AppendOutcome.DUPLICATE)
             if fresh:
                 self.accepted(entry, len(frame))
             self.overtaken()
@@ -95,7 +95,7 @@ class Against(RuleBasedStateMachine):
         if reader in self.readers:
             return
         index = max(self.ring.first_index, self.ring.next_index - back)
-        self.ring.lag(reader, index, options, self.now)
+        self.ring.start_lagging(reader, index, options, self.now)
         self.readers[reader] = Model(list(range(index, len(self.log))), options)
         self.blocks(reader, options)
 
@@ -106,7 +106,7 @@ class Against(RuleBasedStateMachine):
         since: Any = data.draw(st.one_of(st.just("start"), st.integers(0, 12), positions))
         before = self.readers.get(reader)
         heads = self.ring.seek(reader, since, options, self.now)
-        assert heads == [Head(*source, seq - 1) for source, seq in self.next.items()]
+        assert heads == [SequenceHead(*source, seq - 1) for source, seq in self.next.items()]
         due = [at for at, entry in enumerate(self.log) if entry.seq > self.had(since, entry.source)]
         model = self.readers[reader] = Model(due, options)
         model.demoted = before is not None and before.demoted
@@ -135,7 +135,7 @@ class Against(RuleBasedStateMachine):
         model = self.readers[reader]
         batch = self.ring.read(reader, events, size, self.now)
         if model.paused:
-            assert batch == Batch([], [], False, [])
+            assert batch == ReadResult([], [], False, [])
             return
         assert batch.frames or batch.caught_up
         assert len(batch.frames) <= events
@@ -144,16 +144,16 @@ class Against(RuleBasedStateMachine):
             model.demoted = False
             assert not set(model.due) - set(model.got) - self.indexes(model.lost)
             if data.draw(st.booleans()):
-                self.ring.forget(reader)
+                self.ring.remove_cursor(reader)
                 del self.readers[reader]
                 return
         if back and batch.indexes:
             at = max(0, len(batch.indexes) - back)
-            self.ring.lag(reader, batch.indexes[at], model.options, self.now)
+            self.ring.start_lagging(reader, batch.indexes[at], model.options, self.now)
             del model.got[len(model.got) - len(batch.indexes) + at :]
             self.overtaken()
 
-    def check(self, model: Model, batch: Batch) -> None:
+    def check(self, model: Model, batch: ReadResult) -> None:
         """What is named lost was due, and is out of the ring, and was not named before; what is read comes in order."""
         for author, epoch, a, b in batch.lost:
             assert a <= b
@@ -180,7 +180,7 @@ class Against(RuleBasedStateMachine):
         reader = data.draw(st.sampled_from(sorted(self.readers)))
         model = self.readers[reader]
         if model.paused:
-            self.ring.lag(reader, self.ring.next_index, model.options, self.now)
+            self.ring.start_lagging(reader, self.ring.next_index, model.options, self.now)
         else:
             self.ring.pause(reader)
         model.paused = not model.paused
@@ -189,14 +189,14 @@ class Against(RuleBasedStateMachine):
     def tick(self, seconds: float) -> None:
         self.now += seconds
         for effect in self.ring.tick(self.now):
-            model = self.readers.get(effect.reader)
+            model = self.readers.get(effect.peer)
             if isinstance(effect, Demoted) and model is not None:
-                assert effect.reader in self.blocked
+                assert effect.peer in self.blocked
                 model.demoted = True
             elif isinstance(effect, Disconnect):
                 assert effect.pending > 0
         self.blocked = {reader for reader, model in self.readers.items() if model.options.policy == "block"}
-        if self.ring.held:
+        if self.ring.blocked:
             due = self.ring.next_deadline()
             assert due is not None
             assert self.now < due <= self.now + 2.0
@@ -204,17 +204,17 @@ class Against(RuleBasedStateMachine):
     @rule()
     def acknowledge(self) -> None:
         told = self.ring.newly_ackable()
-        assert not (told and self.ring.held)
+        assert not (told and self.ring.blocked)
         for author, epoch, seq in told:
             assert seq == self.next[author, epoch] - 1
             assert seq >= self.acked.get((author, epoch), 0)
             self.acked[author, epoch] = seq
-        if not self.ring.held:
+        if not self.ring.blocked:
             assert self.acked == {source: seq - 1 for source, seq in self.next.items()}
 
     @rule(author=st.sampled_from("ab"), epoch=st.sampled_from("123"), a=st.integers(1, 12), count=st.integers(1, 8))
     def repair(self, author: str, epoch: str, a: int, count: int) -> None:
-        frames, missing = self.ring.range(author, epoch, a, a + count - 1)
+        frames, missing = self.ring.read_range(author, epoch, a, a + count - 1)
         newest = self.next.get((author, epoch), 1) - 1
         here = {entry.seq for entry in self.log[self.ring.first_index :] if entry.source == (author, epoch)}
         asked = range(a, min(a + count - 1, newest) + 1)
@@ -224,8 +224,8 @@ class Against(RuleBasedStateMachine):
     def overtaken(self) -> None:
         """A blocking reader with patience left is overtaken only when it needs more than twice the capacity."""
         for reader, model in self.readers.items():
-            one = self.ring._readers[reader]
-            if one.marks is None or model.options.policy != "block" or model.demoted or one.demoted:
+            one = self.ring._cursors[reader]
+            if one.overtaken_at is None or model.options.policy != "block" or model.demoted or one.demoted:
                 continue
             needed = self.sizes[one.index :]
             assert len(needed) > 2 * self.capacity or sum(needed) > 2 * self.capacity_bytes
@@ -240,15 +240,15 @@ class Against(RuleBasedStateMachine):
         assert len(ring) <= 2 * events
         assert ring.bytes <= max(2 * size, self.sizes[-1] if self.sizes else 0)
         over = len(ring) > 1 and (len(ring) > events or ring.bytes > size)
-        assert ring.held == over or not any(one.blocks for one in ring._readers.values())
-        if ring.held and not ring._stale:
-            assert any(one.blocks and one.index == ring.first_index for one in ring._readers.values())
+        assert ring.blocked == over or not any(one.blocks for one in ring._cursors.values())
+        if ring.blocked and not ring._bounds_stale:
+            assert any(one.blocks and one.index == ring.first_index for one in ring._cursors.values())
         for (author, epoch), seq in self.next.items():
             ackable = ring.ackable(author, epoch)
             assert self.acked.get((author, epoch), 0) <= ackable <= seq - 1
             self.acked[author, epoch] = max(ackable, self.first[author, epoch] - 1)
         for reader in self.readers:
-            assert ring.lagging(reader)
+            assert ring.is_lagging(reader)
 
     def teardown(self) -> None:
         """In the end everyone reads: everything due was read or named lost."""
@@ -256,7 +256,7 @@ class Against(RuleBasedStateMachine):
             return
         for reader, model in self.readers.items():
             if model.paused:
-                self.ring.lag(reader, self.ring.next_index, model.options, self.now)
+                self.ring.start_lagging(reader, self.ring.next_index, model.options, self.now)
             caught_up = False
             while not caught_up:
                 batch = self.ring.read(reader, 3, 10**6, self.now)
@@ -265,7 +265,7 @@ class Against(RuleBasedStateMachine):
             assert sorted({*model.got, *self.indexes(model.lost)}) == model.due
         self.now += 100.0
         self.ring.tick(self.now)
-        assert not self.ring.held
+        assert not self.ring.blocked
         self.acknowledge()
 
 

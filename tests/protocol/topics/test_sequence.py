@@ -11,7 +11,7 @@ import pytest
 
 from broker.errors import FrameError
 from broker.protocol.topics import tracker as tracker_module
-from broker.protocol.topics.positions import MARKS
+from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence import (
     MAX_SEQ,
     Repair,
@@ -32,7 +32,7 @@ def one(since: Since = None) -> Sequences[int]:
 def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0) -> list[int]:
     out: list[int] = []
     for number in numbers:
-        out += seqs.event(T, A, E, number, number, now)
+        out += seqs.on_event(T, A, E, number, number, now)
     return out
 
 
@@ -46,7 +46,7 @@ def test_in_order_is_delivered_at_once() -> None:
     seqs = one()
     assert feed(seqs, 1, 2, 3) == [1, 2, 3]
     assert verdict(seqs).word == "complete"
-    assert seqs.wanted(0.0) == []
+    assert seqs.due_repairs(0.0) == []
     assert seqs.next_due() is None
 
 
@@ -55,7 +55,7 @@ def test_a_gap_holds_back_is_asked_for_and_repaired() -> None:
     assert feed(seqs, 1, 4, 5) == [1]
     assert verdict(seqs).word == "pending"
     assert verdict(seqs).missing == ((2, 3),)
-    assert seqs.wanted(0.0) == [Repair(T, A, E, 2, 3)]
+    assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 3)]
     assert feed(seqs, 3) == []
     assert feed(seqs, 2) == [2, 3, 4, 5]
     assert verdict(seqs).word == "repaired(2)"
@@ -71,18 +71,18 @@ def test_duplicates_are_dropped_wherever_they_are() -> None:
 def test_lost_releases_what_waited_and_stays_lost() -> None:
     seqs = one()
     feed(seqs, 1, 4)
-    assert seqs.lost(T, A, E, 2, 3, 0.0) == [4]
+    assert seqs.on_lost(T, A, E, 2, 3, 0.0) == [4]
     assert verdict(seqs).word == "lost([2,3])"
     assert feed(seqs, 3, 5) == [5]
     assert (verdict(seqs).late, verdict(seqs).lost) == (1, ((2, 3),))
-    assert seqs.lost(T, A, E, 1, 5, 0.0) == []
+    assert seqs.on_lost(T, A, E, 1, 5, 0.0) == []
     assert verdict(seqs).lost == ((2, 3),)
 
 
 def test_lost_ahead_of_a_hole_is_not_delivered_past() -> None:
     seqs = one()
     feed(seqs, 1, 3)
-    assert seqs.lost(T, A, E, 4, 5, 0.0) == []
+    assert seqs.on_lost(T, A, E, 4, 5, 0.0) == []
     assert feed(seqs, 6, 5) == []
     assert feed(seqs, 2) == [2, 3, 6]
     assert verdict(seqs).word == "lost([4,5])"
@@ -91,18 +91,18 @@ def test_lost_ahead_of_a_hole_is_not_delivered_past() -> None:
 def test_the_last_event_lost_is_seen_by_a_head() -> None:
     seqs = one()
     feed(seqs, 1, 2)
-    seqs.head(T, A, E, 3, 10.0)
+    seqs.on_head(T, A, E, 3, 10.0)
     assert verdict(seqs).word == "pending"
-    assert seqs.wanted(10.0) == [], "it may be on its way"
+    assert seqs.due_repairs(10.0) == [], "it may be on its way"
     assert seqs.next_due() == 11.0
-    assert seqs.wanted(11.0) == [Repair(T, A, E, 3, 3)]
+    assert seqs.due_repairs(11.0) == [Repair(T, A, E, 3, 3)]
     assert feed(seqs, 3) == [3]
     assert verdict(seqs).word == "repaired(1)"
 
 
 def test_a_baseline_is_where_it_begins() -> None:
     seqs = one()
-    seqs.head(T, A, E, 7, 0.0, baseline=True)
+    seqs.on_head(T, A, E, 7, 0.0, baseline=True)
     assert verdict(seqs).word == "complete"
     assert seqs.positions() == {T: {A: (E, 7)}}
     assert feed(seqs, 7, 8) == [8]
@@ -112,14 +112,14 @@ def test_a_baseline_is_where_it_begins() -> None:
 
 def test_an_event_lost_right_after_the_baseline_is_a_hole() -> None:
     seqs = one()
-    seqs.head(T, A, E, 7, 0.0, baseline=True)
+    seqs.on_head(T, A, E, 7, 0.0, baseline=True)
     assert feed(seqs, 9) == []
     assert verdict(seqs).word == "pending"
 
 
 def test_a_head_of_an_unknown_author_is_a_hole_from_one() -> None:
     seqs = one()
-    seqs.head(T, A, E, 7, 0.0)
+    seqs.on_head(T, A, E, 7, 0.0)
     assert verdict(seqs).missing == ((1, 7),)
 
 
@@ -129,7 +129,7 @@ def test_since_says_where_it_begins(since: Since, first: int) -> None:
     assert feed(seqs, first + 1) == []
     assert verdict(seqs).missing == ((first, first),)
     seqs = one(since)
-    seqs.head(T, A, E, first + 1, 0.0)
+    seqs.on_head(T, A, E, first + 1, 0.0)
     assert verdict(seqs).word == "pending"
     assert feed(seqs, first, first + 1) == [first, first + 1]
     assert verdict(seqs).word == "complete", "what was still to come was no hole"
@@ -139,26 +139,26 @@ def test_since_says_where_it_begins(since: Since, first: int) -> None:
 def test_after_a_reconnect_an_unknown_author_began_at_one() -> None:
     seqs = one()
     assert feed(seqs, 40) == [40], "before: it may have sent 39 to others before us"
-    seqs.resumed(0.0)
-    assert seqs.event(T, A, "1" * 16, 3, 3, 0.0) == []
+    seqs.on_resubscribe(0.0)
+    assert seqs.on_event(T, A, "1" * 16, 3, 3, 0.0) == []
     assert verdict(seqs, "1" * 16).missing == ((1, 2),)
-    assert seqs.lost(T, A, "2" * 16, 3, 4, 0.0) == []
+    assert seqs.on_lost(T, A, "2" * 16, 3, 4, 0.0) == []
     assert verdict(seqs, "2" * 16).missing == ((1, 2),)
-    seqs.head(T, A, "3" * 16, 5, 0.0, baseline=True)
+    seqs.on_head(T, A, "3" * 16, 5, 0.0, baseline=True)
     assert verdict(seqs, "3" * 16).missing == ((1, 5),)
 
 
 def test_positions_given_at_the_beginning_are_where_it_goes_on() -> None:
     seqs = one({T: {A: (E, 7)}})
     assert feed(seqs, 7, 8) == [8]
-    assert seqs.event(T, "b", E, 2, 2, 0.0) == [], "unknown there, so it began later: 1 is missing"
+    assert seqs.on_event(T, "b", E, 2, 2, 0.0) == [], "unknown there, so it began later: 1 is missing"
     assert seqs.positions() == {T: {A: (E, 8), "b": (E, 0)}}
 
 
 def test_positions_speak_of_the_oldest_epoch_with_a_hole() -> None:
     seqs = one()
     feed(seqs, 1, 3)
-    seqs.event(T, A, "f" * 16, 1, 1, 0.0)
+    seqs.on_event(T, A, "f" * 16, 1, 1, 0.0)
     assert seqs.positions() == {T: {A: (E, 1)}}
     feed(seqs, 2)
     assert seqs.positions() == {T: {A: ("f" * 16, 1)}}
@@ -167,7 +167,7 @@ def test_positions_speak_of_the_oldest_epoch_with_a_hole() -> None:
 def test_positions_keep_within_their_size() -> None:
     seqs = one()
     for number in range(100):
-        seqs.event("t" * 100 + str(number % 10), f"{number:064}", E, 1, 1, 0.0)
+        seqs.on_event("t" * 100 + str(number % 10), f"{number:064}", E, 1, 1, 0.0)
     for most in (0, 200, 1_000, 20_000):
         assert len(orjson.dumps(seqs.positions(most))) <= most + 2
     assert sum(map(len, seqs.positions().values())) == 100
@@ -184,7 +184,7 @@ def test_holes_are_asked_for_with_growing_pauses_then_given_up() -> None:
         assert due is not None
         assert seqs.expire(due - 0.001) == []
         released = seqs.expire(due)
-        if seqs.wanted(due):
+        if seqs.due_repairs(due):
             times.append(due)
     assert times == [0.0, 1.0, 3.0, 7.0, 15.0, 29.0]
     assert due == 31.0
@@ -195,12 +195,12 @@ def test_holes_are_asked_for_with_growing_pauses_then_given_up() -> None:
 def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
     seqs = one()
     feed(seqs, 1)
-    seqs.head(T, A, E, 1_000, 0.0)
+    seqs.on_head(T, A, E, 1_000, 0.0)
     now = 0.0
     for number in range(2, 1_001):
         now += 0.9
         assert seqs.expire(now) == []
-        assert seqs.wanted(now) == []
+        assert seqs.due_repairs(now) == []
         assert feed(seqs, number, now=now) == [number]
     assert verdict(seqs).word == "repaired(999)"
 
@@ -208,21 +208,21 @@ def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
 def test_an_answer_in_parts_is_asked_on_after_a_short_silence() -> None:
     seqs = one()
     feed(seqs, 1, 2_000)
-    assert seqs.wanted(0.0) == [Repair(T, A, E, 2, 1_999)]
+    assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 1_999)]
     feed(seqs, *range(2, 500), now=0.05)
-    assert seqs.wanted(0.1) == []
-    assert seqs.wanted(0.2) == [Repair(T, A, E, 500, 1_999)]
+    assert seqs.due_repairs(0.1) == []
+    assert seqs.due_repairs(0.2) == [Repair(T, A, E, 500, 1_999)]
 
 
 def test_a_reconnect_starts_the_questions_anew() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     for now in (0.0, 1.0, 3.0, 7.0, 15.0):
-        assert seqs.wanted(now)
-    seqs.resumed(100.0)
+        assert seqs.due_repairs(now)
+    seqs.on_resubscribe(100.0)
     assert seqs.expire(100.0) == []
-    assert seqs.wanted(100.0) == []
-    assert seqs.wanted(101.0)
+    assert seqs.due_repairs(100.0) == []
+    assert seqs.due_repairs(101.0)
 
 
 def test_a_subscribe_over_the_same_connection_goes_on_with_the_questions() -> None:
@@ -233,8 +233,8 @@ def test_a_subscribe_over_the_same_connection_goes_on_with_the_questions() -> No
     while verdict(seqs).missing:
         assert now < 60.0
         seqs.expire(now)
-        asked += len(seqs.wanted(now))
-        seqs.resumed(now, anew=False)
+        asked += len(seqs.due_repairs(now))
+        seqs.on_resubscribe(now, reconnected=False)
         now += 2.5
     assert asked == 6
     assert verdict(seqs).word == "lost([2,2])"
@@ -244,25 +244,25 @@ def test_a_local_drop_is_lost() -> None:
     seqs = one()
     feed(seqs, 1, 2, 3)
     for _ in range(2):
-        seqs.dropped(T, A, E, 2)
+        seqs.on_dropped(T, A, E, 2)
     assert (verdict(seqs).word, verdict(seqs).received) == ("lost([2,2])", 2)
-    seqs.dropped(T, A, E, 9)
-    seqs.dropped(T, "nobody", E, 1)
+    seqs.on_dropped(T, A, E, 9)
+    seqs.on_dropped(T, "nobody", E, 1)
     assert verdict(seqs).word == "lost([2,2])"
 
 
 def test_changed_tells_each_word_once() -> None:
     seqs = one()
     feed(seqs, 1, 2)
-    assert [one.word for one in seqs.changed()] == ["complete"]
+    assert [one.word for one in seqs.take_changed()] == ["complete"]
     feed(seqs, 3, 5)
-    assert [one.word for one in seqs.changed()] == ["pending"]
+    assert [one.word for one in seqs.take_changed()] == ["pending"]
     feed(seqs, 6, 4)
-    assert [one.word for one in seqs.changed()] == ["repaired(1)"]
+    assert [one.word for one in seqs.take_changed()] == ["repaired(1)"]
     feed(seqs, 7, 7)
-    assert seqs.changed() == []
-    seqs.dropped(T, A, E, 7)
-    assert [one.word for one in seqs.changed()] == ["lost([7,7])"]
+    assert seqs.take_changed() == []
+    seqs.on_dropped(T, A, E, 7)
+    assert [one.word for one in seqs.take_changed()] == ["lost([7,7])"]
 
 
 def test_a_run_is_the_same_as_its_events() -> None:
@@ -272,16 +272,16 @@ def test_a_run_is_the_same_as_its_events() -> None:
         for _ in range(30):
             first, count = rng.randint(1, 40), rng.randint(0, 12)
             numbers = list(range(first, first + count))
-            assert runs.run(T, A, E, first, numbers, 0.0) == feed(single, *numbers)
+            assert runs.on_run(T, A, E, first, numbers, 0.0) == feed(single, *numbers)
             if rng.random() < 0.2 and len(single):
                 a = rng.randint(1, 40)
-                assert single.lost(T, A, E, a, a + 2, 0.0) == runs.lost(T, A, E, a, a + 2, 0.0)
+                assert single.on_lost(T, A, E, a, a + 2, 0.0) == runs.on_lost(T, A, E, a, a + 2, 0.0)
             assert single.verdicts() == runs.verdicts()
             assert single.summary() == runs.summary()
 
 
 def test_held_back_is_bounded_and_the_rest_stays_a_hole(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracker_module, "HELD_EVENTS", 3)
+    monkeypatch.setattr(tracker_module, "MAX_HELD_EVENTS", 3)
     seqs = one()
     assert feed(seqs, 1, 3, 4, 5, 6, 8) == [1]
     assert verdict(seqs).missing == ((2, 2), (6, 8))
@@ -293,12 +293,12 @@ def test_held_back_is_bounded_and_the_rest_stays_a_hole(monkeypatch: pytest.Monk
 def test_held_back_is_bounded_over_all_sequences() -> None:
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(held_total=2))
     for author in ("a", "b", "c"):
-        seqs.event(T, author, E, 1, 1, 0.0)
-        seqs.event(T, author, E, 3, 3, 0.0)
+        seqs.on_event(T, author, E, 1, 1, 0.0)
+        seqs.on_event(T, author, E, 3, 3, 0.0)
     assert [one.missing for one in seqs.verdicts()] == [((2, 2),), ((2, 2),), ((2, 3),)]
-    assert seqs.event(T, "a", E, 2, 2, 0.0) == [2, 3]
-    assert seqs.event(T, "c", E, 3, 3, 0.0) == [], "room again"
-    assert seqs.event(T, "c", E, 2, 2, 0.0) == [2, 3]
+    assert seqs.on_event(T, "a", E, 2, 2, 0.0) == [2, 3]
+    assert seqs.on_event(T, "c", E, 3, 3, 0.0) == [], "room again"
+    assert seqs.on_event(T, "c", E, 2, 2, 0.0) == [2, 3]
 
 
 def test_holes_are_bounded_and_none_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -306,11 +306,11 @@ def test_holes_are_bounded_and_none_is_forgotten(monkeypatch: pytest.MonkeyPatch
     seqs = one("start")
     assert feed(seqs, *range(2, 41, 2)) == []
     assert verdict(seqs).known == 40
-    seqs.head(T, A, E, 44, 0.0)
+    seqs.on_head(T, A, E, 44, 0.0)
     out: list[int] = []
     for round_ in range(100):
-        for hole in seqs.wanted(round_ * 100.0):
-            out += feed(seqs, *range(hole.a, hole.b + 1), now=round_ * 100.0)
+        for hole in seqs.due_repairs(round_ * 100.0):
+            out += feed(seqs, *range(hole.first, hole.last + 1), now=round_ * 100.0)
     assert out == list(range(1, 45))
     assert verdict(seqs).missing == ()
 
@@ -331,7 +331,7 @@ def test_lost_ranges_are_bounded_and_merge_towards_worse(monkeypatch: pytest.Mon
     feed(seqs, *range(1, 101))
     gone = [5, 20, 22, 50, 80, 7]
     for number in gone:
-        seqs.dropped(T, A, E, number)
+        seqs.on_dropped(T, A, E, number)
     found = verdict(seqs)
     assert len(found.lost) == 3
     assert all(covers(list(found.lost), number) for number in gone)
@@ -343,8 +343,8 @@ def test_lost_ranges_are_bounded_and_merge_towards_worse(monkeypatch: pytest.Mon
 def test_a_giant_hole_costs_nothing() -> None:
     seqs = one()
     feed(seqs, 1, MAX_SEQ)
-    assert seqs.wanted(0.0) == [Repair(T, A, E, 2, MAX_SEQ - 1)]
-    assert seqs.lost(T, A, E, 2, MAX_SEQ - 1, 0.0) == [MAX_SEQ]
+    assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, MAX_SEQ - 1)]
+    assert seqs.on_lost(T, A, E, 2, MAX_SEQ - 1, 0.0) == [MAX_SEQ]
     assert verdict(seqs).word == f"lost([2,{MAX_SEQ - 1}])"
 
 
@@ -353,12 +353,12 @@ def test_numbers_that_are_none_end_the_connection(bad: Any) -> None:
     seqs = one()
     feed(seqs, 1)
     with pytest.raises(FrameError) as caught:
-        seqs.event(T, A, E, bad, 0, 0.0)
+        seqs.on_event(T, A, E, bad, 0, 0.0)
     assert caught.value.close_code == 24
     with pytest.raises(FrameError):
-        seqs.event(T, "new", E, bad, 0, 0.0)
+        seqs.on_event(T, "new", E, bad, 0, 0.0)
     with pytest.raises(FrameError):
-        seqs.lost(T, A, E, bad, 5, 0.0)
+        seqs.on_lost(T, A, E, bad, 5, 0.0)
     assert len(seqs) == 1
 
 
@@ -375,7 +375,7 @@ def test_a_long_word_is_cut() -> None:
     seqs = one()
     feed(seqs, *range(1, 41, 2))
     for number in range(2, 40, 2):
-        seqs.lost(T, A, E, number, number, 0.0)
+        seqs.on_lost(T, A, E, number, number, 0.0)
     assert verdict(seqs).word.endswith("[16,16],...11 more)")
 
 
@@ -395,10 +395,10 @@ def test_ranges_against_a_set() -> None:
 
 def test_what_a_former_life_may_have_read_is_not_called_lost() -> None:
     """The hub has lost its memory, and cannot say where the program was."""
-    sequences = Sequences[int]({MARKS: {"h": ("l", 1)}})
-    sequences.told()
-    sequences.listed(T, A, E, 1, 5, 0.0, missed=True)
-    assert sequences.lost(T, A, E, 1, 3, 0.0) == []
-    assert [*sequences.event(T, A, E, 4, 4, 0.0), *sequences.event(T, A, E, 5, 5, 0.0)] == [4, 5]
+    sequences = Sequences[int]({WATERMARKS_KEY: {"h": ("l", 1)}})
+    sequences.expect_starts()
+    sequences.on_start(T, A, E, 1, 5, 0.0, missed=True)
+    assert sequences.on_lost(T, A, E, 1, 3, 0.0) == []
+    assert [*sequences.on_event(T, A, E, 4, 4, 0.0), *sequences.on_event(T, A, E, 5, 5, 0.0)] == [4, 5]
     (verdict,) = sequences.verdicts()
     assert (verdict.word, verdict.start, verdict.lost) == ("unknown", 4, ())

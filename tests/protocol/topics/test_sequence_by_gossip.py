@@ -13,7 +13,7 @@ PATIENCE = 0.2
 
 
 def one(*, patience: dict[str, float] | None = None) -> Sequences[int]:
-    return Sequences(patience={T: PATIENCE} if patience is None else patience)
+    return Sequences(repair_delays={T: PATIENCE} if patience is None else patience)
 
 
 def verdict(seqs: Sequences[int]) -> Verdict:
@@ -23,7 +23,7 @@ def verdict(seqs: Sequences[int]) -> Verdict:
 
 
 def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0, new: bool = True) -> list[int]:
-    return [out for seq in numbers for out in seqs.event(T, A, E, seq, seq, now, new=new)]
+    return [out for seq in numbers for out in seqs.on_event(T, A, E, seq, seq, now, new=new)]
 
 
 def test_a_gap_is_asked_for_when_the_patience_is_over_and_in_a_stream_at_once() -> None:
@@ -32,22 +32,22 @@ def test_a_gap_is_asked_for_when_the_patience_is_over_and_in_a_stream_at_once() 
         feed(seqs, 1, 4)
         assert verdict(seqs).word == "pending"
         assert seqs.next_due() == due
-        assert seqs.wanted(due - 0.001) == []
-        assert seqs.wanted(due) == [Repair(T, A, E, 2, 3)]
+        assert seqs.due_repairs(due - 0.001) == []
+        assert seqs.due_repairs(due) == [Repair(T, A, E, 2, 3)]
 
 
 def test_the_table_of_patience_may_change_under_way() -> None:
     table: dict[str, float] = {}
     seqs = one(patience=table)
     feed(seqs, 1, 3)
-    assert seqs.wanted(0.0) == [Repair(T, A, E, 2, 2)]
+    assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 2)]
     table[T] = PATIENCE
     feed(seqs, 5)
-    assert seqs.wanted(0.0) == []
-    assert seqs.wanted(PATIENCE) == [Repair(T, A, E, 4, 4)]
+    assert seqs.due_repairs(0.0) == []
+    assert seqs.due_repairs(PATIENCE) == [Repair(T, A, E, 4, 4)]
     del table[T]
     feed(seqs, 7)
-    assert seqs.wanted(PATIENCE) == [Repair(T, A, E, 6, 6)]
+    assert seqs.due_repairs(PATIENCE) == [Repair(T, A, E, 6, 6)]
 
 
 def test_what_comes_out_of_order_in_time_is_not_repaired_and_what_was_asked_for_is() -> None:
@@ -55,7 +55,7 @@ def test_what_comes_out_of_order_in_time_is_not_repaired_and_what_was_asked_for_
     assert feed(seqs, 2, 3, 1, now=0.0) == [1, 2, 3]
     assert verdict(seqs).word == "complete"
     feed(seqs, 6, now=1.0)
-    assert seqs.wanted(2.0) == [Repair(T, A, E, 4, 5)]
+    assert seqs.due_repairs(2.0) == [Repair(T, A, E, 4, 5)]
     assert feed(seqs, 5, 4, now=2.1) == [4, 5, 6]
     assert verdict(seqs).word == "repaired(2)"
 
@@ -70,7 +70,7 @@ def test_a_hole_that_is_filled_in_part_waits_for_its_rest_no_longer_than_the_pat
 def test_what_was_missed_while_away_is_repaired_even_if_nobody_asked() -> None:
     seqs = one()
     feed(seqs, 1, 3)
-    seqs.resumed(0.1)
+    seqs.on_resubscribe(0.1)
     feed(seqs, 2, now=0.15)
     assert verdict(seqs).word == "repaired(1)"
 
@@ -78,30 +78,30 @@ def test_what_was_missed_while_away_is_repaired_even_if_nobody_asked() -> None:
 def test_the_first_of_a_new_author_seen_is_not_the_first_that_it_sent() -> None:
     """Its first batch was lost on the way: to begin where it is first heard would say complete of what is missing."""
     seqs = one()
-    assert seqs.run(T, A, E, 5, [5, 6], 0.0, new=True) == []
+    assert seqs.on_run(T, A, E, 5, [5, 6], 0.0, new=True) == []
     assert verdict(seqs).word == "pending"
     assert verdict(seqs).missing == ((1, 4),)
     known = one()
-    assert known.run(T, A, E, 5, [5, 6], 0.0, new=False) == [5, 6]
+    assert known.on_run(T, A, E, 5, [5, 6], 0.0, new=False) == [5, 6]
     assert verdict(known).start == 5
 
 
 def test_a_head_of_the_swarm_shows_what_is_missing_at_the_end() -> None:
     seqs = one()
     feed(seqs, 1, 2)
-    seqs.announced(T, A, E, 4, 1.0)
+    seqs.on_swarm_head(T, A, E, 4, 1.0)
     assert verdict(seqs).missing == ((3, 4),)
     assert seqs.next_due() == 1.0 + PATIENCE
-    assert seqs.wanted(1.0 + PATIENCE) == [Repair(T, A, E, 3, 4)]
+    assert seqs.due_repairs(1.0 + PATIENCE) == [Repair(T, A, E, 3, 4)]
 
 
 def test_a_head_of_an_unknown_author_is_a_hole_and_of_one_with_a_baseline_what_comes_after_it() -> None:
     seqs = one()
-    seqs.announced(T, A, E, 3, 0.0)
+    seqs.on_swarm_head(T, A, E, 3, 0.0)
     assert verdict(seqs).missing == ((1, 3),)
     other = one()
-    other.head(T, A, E, 2, 0.0, baseline=True)
-    other.announced(T, A, E, 3, 0.0)
+    other.on_head(T, A, E, 2, 0.0, baseline=True)
+    other.on_swarm_head(T, A, E, 3, 0.0)
     assert verdict(other).missing == ((3, 3),)
 
 
@@ -111,7 +111,7 @@ def test_all_arrive_in_order_whatever_the_order_on_the_way(order: list[int], aga
     seqs, out = one(), list[int]()
     batches = [list(range(seq, min(seq + size, 13))) for seq in (*order, *again)]
     for batch in batches:
-        out += seqs.run(T, A, E, batch[0], batch, 0.0, new=True)
+        out += seqs.on_run(T, A, E, batch[0], batch, 0.0, new=True)
         found = verdict(seqs)
         assert (found.word == "complete") == (not found.missing)
         assert out == list(range(1, len(out) + 1))
@@ -130,16 +130,16 @@ def test_every_number_that_is_heard_of_is_out_or_missing(data: st.DataObject) ->
             case "run":
                 count = data.draw(st.integers(1, 4))
                 numbers = list(range(first, first + count))
-                out.update(seqs.run(T, A, E, first, numbers, now, new=True))
+                out.update(seqs.on_run(T, A, E, first, numbers, now, new=True))
                 known = max(known, numbers[-1])
             case "head":
-                seqs.announced(T, A, E, first, now)
+                seqs.on_swarm_head(T, A, E, first, now)
                 known = max(known, first)
             case "lost":
-                out.update(seqs.lost(T, A, E, first, first, now))
+                out.update(seqs.on_lost(T, A, E, first, first, now))
                 known = max(known, first)
             case "ask":
-                asked = {seq for hole in seqs.wanted(now) for seq in range(hole.a, hole.b + 1)}
+                asked = {seq for hole in seqs.due_repairs(now) for seq in range(hole.first, hole.last + 1)}
                 assert not asked & out
         if (found := seqs.verdict(T, A, E)) is None:
             continue

@@ -23,8 +23,8 @@ from pydantic import BaseModel, Field
 
 from broker import Spoke
 from broker.errors import ExecutionFailed, ValidationFailed
-from broker.spoke.calls.operations import typed
-from broker.spoke.calls.threads import THREADS, in_thread
+from broker.spoke.calls.operations import typed_offer
+from broker.spoke.calls.threads import MAX_THREADS, in_thread
 from tests.rig import PATIENCE, a_hub, serving, spokes, take, until
 
 queue: asyncio.Queue[int] = asyncio.Queue()
@@ -128,7 +128,7 @@ async def test_an_operation_may_do_without_parentheses_and_id() -> None:
 
 
 def test_what_a_partial_has_fixed_is_not_for_callers() -> None:
-    offer = typed(functools.partial(times, by=2), "t.op")
+    offer = typed_offer(functools.partial(times, by=2), "t.op")
     assert list(orjson.loads(offer.operation.input_schema)["properties"]) == ["n"]
 
 
@@ -154,34 +154,34 @@ async def test_a_function_that_blocks_holds_up_nothing() -> None:
         serving(hub.ticket, "s", t__blocks=blocks, t__beside=beside) as server,
         spokes(hub.ticket, "c") as (caller,),
     ):
-        held = [asyncio.create_task(caller.call("t.blocks", {"n": n})) for n in range(THREADS + 5)]
+        held = [asyncio.create_task(caller.call("t.blocks", {"n": n})) for n in range(MAX_THREADS + 5)]
         await until(lambda: server.counts()["calls_running"] == len(held))
         assert await caller.call("t.beside") == "here"
-        assert len(busy) == THREADS
+        assert len(busy) == MAX_THREADS
         gate.set()
         assert await asyncio.gather(*held) == list(range(len(held)))
 
 
 async def test_who_gives_up_leaves_a_thread_that_others_get_when_it_is_done() -> None:
-    gates = [threading.Event() for _ in range(THREADS)]
+    gates = [threading.Event() for _ in range(MAX_THREADS)]
     done = []
 
     def blocks(n: int) -> int:
-        if n < THREADS:
+        if n < MAX_THREADS:
             assert gates[n].wait(PATIENCE)
         done.append(n)
         return n
 
     async with a_hub() as hub, serving(hub.ticket, "s", t__blocks=blocks) as server, spokes(hub.ticket, "c") as (c,):
-        calls = [asyncio.create_task(c.call("t.blocks", {"n": n})) for n in range(THREADS + 2)]
+        calls = [asyncio.create_task(c.call("t.blocks", {"n": n})) for n in range(MAX_THREADS + 2)]
         await until(lambda: server.counts()["calls_running"] == len(calls))
         for call in calls[:-1]:
             call.cancel()
         await until(lambda: server.counts()["calls_running"] == 1)
         assert done == []
         gates[0].set()
-        assert await calls[-1] == THREADS + 1
-        assert done == [0, THREADS + 1], "what waited for a thread, and for which nobody waits, is not begun"
+        assert await calls[-1] == MAX_THREADS + 1
+        assert done == [0, MAX_THREADS + 1], "what waited for a thread, and for which nobody waits, is not begun"
         for gate in gates:
             gate.set()
 
@@ -402,7 +402,7 @@ async def test_a_cancellation_of_something_else_is_an_error_of_the_handler() -> 
 
 def test_the_threads_of_a_loop_end_with_it() -> None:
     async def blocks() -> None:
-        await asyncio.gather(*(in_thread(lambda: time.sleep(0.01)) for _ in range(THREADS + 1)))
+        await asyncio.gather(*(in_thread(lambda: time.sleep(0.01)) for _ in range(MAX_THREADS + 1)))
 
     before = handlers()
     asyncio.run(blocks())

@@ -72,7 +72,7 @@ async def test_a_thousand_operations_that_a_connected_spoke_adds_are_a_few_messa
 ) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "many", "caller") as (many, caller):
         told = 0
-        receive = hub.router.registrations.receive
+        receive = hub.router.registrations.on_register
 
         def counted(session: Any, detail: Any) -> None:
             nonlocal told

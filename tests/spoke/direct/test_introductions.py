@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import FrameError
-from broker.spoke.direct.introductions import AT_ONCE, introduction, newer_stays
+from broker.spoke.direct.introductions import SIMULTANEOUS_DIAL_WINDOW, keep_newer, parse_introduction
 
 ANN, BOB = "a" * 64, "b" * 64
 moments = st.floats(0, 100, allow_nan=False)
@@ -20,13 +20,13 @@ def test_both_sides_keep_the_same_one_in_whatever_order_they_see_them(
     one_at: float, other_at: float, ann_sees_first: bool, bob_sees_first: bool
 ) -> None:
     """Ann has dialled one of them, Bob the other, at once; who sees which first is chance."""
-    if abs(one_at - other_at) > AT_ONCE:
+    if abs(one_at - other_at) > SIMULTANEOUS_DIAL_WINDOW:
         one_at = other_at
 
     def kept(me: str, other: str, first_is_anns: bool) -> str:
         by_ann, by_bob = (me == ANN, one_at), (me == BOB, one_at)
         older, newer = (by_ann, by_bob) if first_is_anns else (by_bob, by_ann)
-        stays_newer = newer_stays(me, other, older=older, newer=newer)
+        stays_newer = keep_newer(me, other, older=older, newer=newer)
         return ("bob" if first_is_anns else "ann") if stays_newer else ("ann" if first_is_anns else "bob")
 
     assert kept(ANN, BOB, ann_sees_first) == kept(BOB, ANN, bob_sees_first) == "ann", "the smaller NodeId's"
@@ -34,16 +34,16 @@ def test_both_sides_keep_the_same_one_in_whatever_order_they_see_them(
 
 def test_one_that_comes_much_later_is_after_something_broke() -> None:
     for dialled in (True, False):
-        assert newer_stays(BOB, ANN, older=(not dialled, 0.0), newer=(dialled, AT_ONCE + 0.1))
-        assert newer_stays(BOB, ANN, older=(dialled, 0.0), newer=(dialled, 0.1)), "the same side has dialled again"
+        assert keep_newer(BOB, ANN, older=(not dialled, 0.0), newer=(dialled, SIMULTANEOUS_DIAL_WINDOW + 0.1))
+        assert keep_newer(BOB, ANN, older=(dialled, 0.0), newer=(dialled, 0.1)), "the same side has dialled again"
 
 
 def test_an_introduction_and_its_end() -> None:
-    said = introduction({"id": ANN, "name": "ann", "addrs": ["1.2.3.4:5"], "grant": {}, "now": 7, "ref": "r"})
+    said = parse_introduction({"id": ANN, "name": "ann", "addrs": ["1.2.3.4:5"], "grant": {}, "now": 7, "ref": "r"})
     assert (said.node_id, said.name, said.addrs, said.relays, said.now, said.ref) == (
         *(ANN, "ann", ("1.2.3.4:5",), (), 7, "r"),
     )
-    over = introduction({"id": ANN, "grant": None, "reason": "x" * 1_000})
+    over = parse_introduction({"id": ANN, "grant": None, "reason": "x" * 1_000})
     assert (over.grant, len(over.reason)) == (None, 300)
 
 
@@ -58,4 +58,4 @@ def test_an_introduction_and_its_end() -> None:
 )
 def test_anything_else_ends_the_connection(detail: Any) -> None:
     with pytest.raises(FrameError):
-        introduction(detail)
+        parse_introduction(detail)

@@ -15,44 +15,44 @@ from broker import connect
 from broker.errors import AccessDenied, CallError, CallTimeout, FrameError, HubAway
 from broker.protocol.wire import CloseCode
 from broker.spoke.direct import shortcuts
-from broker.spoke.direct.shortcuts import OFTEN
-from broker.spoke.link.connections import Connections
-from broker.spoke.link.link import GOODBYE
+from broker.spoke.direct.shortcuts import TRIGGER_CALLS
+from broker.spoke.link.connections import PeerConnections
+from broker.spoke.link.link import QUICK_CLOSE_TIMEOUT
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
-from tests.spoke.direct.directly import Shop, cut, link, links, two
+from tests.spoke.direct.rig import Shop, cut, link, links, spoke_pair
 
 SKU = {"sku": "a"}
 
 
 @pytest.fixture(autouse=True)
 def quick_turns(monkeypatch):
-    monkeypatch.setattr(shortcuts, "TURN", 0.02)
-    monkeypatch.setattr(shortcuts, "SILENT", 10_000)
-    monkeypatch.setattr(shortcuts, "FIRST_REST", 0.0)
+    monkeypatch.setattr(shortcuts, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(shortcuts, "MAX_SILENT_POLLS", 10_000)
+    monkeypatch.setattr(shortcuts, "INITIAL_COOLDOWN", 0.0)
 
 
 async def often(spoke, operation="shop.get"):
-    for _ in range(OFTEN):
+    for _ in range(TRIGGER_CALLS):
         await spoke.call(operation, SKU)
 
 
 async def shorten(spoke, operation="shop.get"):
     await often(spoke, operation)
-    await until(lambda: operation in spoke._directs.short and not spoke._life.shortcuts._questions)
+    await until(lambda: operation in spoke._directs.shortcut_routes and not spoke._runtime.shortcuts._pending)
 
 
 async def stays_at_the_hub(spoke, operation="shop.get"):
     before = spoke.direct_counts()["asked"]
     await often(spoke, operation)
-    await until(lambda: not spoke._life.shortcuts._tasks)
+    await until(lambda: not spoke._runtime.shortcuts._tasks)
     await spoke.call(operation, SKU)
     assert spoke.direct_counts()["asked"] == before
 
 
 @asynccontextmanager
 async def short(**config):
-    async with two(direct=False, **config) as all:
-        await shorten(all.asks)
+    async with spoke_pair(direct=False, **config) as all:
+        await shorten(all.caller)
         yield all
 
 
@@ -79,37 +79,39 @@ async def held_up(spoke):
 async def round_trips(spoke):
     """Time enough for anything to overtake."""
     for _ in range(10):
-        await spoke._calls.settled()
+        await spoke._calls.round_trip()
 
 
 async def test_who_keeps_calling_goes_directly_and_the_hub_counts_it_all():
     async with short() as all:
         for _ in range(300):
-            assert await all.asks.call("shop.get", SKU) == "A"
+            assert await all.caller.call("shop.get", SKU) == "A"
         with pytest.raises(CallError):
-            await all.asks.call("shop.get", {})
-        held = asyncio.create_task(all.asks.call("shop.held", SKU))
+            await all.caller.call("shop.get", {})
+        held = asyncio.create_task(all.caller.call("shop.held", SKU))
         await until(lambda: all.shop.entered.is_set() and Numbers(all.hub)("calls_in_flight") == 1)
         held.cancel()
         await until(lambda: all.shop.cancelled and not Numbers(all.hub)("calls_in_flight"))
-        await all.asks.call("shop.get", SKU)
-        assert (all.asks.direct_counts()["asked"], all.asks.direct_counts()["shortcuts"]) == (303, 1)
+        await all.caller.call("shop.get", SKU)
+        assert (all.caller.direct_counts()["asked"], all.caller.direct_counts()["shortcuts"]) == (303, 1)
         assert all.shop.calls[0].identity == all.shop.calls[-1].identity
-        await all.asks.close()
-        await until(lambda: not all.hub.router.shortcuts._callers and not all.sells._directs.peers.by_id)
+        await all.caller.close()
+        await until(lambda: not all.hub.router.shortcuts._callers and not all.provider._directs.peers.by_id)
         numbers = Numbers(all.hub)
-        assert numbers("calls_total", operation="shop.get", code="OK") == OFTEN + 301
+        assert numbers("calls_total", operation="shop.get", code="OK") == TRIGGER_CALLS + 301
         assert numbers("calls_total", operation="shop.get", code="VALIDATION_ERROR") == 1
         assert numbers("calls_total", operation="shop.held", code="ABORTED") == 1
-        assert numbers("call_seconds_count", operation="shop.get") == OFTEN + 302
+        assert numbers("call_seconds_count", operation="shop.get") == TRIGGER_CALLS + 302
 
 
 async def test_streams_and_roll_calls_stay_at_the_hub():
     async with short() as all:
-        assert [n async for n in all.asks.stream("shop.count", {"n": 3})] == [0, 1, 2]
-        assert await all.asks.call("shop.count", {"n": 3}) == 0
-        assert [one.name for one in (await all.asks.roll_call("shop.get", SKU, timeout=PATIENCE)).answers] == ["sells"]
-        assert all.asks.direct_counts()["asked"] == 0
+        assert [n async for n in all.caller.stream("shop.count", {"n": 3})] == [0, 1, 2]
+        assert await all.caller.call("shop.count", {"n": 3}) == 0
+        assert [one.name for one in (await all.caller.roll_call("shop.get", SKU, timeout=PATIENCE)).answers] == [
+            "sells"
+        ]
+        assert all.caller.direct_counts()["asked"] == 0
 
 
 @pytest.mark.parametrize("why", ["caller", "callee", "older", "limit", "timeout", "seldom", "full", "twins"])
@@ -118,7 +120,7 @@ async def test_where_there_is_to_be_none_nobody_is_dialled(why, monkeypatch):
     patches = {
         "older": ("broker.spoke.direct.shortcuts.Shortcuts.describe", lambda *_: None),
         "seldom": ("broker.spoke.direct.shortcuts.WITHIN", 0),
-        "full": ("broker.spoke.direct.introduced.MAX_SHORTCUTS", 0),
+        "full": ("broker.spoke.direct.peers.MAX_SHORTCUTS", 0),
     }
     if why in patches:
         monkeypatch.setattr(*patches[why])
@@ -136,66 +138,70 @@ async def test_where_there_is_to_be_none_nobody_is_dialled(why, monkeypatch):
 
 
 async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone(monkeypatch):
-    monkeypatch.setattr(shortcuts, "FIRST_REST", 100.0)
+    monkeypatch.setattr(shortcuts, "INITIAL_COOLDOWN", 100.0)
     monkeypatch.setattr(shortcuts, "DIAL_TIMEOUT", 1.0)
     with socket.socket(type=socket.SOCK_DGRAM) as mute:
         mute.bind(("127.0.0.1", 0))
-        dial, there, waits = Connections.dial, [f"127.0.0.1:{mute.getsockname()[1]}"], []
-        monkeypatch.setattr(Connections, "dial", lambda self, host, id, *_, **more: dial(self, host, id, there, **more))
-        async with two(direct=False) as all:
+        dial, there, waits = PeerConnections.dial, [f"127.0.0.1:{mute.getsockname()[1]}"], []
+        monkeypatch.setattr(
+            PeerConnections, "dial", lambda self, host, id, *_, **more: dial(self, host, id, there, **more)
+        )
+        async with spoke_pair(direct=False) as all:
             for _ in range(3):
-                await stays_at_the_hub(all.asks)
+                await stays_at_the_hub(all.caller)
             assert Numbers(all.hub)("grants_issued_total") == 1
-            bound = all.asks._link._bound
-            all.asks._link._bound = bound._replace(close=lambda seconds: waits.append(seconds) or bound.close(seconds))
-    assert waits == [GOODBYE], "nor is the end of the program held up"
+            bound = all.caller._link._bound
+            all.caller._link._bound = bound._replace(
+                close=lambda seconds: waits.append(seconds) or bound.close(seconds)
+            )
+    assert waits == [QUICK_CLOSE_TIMEOUT], "nor is the end of the program held up"
 
 
 async def test_a_second_offerer_gets_its_share_and_the_rest_goes_on_directly():
     async with short() as all:
         async with serving(all.hub.ticket, "too", shop__get=(other := Shop()).get):
-            await until(lambda: list(all.asks._directs.short) == ["shop.held"])
-            await often(all.asks)
-            assert other.ran["a"] == OFTEN // 2
+            await until(lambda: list(all.caller._directs.shortcut_routes) == ["shop.held"])
+            await often(all.caller)
+            assert other.ran["a"] == TRIGGER_CALLS // 2
         async with asyncio.timeout(PATIENCE):
-            while not all.asks.direct_counts()["asked"]:
-                await often(all.asks)
+            while not all.caller.direct_counts()["asked"]:
+                await often(all.caller)
 
 
 async def test_calls_begin_in_their_order_when_they_change_ways(monkeypatch):
-    reach, go = shortcuts.Shortcuts._reach, asyncio.Event()
+    reach, go = shortcuts.Shortcuts._wait_for_direct_path, asyncio.Event()
 
     async def late(self, peer):
         await go.wait()
         return await reach(self, peer)
 
-    monkeypatch.setattr(shortcuts.Shortcuts, "_reach", late)
-    async with two(direct=False) as all:
-        await often(all.asks)
-        await until(all.asks.neighbours)
-        async with held_up(all.asks):
-            first = asyncio.create_task(all.asks.call("shop.get", {"sku": "first"}))
+    monkeypatch.setattr(shortcuts.Shortcuts, "_wait_for_direct_path", late)
+    async with spoke_pair(direct=False) as all:
+        await often(all.caller)
+        await until(all.caller.neighbours)
+        async with held_up(all.caller):
+            first = asyncio.create_task(all.caller.call("shop.get", {"sku": "first"}))
             go.set()
-            await until(lambda: all.asks._directs.short)
-            second = asyncio.create_task(all.asks.call("shop.get", {"sku": "second"}))
-            await round_trips(all.sells)
+            await until(lambda: all.caller._directs.shortcut_routes)
+            second = asyncio.create_task(all.caller.call("shop.get", {"sku": "second"}))
+            await round_trips(all.provider)
         await asyncio.gather(first, second)
-        assert (list(all.shop.ran), all.asks.direct_counts()["asked"]) == (["a", "first", "second"], 1)
+        assert (list(all.shop.ran), all.caller.direct_counts()["asked"]) == (["a", "first", "second"], 1)
 
 
 async def test_under_load_and_cuts_each_runs_once_and_in_order():
-    async with two(direct=False) as all:
+    async with spoke_pair(direct=False) as all:
         numbers, going = count(), True
 
         async def calls():
             while going:
-                await all.asks.call("shop.get", {"sku": str(next(numbers))})
+                await all.caller.call("shop.get", {"sku": str(next(numbers))})
 
         async with asyncio.TaskGroup() as group:
             for _ in range(32):
                 group.create_task(calls())
-            for side in (all.asks, all.sells) * 2:
-                await until(lambda: links(all.asks) and links(all.sells) and link(all.asks).calls > 100)
+            for side in (all.caller, all.provider) * 2:
+                await until(lambda: links(all.caller) and links(all.provider) and link(all.caller).call_count > 100)
                 cut(side)
             going = False
         assert list(all.shop.ran.items()) == [(str(n), 1) for n in range(next(numbers))]
@@ -204,10 +210,10 @@ async def test_under_load_and_cuts_each_runs_once_and_in_order():
 @pytest.mark.parametrize("side", ["asks", "sells"])
 async def test_neither_call_nor_answer_overtakes_a_subscription(side):
     async with short() as all:
-        one, other = (all.asks, all.sells) if side == "asks" else (all.sells, all.asks)
+        one, other = (all.caller, all.provider) if side == "asks" else (all.provider, all.caller)
 
         async def job():
-            await all.asks.call("shop.get", SKU)
+            await all.caller.call("shop.get", SKU)
             await other.publish("job", 1)
 
         async with held_up(one):
@@ -216,40 +222,40 @@ async def test_neither_call_nor_answer_overtakes_a_subscription(side):
             await round_trips(other)
             assert not task.done()
         assert (await asyncio.wait_for(anext(events), PATIENCE)).detail == 1
-        assert all.asks.direct_counts()["asked"] == 1
+        assert all.caller.direct_counts()["asked"] == 1
 
 
 async def test_a_deadline_does_not_wait_for_a_spoke_that_is_stuck():
     async with short() as all:
-        all.asks._calls._caller._grace = 3600
-        with not_reading(all.sells), pytest.raises(CallTimeout):
-            await asyncio.wait_for(all.asks.call("shop.get", SKU, timeout=0.05), PATIENCE)
+        all.caller._calls._caller._grace = 3600
+        with not_reading(all.provider), pytest.raises(CallTimeout):
+            await asyncio.wait_for(all.caller.call("shop.get", SKU, timeout=0.05), PATIENCE)
         await until(lambda: Numbers(all.hub)("calls_total", operation="shop.get", code="TIMEOUT") == 1)
 
 
 @pytest.mark.parametrize("received", [7, None], ids=["silent", "by relay"])
 async def test_a_path_that_is_lost_is_left_for_the_hubs(received, monkeypatch):
     async with short() as all:
-        monkeypatch.setattr(shortcuts, "SILENT", 3)
-        monkeypatch.setattr(link(all.sells), "frames", lambda _frames: None)
-        monkeypatch.setattr(shortcuts.Shortcuts, "_received", lambda *_: received)
-        assert await all.asks.call("shop.get", {"sku": "b"}, timeout=PATIENCE) == "B"
-        assert (all.asks.direct_counts()["again"], all.shop.ran["b"]) == (1, 1)
+        monkeypatch.setattr(shortcuts, "MAX_SILENT_POLLS", 3)
+        monkeypatch.setattr(link(all.provider), "on_frames", lambda _frames: None)
+        monkeypatch.setattr(shortcuts.Shortcuts, "_bytes_received", lambda *_: received)
+        assert await all.caller.call("shop.get", {"sku": "b"}, timeout=PATIENCE) == "B"
+        assert (all.caller.direct_counts()["again"], all.shop.ran["b"]) == (1, 1)
 
 
 @pytest.mark.parametrize("which", ["parent", "child"])
 async def test_calls_of_a_handler_end_with_it(which):
-    async with two(direct=False) as all, connect(all.hub.ticket) as first:
+    async with spoke_pair(direct=False) as all, connect(all.hub.ticket) as first:
         children = []
 
-        @all.asks.operation("front")
+        @all.caller.operation("front")
         async def front(sku: str) -> None:
             if sku == "deep":
-                children.append(asyncio.create_task(all.asks.call("shop.held", SKU)))
+                children.append(asyncio.create_task(all.caller.call("shop.held", SKU)))
                 await asyncio.Event().wait()
 
-        await all.asks._calls.settled()
-        await (shorten(first, "front") if which == "parent" else shorten(all.asks))
+        await all.caller._calls.round_trip()
+        await (shorten(first, "front") if which == "parent" else shorten(all.caller))
         call = asyncio.create_task(first.call("front", {"sku": "deep"}))
         await all.shop.entered.wait()
         call.cancel()
@@ -260,15 +266,15 @@ async def test_calls_of_a_handler_end_with_it(which):
 @pytest.mark.parametrize("first", ["hub", "shortcut"])
 async def test_a_handler_ends_when_its_caller_has_died(first):
     async with short() as all:
-        call = asyncio.create_task(all.asks.call("shop.held", SKU))
+        call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
-        with not_reading(all.asks):
+        with not_reading(all.caller):
             if first == "shortcut":
-                cut(all.sells)
+                cut(all.provider)
             all.hub.router.close(conn_of(all.hub, "asks"), CloseCode.INTERNAL, "dead")
             if first == "hub":
-                await until(lambda: link(all.sells).peer.gone)
-                cut(all.sells)
+                await until(lambda: link(all.provider).peer.left_hub)
+                cut(all.provider)
             await until(lambda: all.shop.cancelled)
         with pytest.raises(CallError):
             await call
@@ -276,23 +282,23 @@ async def test_a_handler_ends_when_its_caller_has_died(first):
 
 async def test_without_a_hub_what_has_begun_ends_and_nothing_begins():
     async with short() as all:
-        call = asyncio.create_task(all.asks.call("shop.held", SKU))
+        call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
-        all.asks._link.leave("a test")
+        all.caller._link.disconnect("a test")
         with pytest.raises(HubAway):
-            await all.asks.call("shop.get", SKU)
+            await all.caller.call("shop.get", SKU)
         all.shop.gate.set()
         assert await call == "A"
 
 
 async def test_a_spoke_that_drains_finishes_and_gets_no_more():
     async with short() as all:
-        call = asyncio.create_task(all.asks.call("shop.held", SKU))
+        call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
-        draining = asyncio.create_task(all.sells.drain(PATIENCE))
-        await until(lambda: not link(all.asks).peer.allowed)
+        draining = asyncio.create_task(all.provider.drain(PATIENCE))
+        await until(lambda: not link(all.caller).peer.shortcut_allowed)
         with pytest.raises(CallError, match="no connected spoke offers"):
-            await all.asks.call("shop.get", SKU)
+            await all.caller.call("shop.get", SKU)
         all.shop.gate.set()
         assert (await call, await draining) == ("A", 0)
 
@@ -301,7 +307,7 @@ async def test_a_spoke_runs_no_more_calls_than_a_hub_would_give_it(monkeypatch):
     monkeypatch.setattr("broker.spoke.direct.connection.MAX_RUNNING", 1)
     async with short() as all, connect(all.hub.ticket) as other:
         await shorten(other)
-        call = asyncio.create_task(all.asks.call("shop.held", SKU))
+        call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
         with pytest.raises(CallError, match="busy") as busy:
             await other.call("shop.held", SKU)
@@ -311,20 +317,20 @@ async def test_a_spoke_runs_no_more_calls_than_a_hub_would_give_it(monkeypatch):
 
 async def test_it_is_renewed_while_it_is_used_and_ends_when_it_is_not(monkeypatch):
     monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 1.5)
-    monkeypatch.setattr("broker.spoke.direct.introduced.LAST_MOMENT", 10)
+    monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 10)
     async with short() as all:
-        call = asyncio.create_task(all.asks.call("shop.held", SKU))
+        call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await until(lambda: all.hub.router.metrics.grants_issued >= 4)
         all.shop.gate.set()
         assert await call == "A"
-        await until(lambda: not all.asks._directs.peers.by_id and not all.sells._directs.peers.by_id)
+        await until(lambda: not all.caller._directs.peers.by_id and not all.provider._directs.peers.by_id)
 
 
 async def test_a_hub_believes_reports_of_what_it_has_granted_alone():
     async with short() as all:
-        for spoke, operation in ((all.asks, "other"), (all.sells, "shop.held"), (all.asks, "shop.held")):
+        for spoke, operation in ((all.caller, "other"), (all.provider, "shop.held"), (all.caller, "shop.held")):
             spoke._link.control("hub.called", {"open": 0, "operation": operation, "code": "TIMEOUT", "us": [1]})
-            await spoke._calls.settled()
+            await spoke._calls.round_trip()
         assert Numbers(all.hub)("calls_total", code="TIMEOUT") == 1
         session = all.hub.router.sessions[conn_of(all.hub, "asks")]
         for bad in (None, {"open": -1}, {"open": 0, "us": [-1]}, {"open": 0, "us": [1] * 2_000}, {"ref": "1"}):
@@ -336,50 +342,50 @@ async def test_a_hub_believes_reports_of_what_it_has_granted_alone():
 async def test_a_hub_keeps_so_many_of_one_caller(monkeypatch):
     monkeypatch.setattr("broker.hub.spokes.shortcuts.MAX_CALLEES", 1)
     async with short() as all, serving(all.hub.ticket, "too", other=Shop().get):
-        await shorten(all.asks, "other")
-        assert list(all.asks._directs.short) == ["other"]
+        await shorten(all.caller, "other")
+        assert list(all.caller._directs.shortcut_routes) == ["other"]
 
 
 @pytest.mark.parametrize("scope", ["less", "other"])
 async def test_other_scopes_count_for_the_next_calls(scope):
     scopes = {"more": {"call": [">"], "offer": [">"]}, "less": {"call": ["shop.held"]}, "other": {"call": [">"]}}
     async with short(access={"scopes": scopes, "default": ["more"]}) as all:
-        invite, _ = all.hub.router.admission.invite((scope,), 60.0)
-        assert all.hub.router.admission.redeem(all.asks.node_id, invite)
-        await all.asks._calls.settled()
+        invite, _ = all.hub.router.admission.create_invite((scope,), 60.0)
+        assert all.hub.router.admission.redeem(all.caller.node_id, invite)
+        await all.caller._calls.round_trip()
         if scope == "less":
-            await until(lambda: not links(all.sells))
+            await until(lambda: not links(all.provider))
             with pytest.raises(AccessDenied):
-                await all.asks.call("shop.get", SKU)
+                await all.caller.call("shop.get", SKU)
             return
         async with asyncio.timeout(PATIENCE):
-            while not all.asks.direct_counts()["asked"]:
-                await often(all.asks)
-        assert {tuple(call.identity["scopes"]) for call in all.shop.calls[OFTEN:]} == {("other",)}
+            while not all.caller.direct_counts()["asked"]:
+                await often(all.caller)
+        assert {tuple(call.identity["scopes"]) for call in all.shop.calls[TRIGGER_CALLS:]} == {("other",)}
 
 
 async def test_a_renewal_that_was_refused_leaves_the_grant_to_be_taken_back():
     async with short() as all:
-        all.sells._directs.peers.stopping = True
+        all.provider._directs.peers.stopping = True
         with pytest.raises(CallError, match="about to stop"):
-            await all.asks._life.shortcuts._ask("shop.get")
-        all.hub.router.kick(all.asks.node_id, "a test")
-        await until(lambda: all.sells.direct_counts().get("cut"))
+            await all.caller._life.shortcuts._request("shop.get")
+        all.hub.router.kick(all.caller.node_id, "a test")
+        await until(lambda: all.provider.direct_counts().get("cut"))
 
 
 async def test_a_call_into_a_connection_whose_end_is_still_to_be_told_goes_on():
     async with short() as all:
-        with not_reading(all.asks):
-            cut(all.sells)
-            await until(lambda: not all.asks.endpoint.send(link(all.asks).conn, [b'{"type":"hub.ping"}']))
-            call = asyncio.create_task(all.asks.call("shop.get", SKU))
+        with not_reading(all.caller):
+            cut(all.provider)
+            await until(lambda: not all.caller.endpoint.send(link(all.caller).conn, [b'{"type":"hub.ping"}']))
+            call = asyncio.create_task(all.caller.call("shop.get", SKU))
             await asyncio.sleep(0)
-        assert (await call, all.asks.direct_counts()["again"]) == ("A", 1)
+        assert (await call, all.caller.direct_counts()["again"]) == ("A", 1)
 
 
 async def test_no_more_calls_wait_than_there_is_room_for(monkeypatch):
-    monkeypatch.setattr("broker.spoke.direct.connection.HELD_BYTES", 1_000)
-    async with short() as all, held_up(all.asks), all.asks.subscribe("t"):
+    monkeypatch.setattr("broker.spoke.direct.connection.MAX_HELD_CALL_BYTES", 1_000)
+    async with short() as all, held_up(all.caller), all.caller.subscribe("t"):
         with pytest.raises(CallError, match="queue to its spoke is full") as full:
-            await all.asks.call("shop.get", {"sku": "a" * 1_000})
+            await all.caller.call("shop.get", {"sku": "a" * 1_000})
         assert full.value.retryable

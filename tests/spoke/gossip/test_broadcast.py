@@ -8,9 +8,9 @@ import pytest
 
 from tests.ext.chunks import announcement, chunk
 from tests.ext.test_batches import AUTHOR, EPOCH
-from tests.hub.gossip.gossips import event, gossipers
+from tests.hub.gossip.rig import event, gossip_peers
 from tests.rig import PATIENCE, Numbers, a_hub, spokes, until
-from tests.spoke.gossip.swarming import TOPIC, publish, reading, sent, swarm_of
+from tests.spoke.gossip.rig import TOPIC, publish, reading, sent, swarm_of
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -23,7 +23,7 @@ async def test_a_large_event_by_gossip_is_complete_without_a_repair(carrier: str
         await publish(a, ["before", LARGE, "after"], carrier=carrier)
         await a.flush(PATIENCE)
         for spoke, reader in ((b, rb), (c, rc)):
-            await reader.has(["before", LARGE, "after"])
+            await reader.expect(["before", LARGE, "after"])
             assert await reader.events.settle(PATIENCE) == "complete"
             await until(lambda spoke=spoke: spoke.gossip_counts()["events_in"] == 3)
             assert spoke.gossip_counts()["chunks_in"] > len(LARGE) // 32_768
@@ -33,16 +33,16 @@ async def test_an_event_whose_chunks_never_complete_is_repaired_by_stream() -> N
     async with (
         swarm_of(1) as (hub, (spoke,)),
         reading(spoke) as reader,
-        gossipers(hub, "publisher", topic=TOPIC, secret=AUTHOR) as (publisher,),
+        gossip_peers(hub, "publisher", topic=TOPIC, secret=AUTHOR) as (publisher,),
     ):
         frame = event(publisher.node_id, 1, LARGE, topic=TOPIC)
         publisher.swarms[TOPIC].relay(chunk(frame, 0, 30_000, topic=TOPIC))
         publisher.swarms[TOPIC].relay(announcement(frame, topic=TOPIC))
         asked = await publisher.hears("topic.repair")
         assert (asked["epoch"], asked["from"], asked["to"]) == (EPOCH, 1, 1)
-        assert (spoke.gossip_counts()["chunks_in"], reader.got) == (1, [])
+        assert (spoke.gossip_counts()["chunks_in"], reader.details) == (1, [])
         publisher.raw(frame)
-        await reader.has([LARGE])
+        await reader.expect([LARGE])
         assert await reader.events.settle(PATIENCE) == "repaired(1)"
 
 
@@ -55,7 +55,7 @@ async def test_a_publisher_on_an_auto_topic_sends_by_stream_and_joins_the_swarm_
         while not all(one.gossip_counts().get("events_in") and one.carrier(TOPIC) == "gossip" for one in subscribers):
             await publisher.publish(TOPIC, count)
             count += 1
-            await readers[0].has(range(count))
+            await readers[0].expect(range(count))
         await publisher.flush(PATIENCE)
         assert (publisher.carrier(TOPIC), sent(publisher), publisher.gossip_counts()["swarms"]) == ("stream", 0, 0)
         assert Numbers(hub)("events_published_total") == count
@@ -64,5 +64,5 @@ async def test_a_publisher_on_an_auto_topic_sends_by_stream_and_joins_the_swarm_
         await until(lambda: not publisher.connected)
         await publish(publisher, range(count, count + 50), carrier="auto")
         for reader in readers:
-            await reader.has(range(count + 50))
+            await reader.expect(range(count + 50))
         assert (publisher.carrier(TOPIC), sent(publisher)) == ("gossip", 50)

@@ -13,7 +13,7 @@ from broker import Spoke
 from broker import _gossip_ext as ext
 from broker.spoke.gossip import repairs as repairs_module
 from tests.rig import PATIENCE, until
-from tests.spoke.gossip.swarming import TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -48,24 +48,24 @@ def ask(author: str, epoch: str, a: int, b: int) -> dict[str, Any]:
 async def test_an_author_answers_with_its_events_and_names_what_it_never_had() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(50))
-        await rb.has(range(50))
+        await rb.expect(range(50))
         epoch, said = rb.events.verdicts[0].epoch, Said(a)
-        a._repairs.asked(ask(a.node_id, epoch, 10, 14))
+        a._repairs.on_hub_request(ask(a.node_id, epoch, 10, 14))
         assert [message["meta"]["seq"] for message in said.messages()] == [10, 11, 12, 13, 14]
         assert said.lost == []
-        a._repairs.asked(ask(a.node_id, epoch, 49, 60))
+        a._repairs.on_hub_request(ask(a.node_id, epoch, 49, 60))
         assert [message["meta"]["seq"] for message in said.messages()][5:] == [49, 50]
         assert said.lost == [], "what is not published yet is not lost"
-        a._repairs.asked(ask(a.node_id, "0" * 16, 1, 3))
+        a._repairs.on_hub_request(ask(a.node_id, "0" * 16, 1, 3))
         assert said.lost == [(1, 3)], "of an epoch that this process knows nothing of"
 
 
 async def test_a_member_answers_with_signed_batches_that_hold_and_names_what_it_has_not() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, [*range(30), "x" * 40_000, *range(31, 40)])
-        await until(lambda: len(rb.got) == len(rc.got) == 40)
+        await until(lambda: len(rb.details) == len(rc.details) == 40)
         epoch, said = rb.events.verdicts[0].epoch, Said(b)
-        b._repairs.asked(ask(a.node_id, epoch, 5, 45))
+        b._repairs.on_hub_request(ask(a.node_id, epoch, 5, 45))
         have: set[int] = set()
         for message in said.messages():
             assert message["type"] == "topic.batch"
@@ -80,10 +80,10 @@ async def test_a_member_answers_with_signed_batches_that_hold_and_names_what_it_
 async def test_a_batch_goes_in_parts_to_a_hub_that_takes_small_frames() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, [f"{number} {'x' * 300}" for number in range(60)])
-        await until(lambda: len(rb.got) == len(rc.got) == 60)
+        await until(lambda: len(rb.details) == len(rc.details) == 60)
         said = Said(b)
         b._link.max_frame_bytes = 4_096
-        b._repairs.asked(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
+        b._repairs.on_hub_request(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
         assert max(map(len, said.frames)) <= 4_096
         details = [message["detail"] for message in said.messages()]
         assert any(detail.get("more") for detail in details), "else nothing was cut"
@@ -102,16 +102,16 @@ async def test_a_batch_goes_in_parts_to_a_hub_that_takes_small_frames() -> None:
 async def test_a_batch_for_a_repair_is_checked_like_one_of_the_swarm() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(20))
-        await rb.has(range(20))
+        await rb.expect(range(20))
         epoch = rb.events.verdicts[0].epoch
         (batch, *_) = b._swarms.batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
-        b._repairs.batch({"topic": TOPIC, "data": b64encode(batch).decode()})
+        b._repairs.on_batch({"topic": TOPIC, "data": b64encode(batch).decode()})
         assert rb.events.verdicts[0].duplicates > 0, "it went the way of all events"
         forged = bytearray(batch)
         forged[-1] ^= 1
         before = rb.events.verdicts[0].duplicates
         for data in (b64encode(forged).decode(), "no base64 !", ""):
-            b._repairs.batch({"topic": TOPIC, "data": data})
+            b._repairs.on_batch({"topic": TOPIC, "data": data})
         assert b.gossip_counts()["bad_batches"] == 3
         assert rb.events.verdicts[0].duplicates == before
 
@@ -119,15 +119,15 @@ async def test_a_batch_for_a_repair_is_checked_like_one_of_the_swarm() -> None:
 async def test_answers_are_bounded_in_size_and_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, ["x" * 1_000] * 600)
-        await until(lambda: len(rb.got) == 600)
+        await until(lambda: len(rb.details) == 600)
         epoch, said = rb.events.verdicts[0].epoch, Said(a)
-        a._repairs.asked(ask(a.node_id, epoch, 1, 600))
-        assert 0 < sum(map(len, said.frames)) <= repairs_module.ANSWER_BYTES
+        a._repairs.on_hub_request(ask(a.node_id, epoch, 1, 600))
+        assert 0 < sum(map(len, said.frames)) <= repairs_module.MAX_RESPONSE_BYTES
         assert said.lost == [], "what did not fit is asked again"
         answered = len(said.frames)
-        monkeypatch.setattr(repairs_module, "BYTES_A_SECOND", 1)
-        a._repairs._left = -1_000.0
-        a._repairs.asked(ask(a.node_id, epoch, 1, 600))
+        monkeypatch.setattr(repairs_module, "MAX_BYTES_PER_SECOND", 1)
+        a._repairs._tokens = -1_000.0
+        a._repairs.on_hub_request(ask(a.node_id, epoch, 1, 600))
         assert len(said.frames) == answered
         assert a.gossip_counts()["repairs_refused"] == 1
 
@@ -135,11 +135,11 @@ async def test_answers_are_bounded_in_size_and_in_time(monkeypatch: pytest.Monke
 async def test_the_numbers_of_a_spoke_in_a_swarm() -> None:
     from prometheus_client import CollectorRegistry
 
-    from broker.cli.spoke_swarms import SwarmCollector
+    from broker.monitoring.swarms import SwarmCollector
 
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(25))
-        await rb.has(range(25))
+        await rb.expect(range(25))
         registry = CollectorRegistry()
         registry.register(SwarmCollector(b))
         assert registry.get_sample_value("broker_swarms") == 1
@@ -153,6 +153,6 @@ async def test_the_numbers_of_a_spoke_in_a_swarm() -> None:
         await until(lambda: b.gossip_counts()["swarms"] == 0)
         assert registry.get_sample_value("broker_swarm_events_total", {"direction": "in"}) == 25, "totals stay"
         await publish(a, range(25, 50))
-        await rb.has(range(50))
+        await rb.expect(range(50))
         async with asyncio.timeout(PATIENCE):
             await a.flush()

@@ -15,10 +15,10 @@ from broker.config import GossipConfig
 from broker.errors import TopicError
 from broker.events import Event
 from broker.protocol.ticket import Ticket
-from broker.spoke.topics.publisher import UNHEARD
-from tests.hub.gossip.gossips import GossipPeer
+from broker.spoke.topics.publisher import SWARM_ACK_TIMEOUT
+from tests.hub.gossip.rig import GossipPeer
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, spokes, until
-from tests.spoke.gossip.swarming import NO_GOSSIP, TOPIC, hear_again, publish, reading, sent, stop_hearing, swarm_of
+from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, resume_receiving, sent, stop_receiving, swarm_of
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -36,7 +36,7 @@ async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
         await publish(five[0], range(count))
         await five[0].flush(PATIENCE)
         for reader in readers:
-            await reader.has(range(count))
+            await reader.expect(range(count))
             (verdict,) = reader.events.verdicts
             assert (verdict.received, verdict.missing, verdict.lost) == (count, (), ())
             assert reader.events.verdict.startswith(("complete", "repaired("))
@@ -52,7 +52,7 @@ async def test_a_timer_that_a_hub_set_in_the_last_moment_finds_a_closed_spoke() 
         await one.close()
         one._swarms._topics.update(topics)
         for entry in topics.values():
-            entry.machine.next_due = lambda: 0.0  # type: ignore[method-assign]
+            entry.membership.next_due = lambda: 0.0  # type: ignore[method-assign]
         one._swarms._tick()
         assert one._swarms._alarm._timer is None
 
@@ -60,8 +60,8 @@ async def test_a_timer_that_a_hub_set_in_the_last_moment_finds_a_closed_spoke() 
 async def test_its_own_events_reach_a_publisher_that_subscribes() -> None:
     async with swarm_of(2) as (_, (one, two)), reading(one) as mine, reading(two) as theirs:
         await publish(one, range(100))
-        await mine.has(range(100))
-        await theirs.has(range(100))
+        await mine.expect(range(100))
+        await theirs.expect(range(100))
         assert mine.events.verdicts[0].received == 100
 
 
@@ -73,7 +73,7 @@ async def test_who_is_back_and_in_no_swarm_lets_nobody_in_of_whom_it_was_told_be
         try:
             stranger.endpoint.admit_peers([spoke.node_id])
             stranger.endpoint.learn(spoke.node_id, spoke.endpoint.addrs())
-            spoke._swarms.peers({"add": [stranger.node_id], "remove": [], "full": True})
+            spoke._swarms.on_peers({"add": [stranger.node_id], "remove": [], "full": True})
             connects = spoke._link.connects
             cut(hub, "s0")
             await until(lambda: spoke.connected and spoke._link.connects > connects)
@@ -88,23 +88,23 @@ async def test_two_authors_on_one_topic_each_in_order() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(c) as rc, reading(d) as rd:
         await asyncio.gather(publish(a, range(0, 800)), publish(b, range(1_000, 1_800)))
         for reader in (rc, rd):
-            await until(lambda reader=reader: len(reader.got) == 1_600, 2 * PATIENCE)  # type: ignore[misc]
-            assert [n for n in reader.got if n < 1_000] == list(range(800))
-            assert [n for n in reader.got if n >= 1_000] == list(range(1_000, 1_800))
+            await until(lambda reader=reader: len(reader.details) == 1_600, 2 * PATIENCE)  # type: ignore[misc]
+            assert [n for n in reader.details if n < 1_000] == list(range(800))
+            assert [n for n in reader.details if n >= 1_000] == list(range(1_000, 1_800))
             assert len(reader.events.verdicts) == 2
 
 
 async def test_a_batch_with_an_event_that_is_no_json_is_counted_and_nothing_of_it_taken() -> None:
     async with swarm_of(2) as (hub, (a, b)), reading(b) as rb:
         await publish(a, ["first"])
-        await rb.has(["first"])
+        await rb.expect(["first"])
         meta = {"author": a.node_id, "epoch": "f" * 16}
         right, wrong = (orjson.dumps({"type": TOPIC, "detail": 1, "meta": {**meta, "seq": seq}}) for seq in (1, 2))
         wrong = wrong.replace(b":1,", b":tru,", 1)
         a._swarms.publish(TOPIC, "f" * 16, 1, [right, wrong])
         await until(lambda: b.gossip_counts().get("unreadable") == 1)
         await until(lambda: hub.router.swarms.totals.contradicted == 1)
-        assert rb.got == ["first"]
+        assert rb.details == ["first"]
 
 
 async def test_who_counts_is_told_the_places_of_events_and_knows_of_holes() -> None:
@@ -115,15 +115,15 @@ async def test_who_counts_is_told_the_places_of_events_and_knows_of_holes() -> N
     ):
         await publish(a, range(500))
         await a.flush(PATIENCE)
-        await until(lambda: len(rb.got) == 500)
-        assert rb.got.count(None) > 400, "some come by stream before the swarm is heard"
-        assert all(said in (None, number) for number, said in enumerate(rb.got))
+        await until(lambda: len(rb.details) == 500)
+        assert rb.details.count(None) > 400, "some come by stream before the swarm is heard"
+        assert all(said in (None, number) for number, said in enumerate(rb.details))
         (verdict,) = rb.events.verdicts
         assert (verdict.known, verdict.received, verdict.missing, verdict.lost) == (500, 500, (), ())
         large = ["x" * 40_000, "end"]
         await publish(a, large)
-        await until(lambda: len(rb.got) == 502 and b.gossip_counts()["chunks_in"] == 2)
-        assert rb.got[500] in (None, large[0]), "it comes in chunks, and a new member gets it by stream too"
+        await until(lambda: len(rb.details) == 502 and b.gossip_counts()["chunks_in"] == 2)
+        assert rb.details[500] in (None, large[0]), "it comes in chunks, and a new member gets it by stream too"
         (verdict,) = rb.events.verdicts
         assert (verdict.known, verdict.received, verdict.missing, verdict.lost) == (502, 502, (), ())
 
@@ -192,16 +192,16 @@ async def test_a_thousand_identical_events_all_arrive() -> None:
     """iroh-gossip knows messages by their content."""
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["same"] * 1_000)
-        await rb.has(["same"] * 1_000)
-        await rc.has(["same"] * 1_000)
+        await rb.expect(["same"] * 1_000)
+        await rc.expect(["same"] * 1_000)
 
 
 async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["first"])
-        await rb.has(["first"])
+        await rb.expect(["first"])
         limit = a._swarms.message_bytes(TOPIC)
-        held = a._publisher.held(TOPIC, (await a.publish(TOPIC, "")).epoch)
+        held = a._publisher.publication_of(TOPIC, (await a.publish(TOPIC, "")).epoch)
         assert held is not None
         ((_, (frame,)),) = held.runs(2, 2)
         sizes = [limit, limit + 1, limit + len(frame), 900 * 1024]
@@ -209,7 +209,7 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
         await publish(a, [*details, "last"])
         assert [len(held.runs(seq, seq)[0][1][0]) for seq in range(3, 7)] == sizes
         for reader in (rb, rc):
-            await reader.has(["first", "", *details, "last"])
+            await reader.expect(["first", "", *details, "last"])
             assert reader.events.verdicts[0].lost == ()
         # The limit is what fits in any case: one byte more still does when its meta is written short.
         assert a.gossip_counts()["references_out"] == 2
@@ -221,13 +221,13 @@ async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
     details = [f"{number:06}" + "x" * 1_200 for number in range(5_000)]
     async with swarm_of(4) as (_, (a, b, c, d)), reading(b) as rb, reading(c) as rc, reading(d) as rd:
         await publish(a, details[:100])
-        await rb.has(details[:100])
-        stop_hearing(b)
+        await rb.expect(details[:100])
+        stop_receiving(b)
         await publish(a, details[100:])
         for reader in (rc, rd):
-            await reader.has(details)
-        hear_again(b)
-        await rb.has(details)
+            await reader.expect(details)
+        resume_receiving(b)
+        await rb.expect(details)
         (verdict,) = rb.events.verdicts
         assert (verdict.received, verdict.lost, verdict.missing) == (len(details), (), ())
 
@@ -235,12 +235,12 @@ async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
 async def test_a_joiner_in_mid_flood_has_all_from_where_it_began() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(b) as rb, reading(c):
         flood = asyncio.create_task(publish(a, range(6_000)))
-        await until(lambda: len(rb.got) > 500)
+        await until(lambda: len(rb.details) > 500)
         async with reading(d, carrier="auto") as rd:
             await flood
-            await rb.has(range(6_000))
-            await until(lambda: rd.got and rd.got[-1] == 5_999, 2 * PATIENCE)
-            assert rd.got == list(range(rd.got[0], 6_000)), "no hole, nothing twice"
+            await rb.expect(range(6_000))
+            await until(lambda: rd.details and rd.details[-1] == 5_999, 2 * PATIENCE)
+            assert rd.details == list(range(rd.details[0], 6_000)), "no hole, nothing twice"
             (verdict,) = rd.events.verdicts
             assert (verdict.lost, verdict.missing) == ((), ())
 
@@ -248,7 +248,7 @@ async def test_a_joiner_in_mid_flood_has_all_from_where_it_began() -> None:
 async def test_a_second_subscription_begins_after_what_its_spoke_has_heard() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as first:
         await publish(a, range(10))
-        await first.has(range(10))
+        await first.expect(range(10))
         async with b.subscribe(TOPIC) as events:
             await b.call("hub.topics")
             assert [verdict.start for verdict in events.verdicts] == [11]
@@ -265,7 +265,7 @@ async def test_an_author_that_comes_back_with_its_key_begins_a_new_epoch_without
                 await publish(author, range(first, first + 500))
                 await author.flush(PATIENCE)
         for reader in (rb, rc):
-            await reader.has([*range(500), *range(1_000, 1_500)])
+            await reader.expect([*range(500), *range(1_000, 1_500)])
             assert [verdict.received for verdict in reader.events.verdicts] == [500, 500]
             assert reader.events.verdict.startswith(("complete", "repaired("))
 
@@ -281,10 +281,10 @@ async def test_who_cannot_gossip_hears_all_and_is_heard_once_by_all() -> None:
         await publish(plain, range(300), carrier="auto")
         await plain.flush(PATIENCE)
         for reader in (ra, rb, rp):
-            await reader.has(range(300))
+            await reader.expect(range(300))
         await publish(a, range(300, 600))
         for reader in (ra, rb, rp):
-            await reader.has(range(600))
+            await reader.expect(range(600))
         assert all(reader.events.verdict.startswith(("complete", "repaired(")) for reader in (ra, rb, rp))
 
 
@@ -294,7 +294,7 @@ async def test_an_author_that_changes_its_way_loses_and_doubles_nothing() -> Non
             await publish(a, range(part * 400, part * 400 + 400), carrier=carrier)
         await a.flush(PATIENCE)
         for reader in (rb, rc):
-            await reader.has(range(2_000))
+            await reader.expect(range(2_000))
             assert reader.events.verdicts[0].lost == ()
         assert 0 < sent(a) < 2_000
 
@@ -313,8 +313,8 @@ async def test_programs_that_share_a_key_are_all_heard() -> None:
             for number, author in enumerate(authors):
                 await author.publish(TOPIC, [number, turn])
                 await author.flush(PATIENCE)
-        await until(lambda: len(reader.got) == 60, 2 * PATIENCE)
-        assert sorted(reader.got) == [[number, turn] for number in range(6) for turn in range(10)]
+        await until(lambda: len(reader.details) == 60, 2 * PATIENCE)
+        assert sorted(reader.details) == [[number, turn] for number in range(6) for turn in range(10)]
 
 
 async def test_an_author_whose_key_an_idle_program_has_too_is_acknowledged_and_the_log_names_both(
@@ -329,8 +329,8 @@ async def test_an_author_whose_key_an_idle_program_has_too_is_acknowledged_and_t
         ):
             for number in range(20):
                 await author.publish(TOPIC, number, carrier="gossip")
-            await author.flush(UNHEARD / 2)
-            await reader.has(range(20))
+            await author.flush(SWARM_ACK_TIMEOUT / 2)
+            await reader.expect(range(20))
             await until(lambda: "share one key" in caplog.text)
             await asyncio.sleep(0)
         (line,) = [line for line in caplog.messages if "share one key" in line]
@@ -345,15 +345,15 @@ async def test_an_author_that_ends_another_subscription_stays_in_its_swarm() -> 
         await until(lambda: len(hub.router.topics.subscriptions) == 1)
         before = author.gossip_counts()["events_out"]
         await publish(author, range(1, 10))
-        await reader.has(range(10))
+        await reader.expect(range(10))
         assert author.gossip_counts()["events_out"] == before + 9
 
 
 async def test_who_wants_streams_alone_is_left_out_of_the_swarm() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c, carrier="stream") as rc:
         await publish(a, range(200))
-        await rb.has(range(200))
-        await rc.has(range(200))
+        await rb.expect(range(200))
+        await rc.expect(range(200))
         assert c.gossip_counts()["swarms"] == 0
         assert (b.carrier(TOPIC), c.carrier(TOPIC)) == ("gossip", "stream")
 
@@ -374,41 +374,41 @@ async def test_a_neighbour_that_is_gone_is_no_loss() -> None:
     async with swarm_of(4) as (hub, (a, b, c, d)), reading(b) as rb, reading(d) as rd:
         async with reading(c):
             await publish(a, range(100))
-            await rb.has(range(100))
+            await rb.expect(range(100))
         await c.close()
         async with connect(hub.ticket, name="late", options=FAST, timeout=PATIENCE) as late, reading(late) as rl:
             await publish(a, range(100, 600))
-            await rb.has(range(600))
-            await rd.has(range(600))
-            await rl.has(range(100, 600))
+            await rb.expect(range(600))
+            await rd.expect(range(600))
+            await rl.expect(range(100, 600))
 
 
 async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
     async with swarm_of(4) as (hub, (a, b, c, d)), reading(b) as rb, reading(c) as rc, reading(d) as rd:
         flood = asyncio.create_task(publish(a, range(4_000)))
-        await until(lambda: len(rb.got) > 300)
+        await until(lambda: len(rb.details) > 300)
         cut(hub, "s1")
-        await until(lambda: len(rc.got) > 1_000)
+        await until(lambda: len(rc.details) > 1_000)
         cut(hub, "s0")
         await flood
         await a.flush(PATIENCE)
         for reader in (rb, rc, rd):
-            await reader.has(range(4_000))
+            await reader.expect(range(4_000))
             assert reader.events.verdicts[0].lost == ()
 
 
 async def test_what_the_hub_does_not_take_from_the_swarm_goes_to_it_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     """As when an author's clock was set back between two of its lives: its batches are old news to everybody."""
-    monkeypatch.setattr("broker.spoke.topics.publisher.UNHEARD", 1.0)
+    monkeypatch.setattr("broker.spoke.topics.publisher.SWARM_ACK_TIMEOUT", 1.0)
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, range(50))
-        await rb.has(range(50))
+        await rb.expect(range(50))
         await a.flush(PATIENCE)
         monkeypatch.setattr(a._swarms, "publish", lambda *_batch: True)  # nobody takes it
         await publish(a, range(50, 900))
         await a.flush(PATIENCE)
         for reader in (rb, rc):
-            await reader.has(range(900))
+            await reader.expect(range(900))
             assert reader.events.verdicts[0].lost == ()
 
 
@@ -424,7 +424,7 @@ async def test_the_size_of_messages_is_the_tickets() -> None:
     """Nobody tells the spokes of it but the ticket; a message that is too large without its word arrives by gossip."""
     async with swarm_of(2, gossip={"message_bytes": 8_192}) as (hub, (one, two)), reading(two) as theirs:
         await publish(one, ["x" * 6_000])
-        await theirs.has(["x" * 6_000])
+        await theirs.expect(["x" * 6_000])
         assert Numbers(hub)("protocol_errors_total", code="no_swarm") == 0
         assert two.carrier(TOPIC) == "gossip"
         assert one._swarms.message_bytes(TOPIC) > 6_000
@@ -433,7 +433,7 @@ async def test_the_size_of_messages_is_the_tickets() -> None:
 async def test_who_is_overrun_tells_the_hub() -> None:
     async with swarm_of(2) as (hub, (one, two)), reading(two) as theirs:
         await publish(one, [1])
-        await theirs.has([1])
+        await theirs.expect([1])
         swarm = hub.router.swarms.by_topic[TOPIC]
         before = swarm.pacing.size
         await until(lambda: two.carrier(TOPIC) == "gossip")
@@ -447,9 +447,9 @@ async def test_swarms_of_a_spoke_beyond_the_bound_are_counted_and_come_by_stream
     monkeypatch.setattr("broker.spoke.gossip.swarms.MAX_SWARMS", 1)
     async with swarm_of(2) as (_, (one, two)), reading(two, "a") as a, reading(two, "b", carrier="auto") as b:
         await one.publish("a", 1)
-        await a.has([1])
+        await a.expect([1])
         await one.publish("b", 2)
-        await b.has([2])
+        await b.expect([2])
         await until(lambda: two._swarms.counts().get("declined"))
         assert two.carrier("b") != "gossip"
 
@@ -484,5 +484,5 @@ async def test_a_spoke_that_may_only_publish_uses_its_stream_when_it_asks_for_go
     ):
         for number in range(3):
             await writer.publish(TOPIC, number, carrier="gossip", timeout=PATIENCE)
-        await events.has(range(3))
+        await events.expect(range(3))
         assert writer.carrier(TOPIC) == "stream"

@@ -16,7 +16,7 @@ import pytest
 
 from broker import Spoke, connect
 from tests.rig import FAST, PATIENCE, until
-from tests.spoke.gossip.swarming import TOPIC, Reader, publish, reading
+from tests.spoke.gossip.rig import TOPIC, Reader, publish, reading
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -94,7 +94,7 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
         await until(lambda: not any(one.connected for one in (author, *subscribers)), NOTICE)
         await publish(author, range(300, 1_200))
         for reader in readers:
-            await reader.has(range(1_200))
+            await reader.expect(range(1_200))
             assert reader.events.verdict == "pending", "nobody can say whether that is all while the hub is away"
         await author.close()
         await hub.start()
@@ -117,13 +117,13 @@ async def test_what_an_author_publishes_and_leaves_at_once_reaches_the_swarm(tmp
         await publish(author, range(100, 2_000))
         await author.close()
         for reader in readers:
-            await reader.has(range(2_000))
+            await reader.expect(range(2_000))
 
 
 async def until_history(late: Spoke, count: int) -> None:
     """A subscriber that comes late gets all that the hub was given again."""
     async with reading(late, carrier="auto", since="start") as reader:
-        await reader.has(range(count))
+        await reader.expect(range(count))
         assert reader.events.verdicts[0].lost == ()
 
 
@@ -138,11 +138,11 @@ async def test_an_author_goes_on_beyond_its_buffer_and_the_truth_is_told(tmp_pat
         await hub.kill()
         await until(lambda: not author.connected, NOTICE)
         await publish(author, range(100, 14_000))
-        held = author._publisher.held(TOPIC, readers[0].events.verdicts[0].epoch)
+        held = author._publisher.publication_of(TOPIC, readers[0].events.verdicts[0].epoch)
         assert held is not None
         assert held.first > 3_900, "what it keeps is bounded"
         for reader in readers:
-            await until(lambda reader=reader: len(reader.got) > 13_000, 2 * PATIENCE)  # type: ignore[misc]
+            await until(lambda reader=reader: len(reader.details) > 13_000, 2 * PATIENCE)  # type: ignore[misc]
         await hub.start()
         await back([author, *subscribers])
         await author.flush(2 * PATIENCE)
@@ -150,8 +150,8 @@ async def test_an_author_goes_on_beyond_its_buffer_and_the_truth_is_told(tmp_pat
             await settled(reader, 14_000)
             (verdict,) = reader.events.verdicts
             lost = [n for a, b in verdict.lost for n in range(a - 1, b)]
-            assert sorted([*reader.got, *lost]) == list(range(14_000)), "it came, or it is named"
-            assert reader.got == sorted(set(reader.got))
+            assert sorted([*reader.details, *lost]) == list(range(14_000)), "it came, or it is named"
+            assert reader.details == sorted(set(reader.details))
 
 
 async def test_an_author_that_is_faster_than_its_swarm_throws_nothing_away(tmp_path: Path) -> None:
@@ -165,8 +165,8 @@ async def test_an_author_that_is_faster_than_its_swarm_throws_nothing_away(tmp_p
         await until(lambda: not author.connected, NOTICE)
         for number in range(1, count):
             await author.publish(TOPIC, [number, "x" * 10_000], timeout=PATIENCE)
-        await until(lambda: len(reader.got) == count, 2 * PATIENCE)
-        assert [one[0] for one in reader.got[1:]] == list(range(1, count))
+        await until(lambda: len(reader.details) == count, 2 * PATIENCE)
+        assert [one[0] for one in reader.details[1:]] == list(range(1, count))
 
 
 async def test_killed_in_mid_flood_nothing_is_missing_unnamed(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ async def test_killed_in_mid_flood_nothing_is_missing_unnamed(tmp_path: Path) ->
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         await publish(author, range(200))
         flood = asyncio.create_task(publish(author, range(200, count)))
-        await until(lambda: len(readers[0].got) > 2_000)
+        await until(lambda: len(readers[0].details) > 2_000)
         await hub.kill()
         await hub.start()
         await flood
@@ -186,5 +186,5 @@ async def test_killed_in_mid_flood_nothing_is_missing_unnamed(tmp_path: Path) ->
             await until(lambda reader=reader: reader.events.queued == 0)  # type: ignore[misc]
             (verdict,) = reader.events.verdicts
             lost = [n for a, b in verdict.lost for n in range(a - 1, b)]
-            assert sorted([*reader.got, *lost]) == list(range(count))
-            assert reader.got == sorted(set(reader.got))
+            assert sorted([*reader.details, *lost]) == list(range(count))
+            assert reader.details == sorted(set(reader.details))

@@ -11,7 +11,7 @@ import pytest
 from broker import Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.discovery.address_book import AddressBook
-from broker.hub import whereabouts
+from broker.hub import addresses as whereabouts
 from broker.keys import save
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
@@ -23,29 +23,29 @@ HUB, OTHER = "a" * 64, "b" * 64
 
 def test_what_a_hub_tells_is_tried_first_and_the_tickets_own_addresses_stay() -> None:
     hubs = KnownHubs(None)
-    hubs.given(Ticket(HUB, ("10.0.0.1:1",), secret="s"))
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), secret="s"))
     assert hubs.nth(0).addrs == ("10.0.0.1:1",)
-    hubs.registered(HUB, Registration(addrs=("10.0.0.2:2",), relays=("https://relay.test/",)), "10.0.0.3:3")
+    hubs.on_registered(HUB, Registration(addrs=("10.0.0.2:2",), relays=("https://relay.test/",)), "10.0.0.3:3")
     assert hubs.nth(7) == Ticket(HUB, ("10.0.0.3:3", "10.0.0.2:2", "10.0.0.1:1"), ("https://relay.test/",))
     assert (hubs.invite_for(HUB), hubs.invite_for(OTHER)) == ("s", None)
 
 
 def test_the_relays_of_the_ticket_are_tried_after_the_one_that_the_hub_was_at() -> None:
     hubs = KnownHubs(None)
-    hubs.given(Ticket(HUB, (), ("https://one.test/", "https://two.test/")))
-    hubs.registered(HUB, Registration(relays=("https://two.test/",)), None)
+    hubs.set_ticket(Ticket(HUB, (), ("https://one.test/", "https://two.test/")))
+    hubs.on_registered(HUB, Registration(relays=("https://two.test/",)), None)
     assert hubs.nth(0).relays == ("https://two.test/", "https://one.test/")
 
 
 def test_a_stranger_is_not_remembered_and_nonsense_changes_nothing() -> None:
     hubs = KnownHubs(None)
-    hubs.given(Ticket(HUB, ("10.0.0.1:1",)))
-    hubs.registered(OTHER, Registration(addrs=("10.0.0.2:2",)), None)
-    hubs.registered(HUB, Registration(addrs=("x\n",)), None)
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",)))
+    hubs.on_registered(OTHER, Registration(addrs=("10.0.0.2:2",)), None)
+    hubs.on_registered(HUB, Registration(addrs=("x\n",)), None)
     for detail in (None, {}, {"hubs": 7}, {"hubs": [7, {"id": "x"}]}):
-        hubs.realm(detail)
+        hubs.on_cluster_update(detail)
     assert (len(hubs), hubs.nth(0).addrs) == (1, ("10.0.0.1:1",))
-    hubs.realm({"hubs": [{"id": OTHER, "addrs": ["10.0.0.4:4"]}]})
+    hubs.on_cluster_update({"hubs": [{"id": OTHER, "addrs": ["10.0.0.4:4"]}]})
     assert (len(hubs), hubs.nth(1).node_id) == (2, OTHER)
 
 
@@ -75,7 +75,7 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
         told = {"operations": [], "addrs": [new]}
         conn = next(iter(hub.router.sessions))
         hub.router.sessions.send(conn, "hub.register", told)
-        hub.router.settle()
+        hub.router.flush_all()
         await until(lambda: new in spoke._link.hubs.nth(0).addrs)
         assert spoke.connected
         hub.close()
@@ -90,15 +90,15 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
 async def test_the_hub_tells_anew_when_its_addresses_change() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "s") as (spoke,):
         heard: list[object] = []
-        receive = spoke._life.controls["hub.register"]
+        receive = spoke._runtime.controls["hub.register"]
 
         def hear(detail: object) -> None:
             heard.append(detail)
             receive(detail)
 
-        spoke._life.controls["hub.register"] = hear
-        hub.router.registrations.moved()
-        hub.router.settle()
+        spoke._runtime.controls["hub.register"] = hear
+        hub.router.registrations.on_addresses_changed()
+        hub.router.flush_all()
         await until(lambda: heard)
         detail = heard[0]
         assert isinstance(detail, dict)
@@ -107,7 +107,7 @@ async def test_the_hub_tells_anew_when_its_addresses_change() -> None:
 
 
 async def test_new_addresses_are_seen_and_told_and_an_error_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(whereabouts, "LOOK_INTERVAL", 0.001)
+    monkeypatch.setattr(whereabouts, "POLL_INTERVAL", 0.001)
     places = ["one"]
     told: list[str] = []
 
@@ -116,7 +116,7 @@ async def test_new_addresses_are_seen_and_told_and_an_error_is_tried_again(monke
         if len(told) == 1:
             raise OSError(28, "No space left on device")
 
-    watching = asyncio.create_task(whereabouts.watch_places(lambda: places[0], changed))
+    watching = asyncio.create_task(whereabouts.watch_addresses(lambda: places[0], changed))
     await asyncio.sleep(0.01)
     assert told == []
     places[0] = "two"

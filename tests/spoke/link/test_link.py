@@ -14,8 +14,8 @@ from broker import _gossip_ext as ext
 from broker.errors import ConnectionLost, EventTooLarge, Refused, Unreachable
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
-from broker.spoke.link.link import BACKLOG_BYTES, Link
-from broker.spoke.link.network import Bound
+from broker.spoke.link.link import MAX_BACKLOG_BYTES, Link
+from broker.spoke.link.network import BoundTransport
 from tests.rig import PATIENCE, a_hub, details, spokes, take, until
 
 
@@ -58,7 +58,7 @@ class FakeEndpoint:
 
 
 def link_on(fake: FakeEndpoint, **options: Any) -> Link:
-    bound = Bound(fake, lambda: None, fake.close, fake)
+    bound = BoundTransport(fake, lambda: None, fake.close, fake)
     link = Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound, chance=random)._link
     link.bind()
     return link
@@ -101,7 +101,7 @@ async def test_attempts_are_spaced_with_full_jitter_up_to_a_bound(monkeypatch: p
     asked = no_waiting(monkeypatch)
     fake = FakeEndpoint()
     link = link_on(fake, backoff_first=0.2, backoff_most=30.0)
-    link.keep(TICKET)
+    link.start(TICKET)
     for number in range(1, 13):
         await dials(fake, number)
         link.dial_failed(fake.dialled[-1], "unreachable", None, "nobody")
@@ -118,8 +118,8 @@ async def test_who_is_in_a_swarm_waits_for_no_more_than_three_seconds(monkeypatc
     asked = no_waiting(monkeypatch)
     fake = FakeEndpoint()
     link = link_on(fake, backoff_first=0.2, backoff_most=30.0)
-    link._parts.hurries = lambda: len(fake.dialled) < 8
-    link.keep(TICKET)
+    link._listener.needs_fast_reconnect = lambda: len(fake.dialled) < 8
+    link.start(TICKET)
     for number in range(1, 9):
         await dials(fake, number)
         link.dial_failed(fake.dialled[-1], "unreachable", None, "nobody")
@@ -134,7 +134,7 @@ async def test_a_good_connection_starts_the_spacing_anew_and_one_that_never_regi
     asked = no_waiting(monkeypatch)
     fake = FakeEndpoint()
     link = link_on(fake, backoff_first=1.0)
-    link.keep(TICKET)
+    link.start(TICKET)
 
     async def come_and_go(conn: int, *, registers: bool) -> None:
         count = len(fake.dialled)
@@ -149,10 +149,10 @@ async def test_a_good_connection_starts_the_spacing_anew_and_one_that_never_regi
     await turns()
     await come_and_go(1, registers=False)  # in one batch: opened and closed before the keeper had a turn
     await come_and_go(2, registers=False)
-    monkeypatch.setattr("broker.spoke.link.link.STABLE", 0.0)
+    monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 0.0)
     await come_and_go(3, registers=True)
     await come_and_go(4, registers=False)
-    monkeypatch.setattr("broker.spoke.link.link.STABLE", 3600.0)
+    monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 3600.0)
     await come_and_go(5, registers=True)  # gone again before it could count as good
     assert asked == [(0, 1.0), (0, 2.0), (0, 1.0), (0, 2.0), (0, 4.0)]
     assert link.connects == 2
@@ -172,7 +172,7 @@ async def test_control_messages_wait_for_room_in_order_and_a_hub_that_never_read
     link.drained(1)
     assert fake.sent == [b'{"type":"a","detail":1}', b'{"type":"b","detail":2}']
     fake.room = False
-    for _ in range(BACKLOG_BYTES // 1_000_000 + 1):
+    for _ in range(MAX_BACKLOG_BYTES // 1_000_000 + 1):
         link.control("big", "x" * 1_000_000)
     assert (1, CloseCode.SLOW_CONSUMER) in fake.ended
     link.closed(1, CloseCode.SLOW_CONSUMER, "", False)
@@ -183,8 +183,8 @@ async def test_control_messages_wait_for_room_in_order_and_a_hub_that_never_read
 
 
 async def test_silent_strangers_are_few_and_shown_out_and_the_hub_comes_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.spoke.link.connections.FIRST_WORD", 0.02)
-    monkeypatch.setattr("broker.spoke.link.incoming.MAX_STRANGERS", 2)
+    monkeypatch.setattr("broker.spoke.link.connections.FIRST_MESSAGE_TIMEOUT", 0.02)
+    monkeypatch.setattr("broker.spoke.link.incoming.MAX_PENDING", 2)
     fake = FakeEndpoint()
     link = link_on(fake)
     for conn in (1, 2, 3):
@@ -193,7 +193,7 @@ async def test_silent_strangers_are_few_and_shown_out_and_the_hub_comes_in(monke
     await until(lambda: len(fake.ended) == 3)
     assert fake.ended[1:] == [(1, CloseCode.NOT_ADMITTED), (2, CloseCode.NOT_ADMITTED)]
     link.opened(4, TICKET.node_id, True, 0)
-    hello = {"type": "hub.register", "detail": {"invite": link.hubs_reason.secret}}
+    hello = {"type": "hub.register", "detail": {"invite": link.hub_admission.secret}}
     link.frames(4, [orjson.dumps(hello), b'{"type":"a"}'])
     assert (link.up, link.hub_node_id) == (True, TICKET.node_id)
     assert len(fake.sent) == 1, "what it is and offers is told to its hub alone"
@@ -216,7 +216,7 @@ async def test_what_no_frame_takes_is_refused_before_it_is_sent() -> None:
 async def test_unknown_reserved_messages_are_ignored_and_others_are_events() -> None:
     link = link_to_a_hub(FakeEndpoint())
     events: list[Any] = []
-    link._parts.on_event = lambda event, _frames, _at: events.append(event) or 1
+    link._listener.on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"topic.later","detail":1}', b'{"type":"hub.news"}', b'{"type":"a"}', b'{"type":"__x"}'])
     assert [message.type for message in events] == ["a"]
     await link.close()
@@ -226,7 +226,7 @@ async def test_a_bad_frame_of_the_hub_ends_the_connection_with_its_code() -> Non
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     events: list[Any] = []
-    link._parts.on_event = lambda event, _frames, _at: events.append(event) or 1
+    link._listener.on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"a"}', b"nonsense"])
     assert fake.ended == [(1, CloseCode.BAD_JSON)]
     assert len(events) == 1, "what came whole before the fault is handed on"
@@ -245,7 +245,7 @@ async def test_who_is_refused_is_told_by_whom_and_why() -> None:
 async def test_an_address_that_cannot_be_dialled_is_told() -> None:
     link = Spoke()._link
     link.bind()
-    link.keep(Ticket(node_id=TICKET.node_id, addrs=("nonsense",), relays=()))
+    link.start(Ticket(node_id=TICKET.node_id, addrs=("nonsense",), relays=()))
     with pytest.raises(Unreachable, match="cannot be dialled"):
         await link.wait_up(0.2)
     await link.close()

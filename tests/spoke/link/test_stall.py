@@ -6,7 +6,7 @@ from typing import Any
 
 import orjson
 
-from broker.protocol.stall import TURN
+from broker.protocol.stall import POLL_INTERVAL
 from broker.spoke.link.link import Link
 from broker.spoke.link.stall import StallWatch
 from tests.spoke.link.test_link import TICKET, FakeEndpoint, link_to_a_hub
@@ -30,15 +30,15 @@ class Stuck:
         self.endpoint = Paths()
         self.link: Link = link_to_a_hub(self.endpoint, idle_timeout=PATIENCE)
         self.link.frames(1, [HELLO])
-        (self.watch,) = (part for part in self.link._parts.parts if isinstance(part, StallWatch))
+        (self.watch,) = (part for part in self.link._listener.parts if isinstance(part, StallWatch))
         self.now = 0.0
         self.endpoint.sent.clear()
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
         while self.now < end:
-            self.now += TURN
-            self.watch._turn(self.now)
+            self.now += POLL_INTERVAL
+            self.watch._poll(self.now)
 
     def asked(self) -> list[Any]:
         return [message["detail"] for message in map(orjson.loads, self.endpoint.sent)]
@@ -49,22 +49,22 @@ class Stuck:
 
 async def test_it_asks_the_hub_and_leaves_when_there_is_no_answer() -> None:
     stuck = Stuck()
-    stuck.run(PATIENCE / 2 + 2 * TURN)
+    stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
     (question,) = stuck.asked()
     assert (question["operationId"], stuck.link.up) == ("hub.topics", True)
     stuck.says("call.responded", requestId="of another call", output=1)
-    stuck.run(PATIENCE / 2 + TURN)
+    stuck.run(PATIENCE / 2 + POLL_INTERVAL)
     assert (stuck.endpoint.ended, stuck.link.up, stuck.link.conn) == ([(1, 0)], False, None)
-    assert "nothing came through it" in str(stuck.link.trouble())
+    assert "nothing came through it" in str(stuck.link.failure_summary())
 
 
 async def test_any_answer_will_do() -> None:
     for type, rest in (("call.responded", {"output": []}), ("call.error", {"code": "OPERATION_NOT_FOUND"})):
         stuck = Stuck()
-        stuck.run(PATIENCE / 2 + 2 * TURN)
+        stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
         (question,) = stuck.asked()
         stuck.says(type, requestId=question["requestId"], **rest)
-        stuck.run(PATIENCE - 2 * TURN)
+        stuck.run(PATIENCE - 2 * POLL_INTERVAL)
         assert (stuck.endpoint.ended, len(stuck.asked())) == ([], 1)
 
 
@@ -74,19 +74,19 @@ async def test_a_question_that_has_no_room_is_asked_again() -> None:
     stuck.run(PATIENCE)
     assert (stuck.asked(), stuck.endpoint.ended) == ([], [])
     stuck.endpoint.room = True
-    stuck.run(2 * TURN)
+    stuck.run(2 * POLL_INTERVAL)
     (question,) = stuck.asked()
     stuck.says("call.responded", requestId=question["requestId"], output=[])
-    stuck.run(PATIENCE - 2 * TURN)
+    stuck.run(PATIENCE - 2 * POLL_INTERVAL)
     assert stuck.endpoint.ended == []
 
 
 async def test_the_next_connection_begins_anew() -> None:
     stuck = Stuck()
-    stuck.run(PATIENCE / 2 + 2 * TURN)
+    stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
     stuck.link.closed(1, None, "gone", True)
-    stuck.run(TURN)
+    stuck.run(POLL_INTERVAL)
     stuck.link.opened(2, TICKET.node_id, True, 0)
     stuck.link.frames(2, [HELLO])
-    stuck.run(PATIENCE / 2 - 2 * TURN)
+    stuck.run(PATIENCE / 2 - 2 * POLL_INTERVAL)
     assert (stuck.link.conn, stuck.endpoint.ended) == (2, [])

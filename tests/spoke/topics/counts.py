@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 from broker import Spoke, SpokeOptions
-from tests.spoke.direct.directly import Shop
+from tests.spoke.direct.rig import Shop
 
 
 async def main(ticket: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from broker import connect
 from broker.events import Event
-from broker.protocol.topics.positions import MARKS
+from broker.protocol.topics.positions import WATERMARKS_KEY
 from tests.rig import PATIENCE, a_hub, details, spokes, take
 from tests.spoke.topics.test_subscriptions import LIFE, A, E, Hub, T, read
 
@@ -102,7 +102,7 @@ async def test_the_older_of_two_programs_with_one_key_goes_on_while_the_consumer
             await author.flush(PATIENCE)
         got, since = await consume(reader, "start", 2)
         assert got == [0, 1]
-        assert MARKS not in since
+        assert WATERMARKS_KEY not in since
         await older.publish(T, 3)
         await older.flush(PATIENCE)
         assert (await consume(reader, since, 9))[0] == [2, 3]

@@ -17,7 +17,7 @@ KB = "x" * 1000
 
 def retained(spoke, epochs):
     """Return the bytes of acknowledged events that a spoke can send again."""
-    return sum(spoke._publisher.held(topic, epoch).retained_bytes for topic, epoch in epochs.items())
+    return sum(spoke._publisher.publication_of(topic, epoch).retained_bytes for topic, epoch in epochs.items())
 
 
 @pytest.mark.parametrize(("durable", "budget"), [(False, 200_000), (True, 50_000)])

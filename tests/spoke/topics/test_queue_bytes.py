@@ -111,7 +111,7 @@ async def test_a_slow_listener_pauses_the_hub():
         try:
             await until(lambda: hub.router.topics.subscriptions.match("a"))
             await publish(publisher, 60)
-            await until(lambda: hub.router.topics.channels["a"].paused)
+            await until(lambda: hub.router.topics.by_name["a"].paused)
             assert app.counts()["received"] < 60
             go_on.set()
             await until(lambda: len(seen) == 60)
@@ -124,7 +124,7 @@ def test_events_behind_a_gap_are_bounded_in_bytes_and_the_rest_is_requested_agai
     sequences = Sequences("start", max_held_bytes=30, size_of=len)
     for first in (1, 11):  # the second round needs the capacity that the first has freed
         for seq in range(first + 1, first + 10):
-            assert sequences.event("a", "p", "e", seq, "ten bytes.", 0.0) == []
-        assert len(sequences.event("a", "p", "e", first, "ten bytes.", 0.0)) == 4
-        assert [(repair.a, repair.b) for repair in sequences.wanted(0.0)] == [(first + 4, first + 9)]
-        assert len(sequences.run("a", "p", "e", first + 4, ["ten bytes."] * 6, 0.0)) == 6
+            assert sequences.on_event("a", "p", "e", seq, "ten bytes.", 0.0) == []
+        assert len(sequences.on_event("a", "p", "e", first, "ten bytes.", 0.0)) == 4
+        assert [(repair.first, repair.last) for repair in sequences.due_repairs(0.0)] == [(first + 4, first + 9)]
+        assert len(sequences.on_run("a", "p", "e", first + 4, ["ten bytes."] * 6, 0.0)) == 6

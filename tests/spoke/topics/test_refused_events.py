@@ -28,7 +28,7 @@ async def restricted():
 
 
 def grant_all(hub, spoke):
-    secret, _ = hub.router.admission.invite(("all",), 60)
+    secret, _ = hub.router.admission.create_invite(("all",), 60)
     assert hub.router.admission.redeem(spoke.node_id, secret)
 
 
@@ -203,7 +203,7 @@ async def test_a_topic_continues_after_its_permission_was_withdrawn_and_granted_
         grant_all(hub, spoke)
         await spoke.publish("no.a", "before", carrier=carrier)
         await spoke.flush()
-        secret, _ = hub.router.admission.invite(("app",), 60)
+        secret, _ = hub.router.admission.create_invite(("app",), 60)
         assert hub.router.admission.redeem(spoke.node_id, secret)
         await spoke.publish("no.a", "refused", carrier="stream")
         with pytest.raises(AccessDenied):

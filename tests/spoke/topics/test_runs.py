@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from broker import _gossip_ext as ext
 from broker.errors import FrameError
 from broker.events import Event
-from broker.runtime.loop import DrivingLoop
 from broker.protocol.codec import decode, decode_parts, encode
+from broker.runtime.loop import DrivingLoop
 from tests.counting import functions_in
 from tests.rig import until
 from tests.spoke.topics.test_subscriptions import A, E, Hub, T

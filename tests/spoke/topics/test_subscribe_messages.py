@@ -5,10 +5,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker.errors import TopicError
-from broker.protocol.messages import MAX_PATTERNS_A_MESSAGE
+from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
 from tests.rig import PATIENCE, a_hub, spokes, take
 
-PATTERNS = [f"t.{number}" for number in range(MAX_PATTERNS_A_MESSAGE + 1)]
+PATTERNS = [f"t.{number}" for number in range(MAX_PATTERNS_PER_MESSAGE + 1)]
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ async def test_the_hubs_patience_applies_unless_the_program_gives_one(configured
         for options in given:
             events = await stack.enter_async_context(spoke.subscribe("a", **options))
             await events.settle(PATIENCE)
-        assert [one.patience for one in hub.router.topics.subscriptions.match("a").values()] == [expected]
+        assert [one.max_block for one in hub.router.topics.subscriptions.match("a").values()] == [expected]
 
 
 async def test_a_subscription_with_too_many_patterns_fails_alone():

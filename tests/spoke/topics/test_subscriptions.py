@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from broker import Spoke
-from broker.runtime.clock import SystemClock
 from broker.errors import FrameError
 from broker.events import Event
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
-from broker.protocol.topics.positions import MARKS
-from broker.protocol.topics.sequence import TRACKERS
+from broker.protocol.topics.positions import WATERMARKS_KEY
+from broker.protocol.topics.sequence import MAX_TRACKERS
 from broker.protocol.wire import BEGIN
-from broker.spoke.part import Welcome
+from broker.runtime.clock import SystemClock
+from broker.spoke.component import ConnectedHub
+from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import Subscriptions
 
 T, A, E = "t", "a" * 64, "0" * 16
 HUB, LIFE = "h" * 64, "l"
@@ -36,12 +36,14 @@ class Hub:
 
     def __init__(self, *, begins: bool = True) -> None:
         self.said: list[tuple[str, Any]] = []
-        self.owner = Subscriptions(lambda type, detail: self.said.append((type, detail)), SystemClock())
+        self.owner = SubscriptionManager(lambda type, detail: self.said.append((type, detail)), SystemClock())
         self.begins = begins
         self.up()
 
     def up(self, hub: str = HUB) -> None:
-        self.owner.hub_up(Welcome(hub, Registration(operations=(), capabilities=(BEGIN,) * self.begins), 1 << 20))
+        self.owner.on_hub_connected(
+            ConnectedHub(hub, Registration(operations=(), capabilities=(BEGIN,) * self.begins), 1 << 20)
+        )
 
     def begun(self, *patterns: str, since: Any = None, bound: int = 4_096, answered: bool = True) -> Subscription:
         """A subscription, of which the hub has said that nothing was there."""
@@ -52,7 +54,7 @@ class Hub:
             patience=2.0,
             bound=bound,
             owner=self.owner,
-            gap_patience=self.owner.gap_patience,
+            gap_patience=self.owner.repair_delays,
         )
         self.owner.begin(one)
         if answered:
@@ -70,7 +72,7 @@ class Hub:
 
     def answer(self, *rows: list[Any], mark: int = 1, **more: Any) -> None:
         """To the oldest question."""
-        tag = next(iter(self.owner._questions))
+        tag = next(iter(self.owner._requests))
         self.tell(*rows, tag=tag, mark=[LIFE, mark], **more)
 
     def asked(self, type: str = "__subscribe") -> list[Any]:
@@ -78,7 +80,7 @@ class Hub:
 
 
 async def read(one: Subscription) -> list[Any]:
-    return [event.detail for event in one._unread.events()]
+    return [event.detail for event in one._unread.pop_all_events()]
 
 
 async def test_nothing_is_taken_before_the_hub_has_said_where_it_begins() -> None:
@@ -128,7 +130,7 @@ async def test_a_beginning_that_nobody_knows_is_not_called_lost(monkeypatch: pyt
 
 async def test_what_gossip_overtook_before_the_hub_has_answered_is_not_passed_over() -> None:
     hub = Hub()
-    hub.owner.gap_patience[T] = 0.3
+    hub.owner.repair_delays[T] = 0.3
     one = hub.begun(answered=False)
     hub.owner.on_gossip(T, A, E, 111, events(111, 120))
     assert one.verdict == "pending"
@@ -142,10 +144,10 @@ async def test_what_gossip_overtook_before_the_hub_has_answered_is_not_passed_ov
 async def test_authors_that_gossip_names_before_the_hub_has_answered_are_bounded() -> None:
     hub = Hub()
     one = hub.begun(answered=False)
-    for number in range(TRACKERS + 9):
+    for number in range(MAX_TRACKERS + 9):
         hub.owner.on_swarm_head(T, f"b{number}", E, 1)
     hub.answer()
-    assert len(one.verdicts) == TRACKERS
+    assert len(one.verdicts) == MAX_TRACKERS
     assert one.verdicts[0].missing == ((1, 1),)
 
 
@@ -155,7 +157,7 @@ async def test_a_loss_is_told_for_ever_also_when_there_are_too_many_sequences_to
     hub.send(events(1, 1))
     hub.owner.on_lost({"topic": T, "author": A, "epoch": E, "from": 2, "to": 3})
     assert one.verdict == "lost([2, 3])"
-    hub.send([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(TRACKERS)])
+    hub.send([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(MAX_TRACKERS)])
     assert {verdict.word for verdict in one.verdicts} == {"complete"}
     assert one.verdict == "lost(2 more)"
 
@@ -165,10 +167,10 @@ async def test_who_comes_back_names_its_mark_and_is_told_what_has_spoken_since()
     one = hub.begun()
     hub.send(events(1, 50))
     hub.tell(mark=[LIFE, 7])
-    hub.owner.hub_down()
+    hub.owner.on_hub_disconnected()
     assert one.verdict == "pending"
     hub.up()
-    assert hub.asked() == [None, {MARKS: {HUB: (LIFE, 7)}}]
+    assert hub.asked() == [None, {WATERMARKS_KEY: {HUB: (LIFE, 7)}}]
     assert hub.said[-1][1]["again"] is True
     assert one.verdict == "pending", "the hub has not said what was missed"
     hub.answer(row(1, 52), mark=8)
@@ -182,7 +184,7 @@ async def test_what_the_hub_cannot_say_is_unknown_for_good_and_of_whom_it_names_
     one = hub.begun()
     hub.send(events(1, 2))
     hub.send([Event(T, 1, {"author": "b", "epoch": E, "seq": 1})])
-    hub.owner.hub_down()
+    hub.owner.on_hub_disconnected()
     hub.up()
     hub.answer(row(1, 2), gap="life")
     assert (one.verdict, "killed" in one.why) == ("unknown", True)
@@ -216,7 +218,7 @@ async def test_an_answer_in_parts_counts_when_it_is_whole() -> None:
 async def test_one_whose_beginning_the_hub_has_still_to_say_asks_for_it_again() -> None:
     hub = Hub()
     one = hub.begun(answered=False)
-    hub.owner.again(T)
+    hub.owner.switch_to_stream(T)
     hub.up()
     assert hub.asked() == [None, None, None]
     hub.answer()
@@ -244,15 +246,15 @@ async def test_positions_are_of_what_the_program_has_taken() -> None:
     hub.tell(mark=[LIFE, 2])
     for _ in range(3):
         await anext(one)
-    assert one.positions() == {T: {A: (E, 3)}, MARKS: {HUB: (LIFE, 1)}}
+    assert one.positions() == {T: {A: (E, 3)}, WATERMARKS_KEY: {HUB: (LIFE, 1)}}
     for _ in range(2):
         await anext(one)
-    assert one.positions() == {T: {A: (E, 5)}, MARKS: {HUB: (LIFE, 2)}}
+    assert one.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (LIFE, 2)}}
     hub.send(events(7, 7))
     hub.tell(mark=[LIFE, 3])
-    assert one.positions() == {T: {A: (E, 5)}, MARKS: {HUB: (LIFE, 2)}}, "with mark 3 nobody would ask for 6"
+    assert one.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (LIFE, 2)}}, "with mark 3 nobody would ask for 6"
     again = hub.begun(since=one.positions(), answered=False)
-    assert hub.asked()[-1] == {MARKS: {HUB: (LIFE, 2)}}
+    assert hub.asked()[-1] == {WATERMARKS_KEY: {HUB: (LIFE, 2)}}
     hub.answer(row(1, 7), mark=4)
     hub.send(events(4, 7))
     assert await read(again) == [6, 7]
@@ -276,7 +278,7 @@ async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_whe
     hub.send(events(5, 6))
     assert (await read(one), one.verdict) == ([5, 6], "unknown")
     assert "does not say" in one.why
-    hub.owner.hub_down()
+    hub.owner.on_hub_disconnected()
     hub.up()
     assert hub.asked() == [None, {T: {A: (E, 6)}}]
     hub.owner.on_head({"topic": T, "author": A, "epoch": E, "seq": 8})

@@ -7,9 +7,9 @@ from typing import Any
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
 from broker.protocol.wire import BEGIN, SYNC
-from broker.spoke.part import Welcome
+from broker.spoke.component import ConnectedHub
+from broker.spoke.topics.manager import SYNC_TIMEOUT, SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
-from broker.spoke.topics.subscriptions import SYNC_TIMEOUT, Subscriptions
 from tests.clock import ManualClock
 from tests.spoke.topics.test_subscriptions import HUB, LIFE, A, E, T, events
 
@@ -21,7 +21,7 @@ class Hub:
 
     def __init__(self, *capabilities: str) -> None:
         self.clock, self.said = ManualClock(), list[tuple[str, Any]]()
-        self.spoke = Subscriptions(lambda type, detail: self.said.append((type, detail)), self.clock)
+        self.spoke = SubscriptionManager(lambda type, detail: self.said.append((type, detail)), self.clock)
         self.capabilities = (BEGIN, *capabilities)
         self.events = Subscription(
             (T,), since=None, policy="block", patience=2.0, bound=64, owner=self.spoke, gap_patience={}
@@ -32,7 +32,9 @@ class Hub:
         self.send(3)
 
     def connect(self) -> None:
-        self.spoke.hub_up(Welcome(HUB, Registration(operations=(), capabilities=self.capabilities), 1 << 20))
+        self.spoke.on_hub_connected(
+            ConnectedHub(HUB, Registration(operations=(), capabilities=self.capabilities), 1 << 20)
+        )
         for tag in [detail["tag"] for _, detail in self.said if "tag" in detail]:
             self.spoke.on_begin({"at": [], "tag": tag, "mark": [LIFE, 1]})
         self.said.clear()
@@ -84,7 +86,7 @@ async def test_a_hub_that_never_answers_the_sync_is_asked_after_the_timeout() ->
 async def test_a_sync_is_not_awaited_from_a_connection_that_has_ended() -> None:
     hub = Hub(SYNC)
     assert hub.hears_within(1) == [(SYNC, {})]
-    hub.spoke.hub_down()
+    hub.spoke.on_hub_disconnected()
     hub.connect()
     assert hub.hears_within(20) == [(SYNC, {})]
     hub.sync()

@@ -14,8 +14,8 @@ import pytest
 from pydantic import BaseModel, field_serializer
 
 from broker import Spoke
-from broker.runtime import owner_loop
 from broker.errors import CallTimeout, Closed, EventTooLarge, HubAway, OperationNotFound
+from broker.runtime import owner_loop
 from broker.spoke.topics import deferred
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
 

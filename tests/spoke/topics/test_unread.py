@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from broker.events import Event
 from broker.protocol.codec import Run
-from broker.spoke.topics.unread import Unread
+from broker.spoke.topics.unread import UnreadQueue
 
 AUTHOR, EPOCH = "a" * 64, "e" * 16
 
@@ -30,7 +30,7 @@ Steps = st.lists(
 @given(Steps)
 def test_each_event_is_read_once_and_in_order(steps: list[tuple[str, int]]) -> None:
     """Against a list of numbers."""
-    unread, waiting, newest = Unread(), list[int](), 0
+    unread, waiting, newest = UnreadQueue(), list[int](), 0
     for what, number in steps:
         match what:
             case "add" | "add a list":
@@ -45,33 +45,33 @@ def test_each_event_is_read_once_and_in_order(steps: list[tuple[str, int]]) -> N
                         assert unread.next.popleft().seq == waiting.pop(0)
             case "run":
                 if waiting:
-                    read = [event.seq for event in unread.run()]
+                    read = [event.seq for event in unread.pop_run()]
                     assert read
                     assert read == waiting[: len(read)]
                     del waiting[: len(read)]
             case _:
-                assert [event.seq for run in unread.runs() for event in run] == waiting
+                assert [event.seq for run in unread.pop_all_runs() for event in run] == waiting
                 waiting.clear()
         assert len(unread) == len(waiting)
 
 
 def test_runs_are_handed_on_as_they_came() -> None:
     """So of a reader that looks at none no event is made."""
-    unread, run, events = Unread(), run_of(1, 3), list(run_of(4, 2))
+    unread, run, events = UnreadQueue(), run_of(1, 3), list(run_of(4, 2))
     for _ in range(2):
         unread.add(run)
         unread.add(events)
-    assert unread.run() is run
-    assert unread.run() is events
-    assert [one is other for one, other in zip(unread.runs(), (run, events), strict=True)] == [True, True]
+    assert unread.pop_run() is run
+    assert unread.pop_run() is events
+    assert [one is other for one, other in zip(unread.pop_all_runs(), (run, events), strict=True)] == [True, True]
 
 
 def test_of_a_run_that_was_begun_the_rest_comes_first() -> None:
-    unread = Unread()
+    unread = UnreadQueue()
     unread.add(run_of(1, 3))
     unread.add(run_of(4, 2))
     assert unread.refill()
     unread.next.popleft()
-    assert [[event.seq for event in unread.run()] for _ in range(2)] == [[2, 3], [4, 5]]
+    assert [[event.seq for event in unread.pop_run()] for _ in range(2)] == [[2, 3], [4, 5]]
     assert not unread.refill()
     assert len(unread) == 0

@@ -6,8 +6,8 @@ import pytest
 from aiohttp import web
 from picows import WSMsgType
 
-from broker.runtime.clock import SystemClock
 from broker.protocol.codec import MAX_FRAME_BYTES
+from broker.runtime.clock import SystemClock
 from broker.transport.websocket.framing import Socket, joined
 from broker.transport.websocket.server import hand_over
 from tests.transport.websocket.rig import a_port

@@ -15,8 +15,8 @@ from broker.errors import AccessDenied, ConfigError, Refused, TicketError, Unrea
 from broker.lab.authority import Authority
 from broker.protocol.ticket import Ticket
 from broker.targets import CLOSE, Event, create_websocket_client_event_target
-from tests.targets.links import Ear
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, details, serving, spokes, take, until
+from tests.targets.links import Ear
 
 HTTP = "127.0.0.1:0"
 INVITE = "ab" * 32

@@ -1,0 +1,303 @@
+"""Names at whichever hub deals them. To the door (names/part.py) this is `Names`: it hands what members say to this
+hub's own, or passes it to the dealer's and the answers back. When the dealer changes, members are told to join again.
+
+Between hubs it is ``hub.dealer {text}``, in parts; the text is a JSON list whose first word says what it is. Not here:
+who deals (terms.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+import orjson
+
+from broker.errors import CallError, ExecutionFailed, FrameError, ValidationFailed
+from broker.hub.component import Component, Scheduler
+from broker.hub.groups import administration
+from broker.hub.groups.manager import SEND_RETRY_DELAY, GroupManager, MemberConnection
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.chunks import MORE, split_message
+from broker.protocol.groups.messages import REJOIN, GroupJoin, GroupStatus, MemberReport
+from broker.protocol.messages import Schema
+from broker.protocol.values import type_adapter
+from broker.protocol.wire import CloseCode
+
+__all__ = ["CoordinatorProxy"]
+
+log = logging.getLogger("broker.hub")
+
+TYPE: Final = "hub.dealer"
+NO_GOSSIP: Final = (
+    "this hub cannot connect to the hub that coordinates consumer groups, because one of the two has "
+    "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
+)
+WINDOW_BYTES: Final = 1_048_576
+"""Bytes for one connection at another hub that its lane has not taken yet; and one frame."""
+MAX_TEXT_BYTES: Final = 64 * 1_048_576
+"""Of a message whose last part is not there."""
+MAX_PENDING_CHANGES: Final = 64
+"""Changes of names that wait for their answer."""
+
+
+@dataclass(frozen=True)
+class _ProxyMessage(Schema):
+    TYPE = TYPE
+    text: str
+    more: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _HubLink:
+    """Another hub, and its connections that have members here."""
+
+    session: Session
+    sessions: Sessions
+    peers: dict[int, _RemoteConnection] = field(default_factory=dict)
+    text: bytearray = field(default_factory=bytearray)
+    sent_rows: dict[str, Any] | None = None
+    """The names as it has heard of them from this hub."""
+
+    @property
+    def is_congested(self) -> bool:
+        return self.sessions.is_congested(self.session.peer, 0)
+
+    def send(self, *words: Any) -> None:
+        detail = {"text": orjson.dumps(words).decode()}
+        for frame in split_message(TYPE, detail, self.sessions.max_frame_bytes, cut=("text",), first=MORE):
+            self.sessions.queue(self.session.peer, frame)
+
+
+@dataclass(slots=True, eq=False)
+class _RemoteConnection:
+    """A `Peer` at another hub."""
+
+    link: _HubLink
+    number: int
+    node_id: str
+    label: str
+    bytes_in_flight: int = 0
+
+    def send(self, frames: list[bytes]) -> bool:
+        if self.bytes_in_flight > WINDOW_BYTES or self.link.is_congested:
+            return False
+        for frame in frames:
+            self.bytes_in_flight += len(frame)
+            self.link.send("frame", self.number, frame.decode())
+        return True
+
+
+class CoordinatorProxy(Component):
+    """See the module. Without any dealer, members wait."""
+
+    def __init__(self, groups: GroupManager, sessions: Sessions, scheduler: Scheduler) -> None:
+        self._groups, self._sessions, self._scheduler = groups, sessions, scheduler
+        self._translate: Callable[[MemberReport], MemberReport] | None = None
+        """While this hub deals: a report in this hub's places."""
+        self._links: dict[int, _HubLink] = {}
+        self._coordinators: dict[_HubLink, None] = {}
+        """Hubs that say they deal. The last counts; a wrong one stores nothing, and finds out."""
+        self._coordinator: _HubLink | None = None
+        self._rows: dict[str, dict[str, Any]] = {}
+        """The names as the last dealer had them."""
+        self._warned_of_gossip = False
+        self._count = count()
+        self._numbers: dict[MemberConnection, int] = {}
+        self._peers: dict[int, MemberConnection] = {}
+        self._unsent: dict[int, deque[bytes]] = {}
+        self._pending_changes: dict[int, Future[dict[str, Any]]] = {}
+        self.controls = {TYPE: self._on_message}
+
+    # This hub's terms.
+
+    def begin_term(self, translate: Callable[[MemberReport], MemberReport] = lambda report: report) -> None:
+        self._translate = translate
+        self._groups.start()
+        self._choose_coordinator(anew=True)
+        self.announce()
+
+    def end_term(self) -> None:
+        if self._translate is not None:
+            self._translate, self._rows = None, self._groups.rows()
+            self._groups.stop()
+            for link in self._links.values():
+                link.peers, link.sent_rows = {}, None
+                link.send("ends")
+            self._choose_coordinator(anew=True)
+            self._scheduler.schedule_flush(self)
+
+    def announce(self) -> None:
+        """The other hubs hear that this one deals, if it does, and how the names stand."""
+        if self._translate is not None and (hubs := self._sessions.hubs()):
+            rows = self._groups.rows()
+            for link in map(self._link, hubs):
+                if link.sent_rows != rows and not link.is_congested:
+                    link.sent_rows = rows
+                    link.send("deals", rows)
+            self._scheduler.schedule_flush(self)
+
+    def on_loss_accepted(self, loss: float) -> None:
+        """Record that a loss was accepted at another hub, so that it stays accepted if this hub takes over."""
+        self._groups.accept_loss(loss)
+
+    def _choose_coordinator(self, *, anew: bool = False) -> None:
+        way = None if self._translate else next(reversed(self._coordinators), None)
+        if anew or way is not self._coordinator:
+            for peer in list(self._numbers):
+                self._rejoin(peer)
+            self._coordinator, self._warned_of_gossip = way, False
+            while self._pending_changes:
+                why = "another hub deals the names now: look whether it was done"
+                self._pending_changes.popitem()[1].set_exception(ExecutionFailed(why, retryable=True))
+
+    # What the door asks.
+
+    def join(self, peer: MemberConnection, join: GroupJoin) -> None:
+        self._forward(peer, "join", join)
+        if self._translate:
+            self._groups.join(peer, join)
+        elif self._coordinator is None and self._groups.lacks_gossip and not self._warned_of_gossip:
+            self._warned_of_gossip = True
+            log.warning("members of consumer groups wait, the first of them for %s: %s", join.name, NO_GOSSIP)
+
+    def on_report(self, peer: MemberConnection, report: MemberReport) -> None:
+        self._forward(peer, "handled", report)
+        if self._translate:
+            self._groups.on_report(peer, self._translate(report))
+
+    def on_member_disconnected(self, peer: MemberConnection) -> None:
+        self._groups.on_member_disconnected(peer)
+        if (number := self._numbers.pop(peer, None)) is not None:
+            del self._peers[number]
+            self._unsent.pop(number, None)
+            if self._coordinator is not None:
+                self._coordinator.send("left", number)
+
+    def rows(self) -> dict[str, dict[str, Any]]:
+        return self._groups.rows() if self._translate else self._rows
+
+    def change(self, input: Any) -> Future[dict[str, Any]]:
+        if self._translate is None and self._coordinator is None:
+            if self._groups.lacks_gossip:
+                raise ExecutionFailed(NO_GOSSIP, retryable=True)
+            raise ExecutionFailed("no hub deals the names now: Redis is away, or one takes them over", retryable=True)
+        if len(self._pending_changes) >= MAX_PENDING_CHANGES:
+            raise ExecutionFailed(f"{MAX_PENDING_CHANGES} changes of names wait for the store", retryable=True)
+        number = next(self._count)
+        answer = self._pending_changes[number] = Future()
+        if self._coordinator is None:
+            self._change(input, partial(self._on_change_result, number))
+        else:
+            self._coordinator.send("change", number, input)
+        return answer
+
+    def _change(self, input: Any, answer: Callable[[Any], None]) -> None:
+        """The answer is the output, or a text that says what is wrong."""
+        try:
+            changed = administration.change(self._groups, input)
+        except CallError as error:
+            answer(error.message)
+        else:
+            changed.add_done_callback(lambda done: answer(str(done.exception() or "") or done.result()))
+
+    def _on_change_result(self, number: int, answer: Any) -> None:
+        if (asked := self._pending_changes.pop(number, None)) is None:
+            return
+        if isinstance(answer, str):
+            asked.set_exception(ValidationFailed(answer))
+        else:
+            asked.set_result(answer)
+
+    def _number(self, peer: MemberConnection) -> int:
+        if peer not in self._numbers:
+            self._numbers[peer] = next(self._count)
+            self._peers[self._numbers[peer]] = peer
+        return self._numbers[peer]
+
+    def _forward(self, peer: MemberConnection, word: str, said: GroupJoin | MemberReport) -> None:
+        number = self._number(peer)
+        if self._coordinator is not None and self._coordinator.is_congested:
+            self._rejoin(peer)
+        elif self._coordinator is not None:
+            shape: Any = type(said)
+            detail = type_adapter(shape).dump_python(said, mode="json", by_alias=True)
+            self._coordinator.send(word, number, peer.node_id, peer.label, detail)
+
+    def _rejoin(self, peer: MemberConnection) -> None:
+        """Under a new number, so that nothing reaches it which was meant for it before."""
+        self.on_member_disconnected(peer)
+        self._unsent[self._number(peer)] = deque([GroupStatus("", code=REJOIN).frame()])
+        self._scheduler.schedule_flush(self)
+
+    # What other hubs say.
+
+    def _link(self, session: Session) -> _HubLink:
+        return self._links.setdefault(session.peer, _HubLink(session, self._sessions))
+
+    def _on_message(self, session: Session, detail: Any) -> None:
+        if not session.is_hub:
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"{TYPE} is for hubs of this realm", None)
+            return
+        link = self._link(session)
+        said = _ProxyMessage.read(detail)
+        link.text += said.text.encode()
+        try:
+            if len(link.text) > MAX_TEXT_BYTES:
+                raise ValueError(f"more than {MAX_TEXT_BYTES} bytes")
+            if said.more:
+                return
+            words, link.text = orjson.loads(link.text), bytearray()
+        except ValueError as error:
+            raise FrameError(f"{TYPE} needs a text of JSON: {error}", close_code=CloseCode.BAD_MESSAGE) from None
+        match words:
+            case ["deals", dict(rows)]:
+                self._coordinators[link], self._rows = None, rows
+            case ["ends"]:
+                self._coordinators.pop(link, None)
+            case ["frame", int(number), str(frame)] if link is self._coordinator and number in self._peers:
+                self._unsent.setdefault(number, deque()).append(frame.encode())
+            case ["changed", int(number), answer]:
+                self._on_change_result(number, answer)
+            case _ if self._translate:
+                self._on_forwarded(link, words, self._translate)
+        self._choose_coordinator()
+
+    def _on_forwarded(self, link: _HubLink, words: Any, moved: Callable[[MemberReport], MemberReport]) -> None:
+        match words:
+            case ["join" | "handled" as word, int(number), str(node_id), str(label), detail]:
+                peer = link.peers.setdefault(number, _RemoteConnection(link, number, node_id, label))
+                if word == "join":
+                    self._groups.join(peer, GroupJoin.read(detail))
+                else:
+                    self._groups.on_report(peer, moved(MemberReport.read(detail)))
+            case ["took", int(number), int(size)] if number in link.peers:
+                link.peers[number].bytes_in_flight -= size
+            case ["left", int(number)] if number in link.peers:
+                self._groups.on_member_disconnected(link.peers.pop(number))
+            case ["change", int(number), input]:
+                self._change(input, partial(link.send, "changed", number))
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if (link := self._links.pop(session.peer, None)) is not None:
+            for peer in link.peers.values():
+                self._groups.on_member_disconnected(peer)
+            self._coordinators.pop(link, None)
+            self._choose_coordinator()
+
+    def flush(self, now: float) -> float | None:
+        for number, frames in list(self._unsent.items()):
+            size = 0
+            while frames and self._peers[number].send([frames[0]]):
+                size += len(frames.popleft())
+            if size and self._coordinator is not None:
+                self._coordinator.send("took", number, size)
+            if not frames:
+                del self._unsent[number]
+        return now + SEND_RETRY_DELAY if self._unsent else None

@@ -1,0 +1,114 @@
+"""The door to names: who may subscribe to a name's patterns may be a member; administrators change it.
+
+Not here: what a name does (names.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from broker.errors import AccessDenied, TopicError
+from broker.hub.access.admission import Admission
+from broker.hub.admin import ADMINS_ONLY
+from broker.hub.calls.listings import Listings, rows_from_dict
+from broker.hub.calls.operations import HubOperations
+from broker.hub.component import Component
+from broker.hub.groups.coordinator_proxy import CoordinatorProxy
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.groups.messages import REJOIN, GroupJoin, GroupStatus, MemberReport, check_group_name
+from broker.protocol.topics.patterns import check_pattern
+from broker.transport import TOPICS, Transport
+
+__all__ = ["NEEDS_SHARED_STORE", "GroupHandler"]
+
+log = logging.getLogger("broker.hub")
+
+NEEDS_SHARED_STORE = "names and several hubs go together only with a Redis store: each hub would deal every event"
+
+
+@dataclass(slots=True, eq=False)
+class _LocalConnection:
+    """A `names.Peer`."""
+
+    session: Session
+    transport: Transport
+
+    @property
+    def node_id(self) -> str:
+        return self.session.node_id
+
+    @property
+    def label(self) -> str:
+        return self.session.name
+
+    def send(self, frames: list[bytes]) -> bool:
+        return self.transport.send(self.session.peer, frames, TOPICS)
+
+
+class GroupHandler(Component):
+    """``rivals``: whether there are other hubs that would deal the same events."""
+
+    def __init__(
+        self,
+        groups: CoordinatorProxy,
+        transport: Transport,
+        sessions: Sessions,
+        admission: Admission,
+        operations: HubOperations,
+        listings: Listings,
+        *,
+        has_independent_hubs: Callable[[], bool],
+    ) -> None:
+        self._groups, self._transport, self._sessions = groups, transport, sessions
+        self._admission, self._has_independent_hubs = admission, has_independent_hubs
+        self._connections: dict[int, _LocalConnection] = {}
+        self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
+        listings.add(
+            "names", "subscriptions with a name, and what waits", lambda after: rows_from_dict(groups.rows())(after)
+        )
+        what = "rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss (administrators)"
+        operations.add("hub.name", what, self._change, kind="mutation")
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if (connection := self._connections.pop(session.peer, None)) is not None:
+            self._groups.on_member_disconnected(connection)
+
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        """Their members pass the door again."""
+        for session in sessions:
+            if (connection := self._connections.get(session.peer)) is not None:
+                self._groups.on_member_disconnected(connection)
+                connection.send([GroupStatus("", code=REJOIN).frame()])
+
+    def _connection(self, session: Session) -> _LocalConnection:
+        return self._connections.setdefault(session.peer, _LocalConnection(session, self._transport))
+
+    def _on_join(self, session: Session, detail: Any) -> None:
+        join = GroupJoin.read(detail)
+        try:
+            check_group_name(join.name)
+            for pattern in join.topics:
+                check_pattern(pattern)
+                if not session.grant.may("subscribe", pattern):
+                    self._sessions.deny(session, "subscribe", pattern)
+                    raise AccessDenied(session.grant.denial("subscribe", pattern))
+            if self._has_independent_hubs():
+                raise TopicError(NEEDS_SHARED_STORE, code="NOT_KEPT")
+        except (TopicError, AccessDenied) as error:
+            self._sessions.queue(session.peer, GroupStatus(join.member, code=error.code, why=str(error)).frame())
+        else:
+            self._groups.join(self._connection(session), join)
+
+    def _on_report(self, session: Session, detail: Any) -> None:
+        self._groups.on_report(self._connection(session), MemberReport.read(detail))
+
+    def _change(self, input: Any, caller: str) -> Any:
+        if not self._admission.policy.is_admin(caller):
+            raise AccessDenied(ADMINS_ONLY.format("hub.name"))
+        answer = self._groups.change(input)
+        log.info("hub.name by %s: %s", caller[:10], input)
+        return answer

@@ -1,0 +1,305 @@
+"""Direct connections with other spokes: how they come about and end, and which calls go there.
+
+The side that asks the hub dials at once and the other one a moment later, so that each opens its NAT for the other; one
+connection stays (introductions.py). When it ends, its calls go on by way of the hub.
+
+Not here: what is said on a connection (connection.py), and with whom there may be one (introduced.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from broker.errors import Closed, Refused, Unreachable
+from broker.protocol.access.grants import BadGrant
+from broker.protocol.shortcuts import SHORTCUT
+from broker.protocol.wire import CloseCode
+from broker.spoke.calls.client import CallClient
+from broker.spoke.calls.operations import Offer
+from broker.spoke.calls.server import CallEndedListener
+from broker.spoke.component import Component, ConnectedHub
+from broker.spoke.direct.connection import DirectLink
+from broker.spoke.direct.introductions import keep_newer
+from broker.spoke.direct.peers import DIAL_TIMEOUT, INITIAL_BACKOFF, DirectPeer, DirectPeers
+from broker.spoke.direct.resuming import CallResumer
+from broker.spoke.link.incoming import Acceptor
+from broker.spoke.link.link import Link
+
+__all__ = ["DirectManager", "Neighbour"]
+
+log = logging.getLogger("broker.spoke")
+
+REGISTER_TIMEOUT: Final = 10.0
+"""Seconds for a connection to bring its ``hub.register``."""
+DUPLICATE_REASON: Final = "another connection between these spokes stays"
+
+
+class Neighbour(NamedTuple):
+    """Another spoke to which there is a direct connection, and what can be called there."""
+
+    node_id: str
+    name: str | None
+    operations: tuple[str, ...]
+
+
+class DirectManager(Component):
+    """All of a spoke's. It is the host of their connections (broker.spoke.link.connections.Host)."""
+
+    def __init__(
+        self,
+        link: Link,
+        calls: CallClient,
+        offers: Mapping[str, Offer],
+        name: Callable[[], str | None],
+        listeners: list[CallEndedListener],
+    ) -> None:
+        self.hub, self.calls, self.offers, self.name, self.listeners = link, calls, offers, name, listeners
+        self.clock, self.rng = link.clock, link.rng
+        self.connections = link.peer_connections
+        self.resumer = CallResumer(offers, link.clock)
+        self.peers = DirectPeers(link, calls, dial=self._dial, on_change=self.update_routes)
+        self.counts = self.peers.counts
+        """Beside what peers count: calls ``answered`` and ``denied`` here."""
+        self._take: Acceptor = link.peer_connections.acceptor_for(self)
+        self._links: dict[int, DirectLink] = {}
+        self.explicit_routes: dict[str, list[DirectLink]] = {}
+        self.shortcut_routes: dict[str, DirectLink] = {}
+        """By operation: connections that the program has asked for, and shortcuts."""
+        self.hub_answers_pings = False
+        self._pings: deque[asyncio.Future[None]] = deque()
+        self.controls = {"hub.introduce": self.peers.on_introduce, "hub.pong": self._on_pong}
+
+    # What the program wants.
+
+    async def connect(self, spoke: str, timeout: float) -> Neighbour:
+        """A connection with a spoke (its name or NodeId) from now on."""
+        try:
+            async with asyncio.timeout(timeout):
+                peer = await self.peers.introduce(spoke, timeout)
+                await self.peers.wait_usable(peer)
+        except TimeoutError:
+            why = f"no direct connection with {spoke} within {timeout:g} s; calls go by way of the hub"
+            raise Unreachable(why) from None
+        self.peers.keep_connected(peer)
+        return _neighbour(peer)
+
+    def disconnect(self, spoke: str) -> None:
+        """Ends the direct connection with a spoke (its name or NodeId), if there is one."""
+        for peer in self.peers.find(spoke):
+            self.peers.drop(peer, CloseCode.NORMAL, "not wanted any more")
+
+    def neighbours(self) -> list[Neighbour]:
+        return [_neighbour(peer) for peer in self.peers.by_id.values() if peer.usable]
+
+    def find_route(self, operation: str, *, stream: bool = False) -> DirectLink | None:
+        """The least busy connection with a spoke that offers it. Items come from a subscription, one answer from
+        anything else; whoever wants it otherwise asks the hub."""
+        links = self.explicit_routes.get(operation) if self.explicit_routes else None
+        if links is None:
+            return None
+        fit = [one for one in links if (one.operations[operation] == "subscription") is stream]
+        return min(fit, key=lambda one: len(one.in_flight), default=None)
+
+    def update_routes(self) -> None:
+        self.explicit_routes.clear()
+        self.shortcut_routes.clear()
+        for peer in self.peers.by_id.values():
+            if peer.link is not None and peer.explicit:
+                peer.link.report = None
+                for operation in peer.operations:
+                    self.explicit_routes.setdefault(operation, []).append(peer.link)
+            elif peer.link is not None and peer.link.report is not None:
+                self.shortcut_routes.update(
+                    dict.fromkeys(peer.shortcut_active.intersection(peer.operations), peer.link)
+                )
+
+    # What connections ask, and tell.
+
+    def ping_hub(self) -> asyncio.Future[None]:
+        """Done when the hub has all that it was told so far, or is gone."""
+        self._pings.append(done := asyncio.get_running_loop().create_future())
+        self.hub.control("hub.ping", {})
+        return done
+
+    def _on_pong(self, _detail: Any) -> None:
+        if self._pings:
+            self._pings.popleft().set_result(None)
+
+    @property
+    def draining(self) -> bool:
+        return self.peers.stopping
+
+    @property
+    def max_frame_bytes(self) -> int:
+        return self.hub.peer_frame_bytes
+
+    def grant_for(self, node_id: str) -> dict[str, Any] | None:
+        """Our own, for calls there."""
+        peer = self.peers.by_id.get(node_id)
+        return None if peer is None else peer.grant
+
+    def on_peer_registered(self, node_id: str) -> None:
+        """Something else can be called there than before."""
+        self.update_routes()
+        if (peer := self.peers.by_id.get(node_id)) is not None:
+            if peer.link is not None:
+                peer.name = peer.link.name or peer.name
+            self.peers.check_grants(peer)
+            peer.signal()
+
+    def on_peer_error(self, node_id: str, message: str) -> None:
+        """The other side complains, about our grant as a rule."""
+        if (peer := self.peers.by_id.get(node_id)) is not None and not peer.usable:
+            peer.failure = Refused(f"{peer} refuses: {message}", reason=message)
+            peer.signal()
+
+    # Connections.
+
+    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
+        """It was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
+        if node_id in self.peers.by_id:
+            return self._take
+        if said is None or said.get("grant") is None or not self.hub.options.introduced or self.draining:
+            return None
+        try:
+            claims = self.peers.verify_grant(said["grant"], caller=node_id)
+        except BadGrant as error:
+            self.counts[f"refused_{error.reason}"] += 1
+            log.warning("%s shows a grant that does not count: %s", node_id[:10], error)
+            return None
+        return self._take if self.peers.add_from_grant(node_id, claims) else None
+
+    def _dial(self, peer: DirectPeer) -> None:
+        """Unless there is a connection, or will be."""
+        if not self.peers.is_current(peer) or peer.link is not None or peer.token or self.hub.endpoint is None:
+            return
+        try:
+            where = (peer.node_id, peer.addrs, peer.relays)
+            peer.token = self.connections.dial(self, *where, timeout=DIAL_TIMEOUT)
+        except (ValueError, Closed) as error:
+            peer.failure = Unreachable(f"{peer} cannot be dialled: {error}")
+            peer.signal()
+
+    def on_opened(self, conn: int, node_id: str, token: int) -> None:
+        peer, now, dialled = self.peers.by_id.get(node_id), self.clock.monotonic(), token != 0
+        if peer is not None and token == peer.token:
+            peer.token = 0
+        older = None if peer is None else peer.link
+        # Of a connection that is dialled the other side knows nothing as long as nothing is said on it.
+        if peer is None or (dialled and older is not None and older.registered):
+            self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
+            return
+        if older is not None:
+            ages = {"older": (older.dialled, older.since), "newer": (dialled, now)}
+            if not keep_newer(self.peers.own_node_id, node_id, **ages):
+                self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
+                return
+        link = peer.link = self._links[conn] = DirectLink(self, conn, peer, dialled=dialled, since=now)
+        if older is not None:
+            older.close(CloseCode.NORMAL, DUPLICATE_REASON)
+        link.send_registration()
+        self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, link)
+
+    def _check_registered(self, link: DirectLink) -> None:
+        if not link.registered and not link.ended:
+            link.close(CloseCode.NO_STREAM, "no hub.register in time")
+
+    def on_frames(self, conn: int, frames: list[bytes]) -> None:
+        if (link := self._links.get(conn)) is not None:
+            link.on_frames(frames)
+
+    def on_drained(self, conn: int) -> None:
+        if (link := self._links.get(conn)) is not None:
+            link.on_drained()
+
+    def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        if (link := self._links.pop(conn, None)) is not None:
+            live = not link.ended  # else this side ended it, and may have been introduced anew since
+            self.on_link_ended(link, code, reason, gone=remote and code == CloseCode.GOING_AWAY)
+            banned = live and remote and code == CloseCode.BANNED
+            if banned and (peer := self.peers.by_id.get(link.node_id)) is not None:
+                self.peers.drop(peer, CloseCode.BANNED, reason)  # it was told so by the hub
+
+    def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        for peer in self.peers.by_id.values():
+            if peer.token == token:
+                peer.token = 0
+                if kind == "refused":
+                    peer.failure = Refused(f"{peer} refused: {message}", close_code=code or 0, reason=message)
+                else:
+                    peer.failure = Unreachable(f"{peer} did not answer: {message}; calls go by way of the hub")
+                peer.signal()
+
+    def on_link_ended(self, link: DirectLink, code: int | None, reason: str, *, gone: bool = False) -> None:
+        """Its calls go by way of the hub. ``gone``: the other side has stopped, and will not ask for what it asked."""
+        if link.ended:
+            return
+        link.mark_ended()
+        if link.results is not None:
+            self.resumer.on_link_ended(link.results, link, permanently=gone or link.peer.left_hub)
+        peer = self.peers.by_id.get(link.node_id)
+        if peer is not None and peer.link is link:
+            peer.link = None
+            if not link.accepted:
+                peer.failure = Refused(f"{peer} ended the connection: {reason}", close_code=code or 0, reason=reason)
+            if peer.wanted and peer.renewal is None:
+                self.peers.renew_soon(peer, INITIAL_BACKOFF)
+            if peer.left_hub:
+                self.peers.check_grants(peer)
+            peer.signal()
+        self.update_routes()
+        self.calls.on_route_lost(link, link.resume_info if self.peers.hub_introduces else None)
+
+    def on_caller_gone(self, node_id: str) -> None:
+        """One that has a shortcut here has left the hub. What it asked ends with its connection, as at the hub."""
+        self.resumer.on_caller_gone(node_id)
+        if (peer := self.peers.by_id.get(node_id)) is not None and peer.calls_by_shortcut:
+            peer.left_hub, peer.inbound_until = True, 0.0
+            self.peers.check_grants(peer)
+
+    # Life.
+
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
+        self.peers.on_hub_up(hub.registration, hub.node_id)
+        self.hub_answers_pings = SHORTCUT in hub.registration.capabilities
+
+    def on_hub_disconnected(self) -> None:
+        self.hub_answers_pings = False
+        while self._pings:
+            self._on_pong(None)
+
+    async def leave(self) -> None:
+        self.peers.stopping = True
+        self.on_offers_changed()
+        for link in list(self._links.values()):
+            await link.server.finish(0)
+
+    def on_offers_changed(self) -> None:
+        """This spoke offers something else than before, or nothing any more."""
+        for link in list(self._links.values()):
+            if link.registered and not link.ended:
+                link.send_registration_if_changed()
+
+    async def finish(self, timeout: float) -> int:
+        """As `Answers.finish`, of all connections. Nobody is let in from now on."""
+        self.peers.stopping = True
+        self.on_offers_changed()
+        return sum(await asyncio.gather(*(link.server.finish(timeout) for link in self._links.values())))
+
+    @property
+    def running(self) -> int:
+        return sum(link.server.running for link in self._links.values())
+
+    def close(self) -> None:
+        self.peers.stopping = True
+        for peer in list(self.peers.by_id.values()):
+            self.peers.drop(peer, CloseCode.GOING_AWAY, "the spoke stops")
+        self.resumer.close()
+
+
+def _neighbour(peer: DirectPeer) -> Neighbour:
+    return Neighbour(peer.node_id, peer.name, peer.operations)

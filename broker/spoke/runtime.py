@@ -1,0 +1,209 @@
+"""One life of a spoke, from its start to its end: the one place where its parts are built, and the link's way to them.
+
+A spoke that is started again has another life. Not here: what a program declares and keeps over all of them (spoke.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Any, Final
+
+from broker.protocol.groups.messages import Presence
+from broker.protocol.messages import HubError
+from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
+from broker.protocol.reports.message import REPORTS
+from broker.protocol.ticket import Ticket
+from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION
+from broker.runtime.clock import Clock
+from broker.runtime.owner_loop import OwnerLoop
+from broker.spoke.calls.client import CallClient
+from broker.spoke.calls.operations import Offer, fit_registration
+from broker.spoke.calls.server import CallEndedListener, CallServer
+from broker.spoke.component import Component, ConnectedHub, HubRefusal, merge_controls
+from broker.spoke.direct.manager import DirectManager
+from broker.spoke.direct.shortcuts import Shortcuts
+from broker.spoke.draining import drain, flush_before_close
+from broker.spoke.gossip.peer_repair import PeerRepair
+from broker.spoke.gossip.repairs import RepairResponder
+from broker.spoke.gossip.swarms import SpokeSwarms
+from broker.spoke.groups.memberships import Memberships
+from broker.spoke.groups.presence import PresenceAnnouncer
+from broker.spoke.link.incoming import Acceptor
+from broker.spoke.link.link import Link
+from broker.spoke.link.network import Network
+from broker.spoke.link.stall import StallWatch
+from broker.spoke.options import SpokeOptions
+from broker.spoke.reports.reporter import Reporter
+from broker.spoke.topics.datagrams import SpokeDatagrams
+from broker.spoke.topics.deferred import DeferredEvents
+from broker.spoke.topics.listeners import TopicListeners
+from broker.spoke.topics.manager import SubscriptionManager
+from broker.spoke.topics.publisher import Publisher
+
+__all__ = ["SpokeRuntime"]
+
+log = logging.getLogger("broker.spoke")
+
+CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS, PENDING)
+INVITE_BYTES: Final = 512
+"""Of a hub.register, for the secret of an invite."""
+
+
+class SpokeRuntime:
+    """``offers``, ``listeners`` and ``ended`` are the program's, which may add to them."""
+
+    def __init__(
+        self,
+        *,
+        secret: bytes,
+        options: SpokeOptions,
+        name: Callable[[], str | None],
+        offers: Mapping[str, Offer],
+        listeners: TopicListeners,
+        call_observers: list[CallEndedListener],
+        presence: Presence | None,
+        network: Network,
+        clock: Clock,
+        rng: Random,
+    ) -> None:
+        self._name, self._offers, self._listeners = name, offers, listeners
+        self.owner = OwnerLoop("this spoke")
+        self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, rng=rng)
+        link = self.link
+        self.calls = CallClient(link, self.owner)
+        self.directs = DirectManager(link, self.calls, offers, name, call_observers)
+        self.shortcuts = Shortcuts(link, self.directs)
+        self.answers = CallServer(
+            offers, link.send, link.control, clock, call_observers, resume=self.directs.resumer.resume
+        )
+        # Topics and gossip need each other: the one that is built first looks the other up when it does.
+        self.subscriptions: SubscriptionManager = SubscriptionManager(
+            link.send_topic_control,
+            clock,
+            swarm=lambda topic: self.swarms.join(topic),
+            ask_members=lambda hole: self.members.request(hole),
+            arriving=lambda: self.swarms.arriving(),
+        )
+        self.swarms: SpokeSwarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher)
+        self.publisher: Publisher = Publisher(link, self.swarms, caller=self.owner.caller)
+        self.deferred = DeferredEvents(self.owner, link, self.publisher)
+        self.datagrams = SpokeDatagrams(link, self.subscriptions)
+        self.repairs = RepairResponder(link, self.swarms, self.publisher)
+        self.members: PeerRepair = PeerRepair(link, self.swarms, self.repairs)
+        self.groups = Memberships(link)
+        self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
+        self.subscriptions.observer = self.reporter
+        self.presence = PresenceAnnouncer(link, self.calls, presence)
+        self.components: tuple[Component, ...] = (
+            StallWatch(link, self.calls),
+            self.groups,
+            listeners,
+            self.presence,
+            self.subscriptions,
+            self.reporter,  # after the subscriptions: the hub ignores reports on other topics
+            self.calls,
+            self.answers,
+            self.deferred,
+            self.publisher,
+            self.swarms,
+            self.repairs,
+            self.directs,
+            self.shortcuts,
+            self.members,
+        )
+        """In the order in which they are told; that the hub is gone, in the reverse one."""
+        self.controls = {**link.controls, "hub.error": self._on_hub_error, **merge_controls(self.components)}
+        self.on_event, self.on_batch = self.subscriptions.on_event, self.subscriptions.on_batch
+        self.on_datagram = self.datagrams.on_datagram
+        self._draining = False
+        self.closing, self.closed = 0, asyncio.Event()
+        """How many are ending it; it has ended."""
+
+    def start(self, ticket: Ticket | None) -> None:
+        self.link.bind(ticket)
+        self.owner.claim()
+        for part in self.components:
+            part.on_started()
+
+    def announce_offers(self) -> None:
+        self.link.control("hub.register", self.registration())
+        self.directs.on_offers_changed()
+
+    async def drain(self, timeout: float) -> int:
+        self._draining = True
+        self.link.control("hub.register", self.registration())
+        of_calls = drain(self.link, self.calls, self.answers, self.directs, timeout)
+        return sum(await asyncio.gather(of_calls, self.groups.drain(timeout)))
+
+    async def close(self, timeout: float) -> None:
+        """The hub gets what was published, for which there are ``timeout`` seconds."""
+        self.closing += 1
+        self.controls.pop("call.requested", None)  # what is asked from now on is not begun
+        heard = False
+        try:
+            for part in self.components:
+                await part.leave()
+            heard = await flush_before_close(self.link, self.calls, self.publisher, self.datagrams, timeout)
+        finally:
+            for part in self.components:
+                part.close()
+            if not heard:
+                self.link.abort()
+            try:
+                await self.link.close()
+            finally:
+                self.closing -= 1
+                self.closed.set()
+                self.owner.release()
+
+    # What the link asks and tells (link.Parts).
+
+    def registration(self, *, offering: bool = True) -> dict[str, Any]:
+        link, options = self.link, self.link.options
+        offers = list(self._offers.values()) if offering and not self._draining else []
+        chosen = {GOSSIP: options.gossip, MANAGED_GOSSIP: options.gossip, DIRECT: options.introduced}
+        gossip = None
+        if options.gossip and (endpoint := link.endpoint) is not None:
+            addrs, relays = tuple(endpoint.addrs())[:MAX_ADDRS], tuple(endpoint.relay_urls())[:MAX_RELAYS]
+            gossip = GossipAddress(addrs=addrs, relays=relays, max=link.message_bytes)
+        detail = to_detail(
+            Registration(
+                operations=tuple(offer.operation for offer in offers[:MAX_OPERATIONS]),
+                name=self._name(),
+                topics=self._listeners.patterns,
+                protocol=PROTOCOL_VERSION,
+                capabilities=(*CAPABILITIES, *(word for word, has in chosen.items() if has)),
+                gossip=gossip,
+            )
+        )
+        for part in self.components:
+            part.extend_registration(detail)
+        return fit_registration(detail, link.max_frame_bytes - INVITE_BYTES)
+
+    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
+        return next((take for part in self.components if (take := part.admit(node_id, said)) is not None), None)
+
+    def needs_fast_reconnect(self) -> bool:
+        return self.swarms.has_swarms
+
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
+        for part in self.components:
+            part.on_hub_connected(hub)
+
+    def on_hub_disconnected(self) -> None:
+        for part in reversed(self.components):  # the publisher asks the swarms what is open without a hub
+            part.on_hub_disconnected()
+
+    def on_hub_writable(self) -> None:
+        for part in self.components:
+            part.on_hub_writable()
+
+    def _on_hub_error(self, detail: Any) -> None:
+        said = HubError.read(detail if isinstance(detail, dict) else {})
+        log.warning("the hub says %s: %s", said.code, said.message)
+        if said.about is not None:
+            for part in self.components:
+                part.on_refusal(HubRefusal(said.code, said.message, said.about, said.action))

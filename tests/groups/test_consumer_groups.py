@@ -1,0 +1,453 @@
+"""Names as programs use them, with a hub on loopback."""
+
+import asyncio
+import time
+from collections import defaultdict
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker import Retry, Spoke, connect
+from broker import _gossip_ext as ext
+from broker.errors import AccessDenied, BrokerError, TopicError, ValidationFailed
+from broker.protocol.wire import CloseCode
+from tests.hub.cluster.test_cluster import realm_ticket, two_hubs
+from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, details, spokes, take, until
+
+ADMIN = ext.generate_secret()
+
+
+@asynccontextmanager
+async def stage(names=(), **config):
+    """A hub whose tries follow at once, and its administrator."""
+    admission = {"admins": [ext.node_id(ADMIN)]}
+    async with (
+        a_hub(names={"delay": 0.001, "tries": 3, **dict(names)}, admission=admission, **config) as hub,
+        connect(hub.ticket, secret=ADMIN, name="admin", options=FAST) as admin,
+    ):
+        yield hub, admin
+
+
+@asynccontextmanager
+async def working(hub, function, who="worker", pattern="jobs", **options):
+    app = Spoke(who, options=FAST)
+    app.on(pattern, name="w", **options)(function)
+    app.start(hub.ticket)
+    try:
+        await until(lambda: who in row(hub).get("members", ()))
+        yield app
+    finally:
+        await app.close()
+
+
+def row(hub):
+    return hub.router.groups.rows().get("w", {})
+
+
+async def idle(hub):
+    await until(lambda: row(hub)["waiting"] == row(hub)["out"] == 0)
+
+
+async def publish(spoke, values, topic="jobs", **options):
+    for value in values:
+        await spoke.publish(topic, value, **options)
+    await spoke.flush()
+
+
+async def handle(spoke, count, pattern="jobs", **options):
+    """So many, and no more wait."""
+    async with spoke.subscribe(pattern, name="w", **options) as events:
+        taken = await take(events, count)
+        if taken:
+            await taken[-1].done()
+        assert await events.settle(PATIENCE) != "pending"
+        return taken
+
+
+async def test_a_name_goes_on_where_it_was_after_a_restart(tmp_path):
+    async with stage(data=tmp_path) as (_, admin):
+        await publish(admin, ["before"])
+        async with admin.subscribe("jobs", name="w") as events:
+            await publish(admin, range(5))
+            async for event in events:
+                assert not event.again
+                if event.detail == 2:
+                    break
+    async with stage(data=tmp_path) as (_, admin):
+        await publish(admin, [5])
+        rest = await handle(admin, 4, since="start")
+        assert details(rest) == [2, 3, 4, 5]
+        assert (rest[0].again, rest[0].tries, rest[-1].again) == (True, 0, False)
+
+
+@pytest.mark.parametrize(("since", "expected"), [(None, []), ("last", [2]), ("start", [0, 1, 2])])
+async def test_since_says_where_a_new_name_begins(since, expected):
+    async with stage() as (_, admin):
+        await publish(admin, range(3))
+        assert details(await handle(admin, len(expected), since=since)) == expected
+
+
+async def test_a_backlog_of_several_topics_comes_as_it_was_stored():
+    async with stage() as (_, admin):
+        await handle(admin, 0, "orders.*", in_order=True)
+        for number in range(9):
+            await publish(admin, [number], f"orders.{'cba'[number % 3]}")
+        assert details(await handle(admin, 9, "orders.*", in_order=True)) == list(range(9))
+
+
+async def test_members_share_and_keep_each_key_in_order_through_failures():
+    done, busy, by = defaultdict(list), [], set()
+
+    def worker(who):
+        async def work(event):
+            key = event.meta["key"]
+            by.add("two at one key" if key in busy else who)
+            busy.append(key)
+            await asyncio.sleep(0)
+            busy.remove(key)
+            if event.detail % 41 == 0 and not event.tries:
+                raise Retry
+            done[key].append(event.detail)
+
+        return work
+
+    async with (
+        stage() as (hub, admin),
+        working(hub, worker("a"), "a", at_once=3),
+        working(hub, worker("b"), "b", at_once=3),
+    ):
+        for number in range(1_400):
+            await admin.publish("jobs", number, key=str(number % 7))
+        await admin.flush()
+        await idle(hub)
+    assert done == {str(key): list(range(key, 1_400, 7)) for key in range(7)}
+    assert by == {"a", "b"}
+
+
+async def test_a_key_that_waits_for_its_next_try_holds_up_no_other():
+    seen = []
+
+    async def work(event):
+        seen.append(event.detail)
+        if event.detail == "a1":
+            raise Retry(after=3_600)
+
+    async with stage() as (hub, admin), working(hub, work):
+        await publish(admin, ["a1", "a2"], key="a")
+        await publish(admin, ["b1", "b2"], key="b")
+        await until(lambda: "b2" in seen and not row(hub)["out"])
+        assert seen == ["a1", "b1", "b2"]
+        assert [Numbers(hub)(f"name_{what}") for what in ("waiting", "failed", "members")] == [2, 1, 1]
+        assert row(hub)["oldest"] > 0
+
+
+async def test_in_order_the_second_stands_by():
+    async with stage() as (_, admin):
+        first, second = (admin.subscribe("jobs", name="w", in_order=True) for _ in range(2))
+        async with first, second:
+            await publish(admin, range(4))
+            assert details(await take(first, 3)) == [0, 1, 2]
+            await first.leave()
+            assert details(await take(second, 2)) == [2, 3]
+
+
+async def test_a_dead_letter_returns_to_its_name_alone():
+    tries, mended = [], []
+
+    async def work(event):
+        tries.append((event.type, event.author, event.detail, event.tries))
+        if not mended:
+            raise ValueError("no such picture")
+
+    async with (
+        stage() as (hub, admin),
+        working(hub, work),
+        admin.subscribe("hub.dead.w") as letters,
+        admin.subscribe(">") as all,
+    ):
+        await publish(admin, ["poison"])
+        (letter,) = await take(letters, 1)
+        assert letter.detail == "poison"
+        assert (
+            letter.meta["dead"].items() >= {"topic": "jobs", "tries": 3, "why": "ValueError: no such picture"}.items()
+        )
+        mended.append(True)
+        for expected in (1, 0):
+            assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == expected
+        await idle(hub)
+        assert tries == [("jobs", admin.node_id, "poison", before) for before in (0, 1, 2, 0)]
+        assert Numbers(hub)("name_dead_total") == 1
+        await publish(admin, ["end"], "other")
+        assert details(await take(all, 2)) == ["poison", "end"]
+
+
+async def test_in_a_loop_an_exception_or_retry_is_a_failed_try():
+    async with stage() as (_, admin):
+        await publish(admin, [1])
+        with pytest.raises(KeyError):  # noqa: PT012
+            async with admin.subscribe("jobs", name="w", since="start") as events:
+                (await anext(events)).retry()
+                raise KeyError(await anext(events))
+        assert [event.tries for event in await handle(admin, 1)] == [2]
+
+
+async def test_events_as_large_and_deep_as_can_be():
+    deep = []
+    for _ in range(248):
+        deep = [deep]
+    large = '"\U0001f600' * 650
+    async with stage({"tries": 1}, limits={"max_frame_bytes": 4_096}) as (hub, admin):
+        async with admin.subscribe("hub.dead.w") as letters, admin.subscribe("jobs", name="w") as events:
+            await publish(admin, [deep, large])
+            for expected, buried in ((deep, deep), (large, None)):
+                (event,) = await take(events, 1)
+                assert event.detail == expected
+                event.retry()
+                assert details(await take(letters, 1)) == [buried]
+        await admin.call("hub.name", {"name": "w", "retryDead": True})
+        assert details(await handle(admin, 1)) == [deep]
+        assert row(hub)["lost"] == 1
+
+
+async def test_a_backlog_larger_than_a_connection_takes():
+    sizes = []
+
+    async def work(event):
+        sizes.append(len(event.detail))
+
+    async with stage() as (hub, admin):
+        await publish(admin, ["x" * 500_000] * 30)
+        async with working(hub, work, at_once=30, since="start"):
+            await until(lambda: len(sizes) == 30)
+    assert sizes == [500_000] * 30
+
+
+async def test_what_was_removed_or_has_expired_is_lost_by_name():
+    async with stage(topics={"keep": {"jobs": {"events": 3}}}) as (hub, admin):
+        await handle(admin, 0)
+        await publish(admin, range(6))
+        await publish(admin, ["stale"], ttl=0)
+        await until(lambda: row(hub)["lost"] >= 4)
+        assert details(await handle(admin, 2)) == [4, 5]
+        await idle(hub)
+        async with admin.subscribe("jobs", name="w") as events:
+            assert (events.verdict, events.why) == ("lost(5)", "4 of jobs (size); 1 of jobs (expired)")
+
+
+async def test_a_slow_member_keeps_what_it_has_begun_and_no_more():
+    begun, go = [], asyncio.Event()
+
+    async def work(event):
+        begun.append(event.detail)
+        if event.detail == 100:
+            await go.wait()
+
+    async with stage() as (hub, admin), working(hub, work, "slow"):
+        await publish(admin, range(300))
+        await until(lambda: 100 in begun)
+        async with working(hub, work, "quick"):
+            await until(lambda: len(begun) == 300)
+            cut(hub, "slow")
+            await until(lambda: row(hub)["members"] == ["quick", "slow"])
+            go.set()
+            await idle(hub)
+    assert sorted(begun) == list(range(300))
+
+
+async def test_draining_finishes_what_is_begun_and_closing_gives_it_back():
+    begun, go = [], asyncio.Event()
+
+    async def work(event):
+        begun.append(event.detail)
+        await (go if event.detail == 0 else asyncio.Event()).wait()
+
+    async with stage() as (hub, admin):
+        async with working(hub, work, at_once=2) as app:
+            await publish(admin, range(3))
+            await until(lambda: len(begun) == 2)
+            asyncio.get_running_loop().call_later(0.01, go.set)
+            assert await app.drain(0.3) == 1
+        assert begun == [0, 1]
+        assert [(one.detail, one.again, one.tries) for one in await handle(admin, 2)] == [(1, True, 0), (2, False, 0)]
+
+
+async def test_who_is_cancelled_while_it_leaves_has_left():
+    async def work(event):
+        try:
+            handling.cancel()
+            await asyncio.Event().wait()
+        finally:
+            handling.cancel()
+
+    async with stage() as (hub, admin), admin.subscribe("jobs", name="w") as events:
+        handling = asyncio.create_task(events.handle(work))
+        await publish(admin, [1])
+        await until(lambda: not row(hub)["members"])
+        assert (row(hub)["waiting"], row(hub)["failed"]) == (1, 0)
+
+
+async def test_a_listener_may_close_its_spoke():
+    closed = asyncio.Event()
+
+    async def work(event):
+        await event.done()
+        await app.close()
+        closed.set()
+
+    async with stage() as (hub, admin), working(hub, work) as app:
+        await publish(admin, [1])
+        await until(closed.is_set)
+        await idle(hub)
+
+
+async def test_rewind_and_forget(tmp_path):
+    async with stage(data=tmp_path) as (hub, admin):
+        await publish(admin, [0])
+        between = time.time()
+        await publish(admin, [1])
+        await handle(admin, 2, since="start")
+        for to, expected in (("start", [0, 1]), (between, [1]), ("now", [])):
+            assert (await admin.call("hub.name", {"name": "w", "rewind": to}))["waiting"] == len(expected)
+            assert [(one.detail, one.again) for one in await handle(admin, len(expected))] == [
+                (n, True) for n in expected
+            ]
+        async with admin.subscribe("jobs", name="w"):
+            for input, why in [({"forget": True}, "stop them"), ({"rewind": True}, "one of"), ({}, "one of")]:
+                with pytest.raises(ValidationFailed, match=why):
+                    await admin.call("hub.name", {"name": "w", **input})
+        await admin.call("hub.name", {"name": "w", "forget": True})
+    async with stage(data=tmp_path) as (hub, admin):
+        assert await admin.call("hub.names") == []
+        [(store, _)] = hub.router.topics.store.records("name").values()
+        async with a_peer(hub.ticket) as sleeper:
+            sleeper.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "store": store})
+            await sleeper.hears("topic.standing", code="NAME_FORGOTTEN")
+
+
+async def test_a_hub_that_has_lost_its_store_makes_the_verdict_unknown(tmp_path):
+    config = {"data": tmp_path, "store": {"engine": "memory"}}
+    app = Spoke(options=FAST)
+    try:
+        async with stage(**config) as (hub, admin):
+            app.start(hub.ticket)
+            events = await app.subscribe("jobs", name="w").__aenter__()
+            assert events.verdict == "complete"
+            await publish(admin, ["old"])
+            await take(events, 1)
+        async with stage(**config) as (hub, admin):
+            await publish(admin, ["new"])
+            (event,) = await take(events, 1)  # reports the old one, which had the same place
+            await event.done()
+            assert (event.detail, await events.settle()) == ("new", "unknown")
+    finally:
+        await app.close()
+
+
+async def test_what_cannot_be_a_name_is_refused_at_once():
+    async with stage({"most": 1}, topics={"keep": {"ticks": False}}) as (_, admin):
+        await handle(admin, 0)
+        for pattern, options, code in [
+            ("other", {"name": "w"}, "NAME_TAKEN"),
+            ("jobs", {"name": "w", "in_order": True}, "NAME_TAKEN"),
+            ("ticks", {"name": "v"}, "NOT_KEPT"),
+            ("jobs", {"name": "v"}, "LIMIT"),
+            ("jobs", {"name": "a.b"}, "BAD_NAME"),
+        ]:
+            with pytest.raises(TopicError) as refused:
+                await admin.subscribe(pattern, **options).__aenter__()
+            assert refused.value.code == code
+        for options in [{"since": 3}, {"at_once": 0}, {"at_once": 2, "in_order": True}, {"name": None, "at_once": 2}]:
+            for declare in (admin.subscribe, admin.on):
+                with pytest.raises(ValueError, match=r"since|at_once"):
+                    declare("jobs", **{"name": "w", **options})
+
+
+async def test_scopes_say_who_may_use_and_change_a_name():
+    access = {"scopes": {"some": {"subscribe": ["mine"], "call": [">"]}}, "default": ["some"]}
+    async with stage(access=access) as (hub, admin), spokes(hub.ticket, "guest") as (guest,):
+        await handle(admin, 0)
+        with pytest.raises(AccessDenied):
+            await handle(guest, 0)
+        with pytest.raises(TopicError, match="other patterns"):
+            await handle(guest, 0, "mine")
+        with pytest.raises(AccessDenied, match="administrators"):
+            await guest.call("hub.name", {"name": "w", "forget": True})
+        async with guest.subscribe("mine", name="own"):
+            assert [one["name"] for one in await guest.call("hub.names")] == ["own", "w"]
+
+
+async def test_a_member_whose_scopes_are_taken_ends():
+    access = {"scopes": {"some": {"subscribe": ["jobs"]}, "none": {}}, "default": ["some"]}
+    secret = ext.generate_secret()
+    async with (
+        stage(access=access) as (hub, admin),
+        connect(hub.ticket, secret=secret) as guest,
+        guest.subscribe("jobs", name="w") as events,
+        connect((await admin.call("hub.invite", {"scopes": ["none"]}))["ticket"], secret=secret),
+    ):
+        await publish(admin, ["secret"])
+        with pytest.raises(AccessDenied):
+            await take(events, 1)
+
+
+async def test_reports_about_what_was_not_dealt_change_nothing():
+    async with stage() as (hub, admin), a_peer(hub.ticket) as peer:
+        await publish(admin, range(2))
+        peer.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "since": "start"})
+        peer.say("topic.handled", {"member": "m", "ref": 1, "only": True})
+        _, generation, _ = (await peer.hears("topic.work"))["events"][0][0]
+        done = [["jobs", generation, 1], ["jobs", generation + 1, 0], ["other", generation, 0]]
+        peer.say("topic.handled", {"member": "m", "ref": 2, "done": done})
+        await peer.hears("topic.standing", ref=2, waiting=2)
+        peer.say("topic.handled", {"member": "m", "ref": 3, "done": [["jobs", generation, -1]]})
+        assert (await peer.end())[0] == CloseCode.BAD_MESSAGE
+
+
+async def test_names_and_a_second_hub_exclude_each_other(tmp_path):
+    async with two_hubs(tmp_path) as (one, _), connect(one.ticket) as spoke:
+        with pytest.raises(TopicError, match="Redis"):
+            await handle(spoke, 0)
+    async with stage(data=tmp_path / "named") as (hub, admin):
+        await handle(admin, 0)
+        with pytest.raises(BrokerError, match="Redis"):
+            await a_hub(data=tmp_path / "late", join=realm_ticket(hub)).__aenter__()
+    async with a_hub(data=tmp_path / "other") as hub:
+        with pytest.raises(BrokerError, match="this hub has names"):
+            await a_hub(data=tmp_path / "named", join=realm_ticket(hub)).__aenter__()
+
+
+async def test_open_events_and_members_are_bounded(monkeypatch):
+    monkeypatch.setattr("broker.protocol.groups.dispatcher.MAX_OPEN_EVENTS", 4)
+    monkeypatch.setattr("broker.hub.groups.manager.MAX_MEMBERS", 1)
+
+    async def work(event):
+        raise Retry(after=3_600)
+
+    async with stage() as (hub, admin), working(hub, work):
+        for number in range(10):
+            await publish(admin, [number])
+        await until(lambda: row(hub)["failed"] >= 4)
+        with pytest.raises(TopicError, match="members"):
+            await handle(admin, 0)
+        assert (row(hub)["failed"], row(hub)["waiting"]) == (4, 10)
+
+
+async def test_a_topic_that_ends_for_room_is_lost_and_may_begin_anew():
+    async with stage(topics={"most_topics": 1}) as (hub, admin):
+        await handle(admin, 0)
+        await admin.publish("jobs", "gone before it is stored")
+        await publish(admin, [0], "other")
+        await publish(admin, ["new"])
+        assert (details(await handle(admin, 1)), row(hub)["lost"]) == (["new"], 1)
+
+
+async def test_a_damaged_run_is_lost_and_no_other(tmp_path):
+    async with stage(data=tmp_path) as (_, admin):
+        await handle(admin, 0)
+        for word in ("before", "flipped", "after"):
+            await publish(admin, [word])
+    file = tmp_path / "topics.db"
+    file.write_bytes(file.read_bytes().replace(b"flipped", b"glipped"))
+    async with stage(data=tmp_path) as (hub, admin):
+        assert details(await handle(admin, 2)) == ["before", "after"]
+        assert row(hub)["losses"] == [{"topic": "jobs", "why": "damaged", "events": 1}]

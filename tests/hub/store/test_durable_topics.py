@@ -1,0 +1,347 @@
+"""Kept topics as programs meet them: over restarts, beyond the ring, and when the keep rules take something."""
+
+import shutil
+import threading
+
+import pytest
+
+from broker.cli.app import main
+from broker.errors import TopicError
+from broker.hub.spokes import registrations
+from broker.hub.store import StoreLost, WriteBatch, retention
+from broker.hub.store.sqlite import SqliteStore
+from broker.protocol.codec import encode
+from broker.protocol.topics import sequence_table as authors
+from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
+from tests.hub.store.contract import EPOCH
+from tests.rig import PATIENCE, Numbers, a_hub, a_peer, details, not_reading, spokes, take, until
+
+SMALL = {"ring_events": 16}
+
+
+@pytest.fixture(autouse=True)
+def prompt_retention(monkeypatch):
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
+
+
+async def publish_all(hub, topic, values, *, apart=False, **options):
+    """As an author of its own. ``apart``: each in a run of its own."""
+    async with spokes(hub.ticket, "pub") as (pub,):
+        for value in values:
+            published = await pub.publish(topic, value, **options)
+            if apart:
+                await pub.flush(PATIENCE)
+        await pub.flush(PATIENCE)
+        return {"topic": topic, "author": pub.node_id, "epoch": published.epoch}
+
+
+async def read(hub, pattern, since="start", positions=None):
+    async with spokes(hub.ticket, "late") as (late,), late.subscribe(pattern, since=since) as events:
+        await until(lambda: events.verdict != "pending" and not any(one.missing for one in events.verdicts))
+        got = details(await take(events, events.queued))
+        if positions is not None:
+            await events.settle(PATIENCE)
+            positions.update(events.positions())
+        return got, events.verdict
+
+
+async def repair(hub, sequence, first, last):
+    """Events and (from, to, why), as they come."""
+    async with a_peer(hub.ticket) as peer:
+        peer.say("topic.repair", {**sequence, "from": first, "to": last})
+
+        def came():
+            return [one for one in peer.received if one["type"] in ("topic.lost", sequence["topic"])]
+
+        await until(
+            lambda: any((one["meta"]["seq"] if "meta" in one else one["detail"]["to"]) == last for one in came())
+        )
+        return [
+            one["detail"] if "meta" in one else tuple(map(one["detail"].get, ("from", "to", "why"))) for one in came()
+        ]
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_events_outlive_the_hub_and_their_authors_in_the_order_in_which_they_came(tmp_path, carrier):
+    config = {"data": tmp_path, "topics": {**SMALL, "carrier": carrier}}
+    async with a_hub(**config) as hub:
+        first = await publish_all(hub, "t", range(3_000), **({"carrier": carrier} if carrier == "gossip" else {}))
+        await publish_all(hub, "t", range(3_000, 3_100))
+    async with a_hub(**config) as hub:
+        await publish_all(hub, "t", [3_100])
+        got, verdict = await read(hub, "*")
+        assert got == list(range(3_101))
+        assert verdict == "complete" or (carrier == "gossip" and verdict.startswith("repaired"))
+        assert (await read(hub, "t", 2_999))[0] == [2_998, 2_999]
+        assert await read(hub, "t", None) == ([], "complete")
+        assert await repair(hub, first, 2, 2_900) == list(range(1, 2_900))
+
+
+@pytest.mark.parametrize("with_mark", [True, False])
+async def test_a_program_goes_on_from_its_positions_and_is_sent_no_more(tmp_path, with_mark):
+    positions = {}
+    async with a_hub(data=tmp_path, topics=SMALL) as hub, spokes(hub.ticket, "steady") as (steady,):
+        for number in range(200):
+            await steady.publish("t", number)
+            if number % 10 == 9:
+                await steady.flush(PATIENCE)
+            if number == 99:
+                await read(hub, "t", positions=positions)
+        await publish_all(hub, "t", [200])
+    if not with_mark:
+        del positions[""]
+    async with a_hub(data=tmp_path, topics=SMALL) as hub:
+        got, verdict = await read(hub, "t", positions)
+        assert got == list(range(100, 201))
+        assert verdict.startswith(("complete", "repaired"))
+        assert Numbers(hub)("events_delivered_total") == 101
+
+
+async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
+    async with (
+        a_hub(data=tmp_path, topics=SMALL) as hub,
+        spokes(hub.ticket, "slow") as (slow,),
+        slow.subscribe("t", patience=0) as events,
+    ):
+        await events.settle(PATIENCE)
+        with not_reading(slow):
+            await publish_all(hub, "t", ([number, "x" * 20_000] for number in range(1_500)))
+            assert Numbers(hub)("slow_consumers") == 1
+        assert [number for number, _ in details(await take(events, 1_500))] == list(range(1_500))
+        assert await events.settle(PATIENCE) == "complete"
+
+
+@pytest.mark.parametrize(
+    ("keep", "gone", "why"), [({"events": 3}, 7, "size"), ({"bytes": 2_500}, 8, "size"), ({"age": 0.01}, 10, "age")]
+)
+async def test_what_a_rule_removes_is_named_with_its_reason(tmp_path, keep, gone, why):
+    values = [str(number) * 1_000 for number in range(10)]
+    async with a_hub(data=tmp_path, topics={"keep": {"t": keep}}) as hub:
+        sequence = await publish_all(hub, "t", values, apart="bytes" in keep)
+        await until(lambda: hub.router.topics.store.topics["t"].first == gone)
+        assert await read(hub, "t") == (values[gone:], f"lost([1, {gone}])")
+    async with a_hub(data=tmp_path) as hub:
+        assert await repair(hub, sequence, 2, 10) == [(2, gone, why), *values[gone:]]
+
+
+@pytest.mark.parametrize("short_of", ["store.bytes", "disk"])
+async def test_without_room_the_largest_topic_gives_its_oldest(tmp_path, monkeypatch, short_of):
+    most = 1 << 20
+    if short_of == "disk":
+        monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", most)
+    async with a_hub(data=tmp_path, store={"free_bytes": 1 << 50} if short_of == "disk" else {"bytes": most}) as hub:
+        await publish_all(hub, "small", ["oldest of all"])
+        await publish_all(hub, "large", ["x" * 200_000] * 8)
+        await until(lambda: Numbers(hub)("store_bytes") <= most)
+        assert (await read(hub, "large"))[1] == "lost([1, 3])"
+        assert await read(hub, "small") == (["oldest of all"], "complete")
+        assert Numbers(hub)("store_removed_total", why="room") == 3
+
+
+async def test_of_too_many_topics_the_least_goes_and_that_is_remembered(tmp_path):
+    async with a_hub(data=tmp_path) as hub:
+        await publish_all(hub, "much", range(5))
+        await publish_all(hub, "little", [0])
+        most = len(hub.router.topics.by_name)
+    async with a_hub(data=tmp_path, topics={"most_topics": most}) as hub, a_peer(hub.ticket) as peer:
+        for number in range(most - 1):
+            for _ in range(2):
+                peer.say(f"new{number}", 0)
+            await peer.hears("topic.ack", topic=f"new{number}", seq=2)
+    async with a_hub(data=tmp_path) as hub:
+        assert await read(hub, "much") == (list(range(5)), "complete")
+        assert await read(hub, "little") == ([], "unknown")
+
+
+async def test_events_of_forgotten_authors_are_delivered_and_not_taken_twice(tmp_path, monkeypatch):
+    for bound in ("MAX_AUTHORS", "MAX_SILENT", "AT_ONCE"):
+        monkeypatch.setattr(authors, bound, 2)
+    async with a_hub(data=tmp_path, topics=SMALL) as hub, a_peer(hub.ticket) as peer:
+        for number in range(40):
+            peer.say("t", number, meta={"author": peer.endpoint.node_id, "epoch": f"{number:016}", "seq": 1})
+            await peer.hears("topic.ack")
+        peer.say("topic.head", {"topic": "t", "epoch": "0" * 16, "seq": 1, "acked": 1})
+        assert (await peer.hears("topic.ack", epoch="0" * 16))["seq"] == 1
+    async with a_hub(data=tmp_path, topics=SMALL) as hub:
+        assert await read(hub, "t") == (list(range(40)), "unknown")
+    store = SqliteStore(tmp_path / "topics.db")
+    assert sum(topic == "t" for topic, *_ in store.load().sequences) <= 6
+    store.close()
+
+
+@pytest.mark.parametrize("on_disk", [True, False])
+async def test_last_values_and_times_to_live(tmp_path, on_disk):
+    async def look(hub):
+        got, verdict = await read(hub, "state.*", "last")
+        assert (sorted(got), verdict) == (["a3", "b2"], "complete")
+        assert await read(hub, "state.c") == (["c1"], "lost([1, 1])")
+        assert await repair(hub, cleared, 1, 1) == [(1, 1, "expired")]
+
+    async with a_hub(data=tmp_path if on_disk else None) as hub:
+        await publish_all(hub, "state.a", ["a1"])
+        await publish_all(hub, "state.a", ["a2", "a3"])
+        await publish_all(hub, "state.b", ["b1", "b2"], ttl=3_600)
+        await publish_all(hub, "state.c", ["c1"])
+        cleared = await publish_all(hub, "state.c", [None], ttl=0)
+        await look(hub)
+    if on_disk:
+        async with a_hub(data=tmp_path) as hub:
+            await look(hub)
+
+
+async def test_key_and_ttl_are_checked_and_travel_in_the_meta(caplog):
+    async with a_hub(topics={"keep": {"t": False}}) as hub, spokes(hub.ticket, "pub") as (pub,):
+        for wrong in ({"key": ""}, {"key": 7}, {"ttl": -1}, {"ttl": float("nan")}, {"ttl": True}):
+            with pytest.raises(ValueError, match=next(iter(wrong))):
+                await pub.publish("t", 0, **wrong)
+        await pub.publish("t", 1, key="ü", ttl=1.5)
+        async with pub.subscribe("t", since="last") as events:
+            (event,) = await take(events, 1)
+        assert (event.seq, event.meta["key"], event.meta["ttl"]) == (1, "ü", 1.5)
+        await until(lambda: "NOT_KEPT" in caplog.text)
+
+
+async def test_after_a_restart_only_what_was_always_kept_is_complete(tmp_path):
+    async with a_hub(data=tmp_path, topics={"keep": {">": False, "kept.>": {}}}) as hub:
+        for topic in ("kept.a", "kept.b", "other"):
+            await publish_all(hub, topic, [topic])
+    for keep in ({"kept.b": False}, {}):
+        async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+            assert await read(hub, "kept.a") == (["kept.a"], "complete")
+            assert await read(hub, "kept.b") == await read(hub, "other") == ([], "unknown")
+
+
+async def test_a_life_without_the_store_writes_nothing_and_is_a_gap(tmp_path):
+    async with a_hub(data=tmp_path) as hub:
+        await publish_all(hub, "t", [1])
+    before = (tmp_path / "topics.db").read_bytes()
+    async with a_hub(data=tmp_path, store={"engine": "memory"}) as hub:
+        await publish_all(hub, "t", [2])
+    assert (tmp_path / "topics.db").read_bytes() == before
+    async with a_hub(data=tmp_path) as hub:
+        assert await read(hub, "t") == ([1], "unknown")
+
+
+async def test_a_hub_that_starts_from_a_backup_does_not_say_complete(tmp_path, capsys):
+    data, backup, positions = tmp_path / "data", tmp_path / "backup.db", {}
+    async with a_hub(data=data) as hub:
+        await publish_all(hub, "t", [1])
+        await read(hub, "t", positions=positions)
+        assert main(["store", str(data), "--check", "--copy", str(backup)]) == 0
+        assert main(["store", str(data), "--copy", str(backup)]) == main(["store", str(tmp_path)]) == 2
+        await publish_all(hub, "t", [2])
+    assert main(["store", str(data), "--json"]) == main(["store", str(data)]) == 0
+    assert '{"topic":"t","events":2,' in capsys.readouterr().out
+    shutil.copy(backup, data / "topics.db")
+    async with a_hub(data=data) as hub:
+        assert await read(hub, "t") == ([1], "unknown")
+        assert await read(hub, "t", positions) == ([], "unknown")
+
+
+async def test_a_flipped_bit_loses_its_run_and_no_more(tmp_path, capsys):
+    async with a_hub(data=tmp_path) as hub:
+        sequence = await publish_all(hub, "t", ["before", "victim", "after"], apart=True)
+    file = tmp_path / "topics.db"
+    file.write_bytes(file.read_bytes().replace(b"victim", b"vIctim"))
+    assert main(["store", str(tmp_path), "--check"]) == 1
+    assert "t: events 2 to 2" in capsys.readouterr().out
+    async with a_hub(data=tmp_path) as hub:
+        assert await read(hub, "t") == (["before", "after"], "lost([2, 2])")
+        assert await repair(hub, sequence, 1, 3) == ["before", (2, 2, "damaged"), "after"]
+        assert Numbers(hub)("store_damaged_total") == 2
+
+
+async def test_what_an_engine_has_lost_is_named_also_after_a_restart(tmp_path, monkeypatch):
+    write = SqliteStore.write
+
+    def emptied(store, _batch):
+        monkeypatch.setattr(SqliteStore, "write", write)
+        write(store, WriteBatch(deleted={"t"}, records=dict.fromkeys(store.load().records)))
+        raise StoreLost("it came back empty")
+
+    async with a_hub(data=tmp_path) as hub:
+        await publish_all(hub, "t", [1, 2])
+        monkeypatch.setattr(SqliteStore, "write", emptied)
+        await publish_all(hub, "u", [3])
+    async with a_hub(data=tmp_path) as hub:
+        assert await read(hub, "*") == ([3], "lost([1, 2])")
+
+
+async def test_what_waits_for_a_hanging_store_is_bounded(tmp_path):
+    async with a_hub(data=tmp_path, store={"waiting_bytes": 1 << 20}) as hub, a_peer(hub.ticket) as peer:
+        kept, go = hub.router.topics.store, threading.Event()
+        kept.query(lambda _store: go.wait(PATIENCE), bool)
+        for _ in range(2):
+            peer.say("t", "x" * 600_000)
+        await until(lambda: kept.full)
+        peer.say("t", "one too many")
+        assert (await peer.end())[0] == CloseCode.LIMIT
+        go.set()
+        await until(lambda: not kept.waiting_bytes)
+        assert kept.topics["t"].stored == 2
+
+
+async def test_a_topic_that_ended_for_room_counts_as_waiting_until_that_is_stored(tmp_path):
+    config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"most_topics": 1}}
+    async with a_hub(data=tmp_path, **config) as hub, a_peer(hub.ticket) as peer:
+        kept, go = hub.router.topics.store, threading.Event()
+        kept.query(lambda _store: go.wait(PATIENCE), bool)
+        for topic in "ab":
+            peer.say(topic, "x" * 600_000)
+            await until(lambda topic=topic: topic in kept.topics)
+        full = kept.full
+        go.set()
+        assert full
+        await until(lambda: not kept.waiting_bytes)
+
+
+async def test_settle_waits_for_what_comes_after_a_loss(tmp_path):
+    async with a_hub(data=tmp_path, topics={**SMALL, "keep": {"t": {"events": 99}}}) as hub:
+        await publish_all(hub, "t", ["x" * 100_000] * 100)
+        await until(lambda: hub.router.topics.store.topics["t"].first)
+        async with spokes(hub.ticket, "late") as (late,), late.subscribe("t", since="start") as events:
+            assert (await events.settle(PATIENCE), events.queued) == ("lost([1, 1])", 99)
+            assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
+
+
+async def test_an_older_hub_is_not_asked_for_what_it_does_not_know(monkeypatch):
+    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
+    async with a_hub() as hub, spokes(hub.ticket, "new") as (new,), new.subscribe("t", since="last") as events:
+        with pytest.raises(TopicError, match="no last values"):
+            await take(events, 1)
+        with pytest.raises(TopicError, match="no ttl"):
+            await new.publish("t", ttl=1)
+
+
+@pytest.mark.parametrize("filled", [False, True])
+async def test_what_waits_for_another_hub_is_acknowledged_once_it_would_outlive_a_kill(tmp_path, filled):
+    data = tmp_path / "data"
+    async with a_hub(data=data, topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as peer:
+        key = peer.endpoint.node_id, EPOCH
+        frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
+        peer.raw(frames[1])
+        await peer.hears("topic.ack", seq=1)
+        swarm, kept = hub.router.swarms.by_topic["t"], hub.router.topics.store
+        swarm.on_gossip(*key, 3, [frames[3], frames[4]])
+        swarm.ack_past_gap(key, 2, 2)
+        await peer.hears("topic.ack", seq=4)
+        if filled:
+            peer.raw(frames[2])
+            await until(lambda: kept.topics["t"].stored == 4)
+            assert not kept.records("early")
+        shutil.copytree(data, tmp_path / "killed")
+    for _ in range(2):
+        async with a_hub(data=tmp_path / "killed") as hub:
+            sequence = {"topic": "t", "author": key[0], "epoch": EPOCH}
+            assert await repair(hub, sequence, 1, 4) == [1, 2 if filled else (2, 2, None), 3, 4]
+            assert hub.router.topics.store.topics["t"].stored == 3 + filled
+
+
+async def test_sync_is_answered_behind_a_repair_that_the_store_serves(tmp_path):
+    async with a_hub(data=tmp_path, topics=SMALL) as hub:
+        sequence = await publish_all(hub, "t", range(3_000))
+        async with a_peer(hub.ticket) as peer:
+            peer.raw(encode("topic.repair", {**sequence, "from": 1, "to": 3_000}), encode("topic.sync", {}))
+            await until(lambda: any(one["type"] == "topic.sync" for one in peer.received))
+            came = [one["detail"] for one in peer.received if one["type"] in ("t", "topic.sync")]
+            assert came == [*range(3_000), {}]

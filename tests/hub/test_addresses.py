@@ -1,0 +1,80 @@
+"""Where a hub says that it is, and that spokes get there: port mappings, IPv6, and a port that outlives a restart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from broker import _gossip_ext as ext
+from broker import connect
+from broker.discovery.relays import way
+from broker.errors import ConfigError
+from broker.keys import read_state
+from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, GossipAddress, Registration, parse, to_detail
+from broker.protocol.ticket import Ticket
+from tests.rig import PATIENCE, Pkarr, a_hub, until
+
+
+async def test_what_a_hub_advertises_comes_first_and_spokes_still_find_it(tmp_path: Path) -> None:
+    async with a_hub(advertise=["[2001:db8::7]:4433", "203.0.113.7:4433"], data=tmp_path) as hub:
+        ticket = Ticket.decode(hub.ticket)
+        assert ticket.addrs[:2] == ("[2001:db8::7]:4433", "203.0.113.7:4433")
+        own = ticket.addrs[2]
+        async with connect(hub.ticket, timeout=PATIENCE) as spoke:
+            assert spoke.hub_node_id == hub.node_id
+    assert own == f"127.0.0.1:{read_state(tmp_path).port}", "the port to come back to is its own, not the mapped one"
+
+
+async def test_a_name_that_is_advertised_is_looked_up() -> None:
+    async with a_hub(advertise=["localhost:4433"]) as hub:
+        assert "127.0.0.1:4433" in Ticket.decode(hub.ticket).addrs
+    with pytest.raises(ConfigError, match=r"no-such-host\.invalid cannot be looked up"):
+        async with a_hub(advertise=["no-such-host.invalid:4433"]):
+            pass
+
+
+async def test_a_hub_at_an_ipv6_address_is_reached() -> None:
+    async with a_hub(bind="[::1]:0") as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
+        assert spoke.hub_node_id == hub.node_id
+
+
+def test_who_goes_to_ipv6_has_a_socket_for_it() -> None:
+    v4, v6, here = "192.0.2.1:1", "[2001:db8::1]:1", "[::1]:1"
+    one, other = "a" * 64, "b" * 64
+    assert way(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0"]
+    assert way(Ticket(one, (v6,)), ())[0] == ["0.0.0.0:0", "[::]:0"]
+    assert way(Ticket(one, (v4,), others=(Ticket(other, (v6,)),)), ())[0] == ["0.0.0.0:0", "[::]:0"]
+    assert way(Ticket(one, (here,)), ())[0] == ["127.0.0.1:0", "[::1]:0"]
+
+
+def test_of_more_places_than_a_reader_takes_the_first_are_told_and_taken() -> None:
+    addrs = tuple(f"10.0.0.{number}:1" for number in range(MAX_ADDRS + 5))
+    relays = tuple(f"https://relay{number}.example" for number in range(MAX_RELAYS + 5))
+    many = {"addrs": list(addrs), "relays": list(relays)}
+    read = parse({**many, "gossip": many}, from_hub=True)
+    assert read.gossip is not None
+    assert (read.addrs, read.relays) == (addrs[:MAX_ADDRS], relays[:MAX_RELAYS])
+    assert (read.gossip.addrs, read.gossip.relays) == (addrs[:MAX_ADDRS], relays[:MAX_RELAYS])
+    told = to_detail(Registration(addrs=addrs, relays=relays, gossip=GossipAddress(addrs, relays)))
+    assert [len(told[key]) for key in ("addrs", "relays")] == [MAX_ADDRS, MAX_RELAYS]
+    assert [len(told["gossip"][key]) for key in ("addrs", "relays")] == [MAX_ADDRS, MAX_RELAYS]
+
+
+async def test_a_hub_with_many_relays_takes_spokes() -> None:
+    relays = [f"http://127.0.0.1:{port}" for port in range(1, 6)]  # nobody is there
+    async with a_hub(relays=relays) as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
+        assert spoke.hub_node_id == hub.node_id
+
+
+async def test_of_many_addresses_the_lookup_service_gets_what_its_record_holds() -> None:
+    """1,000 bytes; a longer record was not published at all."""
+    many = [f"[2001:db8::{number:x}]:4433" for number in range(1, 31)]
+    async with Pkarr.on_loopback() as (service, url):
+        endpoint = ext.Endpoint.bind(ext.generate_secret(), accept=True, lookup=url, advertise=many)
+        ext.start_thread()
+        try:
+            assert endpoint.addrs() == many[:16]
+            await until(lambda: service.records)
+        finally:
+            endpoint.close()

@@ -1,0 +1,96 @@
+"""More sequences than there is room for: what is said of those that were put away, and where they go on."""
+
+from __future__ import annotations
+
+from broker.protocol.topics.sequence import SequenceLimits, Sequences
+from tests.protocol.topics.test_sequence import A, E, T, feed, verdict
+
+
+def test_sequences_put_away_go_on_where_they_were() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=16))
+    feed(seqs, 1, 2)
+    seqs.on_dropped(T, A, E, 1)
+    for number in range(40):
+        seqs.on_event(T, f"b{number}", E, 1, 1, now=1.0 + number)
+    assert len(seqs) <= 16
+    assert seqs.verdict(T, A, E) is None
+    assert seqs.summary().lost == 1, "the loss is not forgotten with the sequence"
+    assert seqs.summary().received == 41
+    assert feed(seqs, 2, 4, now=50.0) == [], "no double, and 3 is a hole"
+    assert verdict(seqs).missing == ((3, 3),)
+    assert feed(seqs, 3) == [3, 4]
+    assert verdict(seqs).word == "unknown", "it had lost something before"
+
+
+def test_sequences_forgotten_are_never_called_complete() -> None:
+    seqs: Sequences[int] = Sequences("start", limits=SequenceLimits(trackers=16, parked=8))
+    for number in range(100):
+        for seq in (1, 2, 3):
+            assert seqs.on_event(T, f"b{number}", E, seq, seq, now=float(number)) == [seq]
+    assert seqs.summary().forgotten > 0
+    assert seqs.summary().word == "unknown"
+    assert seqs.on_event(T, "b0", E, 5, 5, 200.0) == [5], "from the past nothing is asked for twice"
+    found = seqs.verdict(T, "b0", E)
+    assert found is not None
+    assert found.word == "unknown"
+
+
+def test_a_sequence_put_away_with_a_hole_is_in_doubt_until_it_is_heard_again() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1))
+    feed(seqs, 1, 3)
+    seqs.on_event(T, "b", E, 1, 1, now=1.0)
+    assert seqs.summary().word == "unknown"
+    assert feed(seqs, 2, 3) == [2, 3]
+    assert seqs.summary().word == "complete"
+
+
+def test_a_sequence_that_is_heard_again_still_misses_what_was_known_of_it() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1))
+    seqs.expect_starts()
+    seqs.on_start(T, A, E, 1, 3, 0.0, coming=True)
+    seqs.on_event(T, "b", E, 1, 1, now=1.0)
+    assert feed(seqs, 1) == [1]
+    assert verdict(seqs).missing == ((2, 3),), "it was called complete before the rest came"
+
+
+def test_one_forgotten_with_a_hole_counts_once() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1, parked=1))
+    for number in range(4):
+        seqs.on_event(T, f"b{number}", E, 1, 1, now=float(number), new=True)
+        seqs.on_event(T, f"b{number}", E, 3, 3, now=float(number), new=True)
+    assert seqs.summary().forgotten == 3
+
+
+def test_what_is_put_away_gives_its_room_back() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=2, held_total=2))
+    for number in range(9):
+        seqs.on_event(T, f"b{number}", E, 1, 1, now=float(number))
+        assert seqs.on_event(T, f"b{number}", E, 3, 3, now=float(number)) == []
+        assert seqs.on_event(T, f"b{number}", E, 2, 2, now=float(number)) == [2, 3]
+        seqs.on_event(T, f"b{number}", E, 5, 5, now=float(number))
+    assert sum(one.received for one in seqs.verdicts()) == 8, "of both that are left 1, 2, 3 and, held back, 5"
+
+
+def test_forgetting_spares_what_is_open() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=16))
+    feed(seqs, 1, 3)
+    for number in range(40):
+        seqs.on_event(T, f"b{number}", E, 1, 1, now=1.0 + number)
+    assert verdict(seqs).missing == ((2, 2),)
+
+
+def test_the_gaps_of_more_sequences_than_there_are_trackers_are_all_repaired() -> None:
+    seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=16))
+    seqs.expect_starts()
+    publishers = [f"b{number}" for number in range(100)]
+    for publisher in publishers:
+        seqs.on_start(T, publisher, E, 1, 1, 0.0, coming=True)
+    assert seqs.next_due() is None, "the hub is still sending"
+    seqs.on_hub_caught_up(1.0)
+    asked = []
+    while (now := seqs.next_due()) is not None:
+        for repair in seqs.due_repairs(now):
+            asked.append(repair.publisher)
+            assert seqs.on_event(T, repair.publisher, E, 1, 1, now) == [1]
+    assert sorted(asked) == sorted(publishers)
+    assert (seqs.summary().received, seqs.summary().forgotten) == (100, 0)

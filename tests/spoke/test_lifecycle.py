@@ -1,0 +1,231 @@
+"""The life of a spoke as programs use it: declared late, started twice, ended and started again, refused and let in."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+
+import pytest
+
+from broker import Event, Hub, Spoke, connect
+from broker import _gossip_ext as ext
+from broker.config import TopicsConfig
+from broker.errors import Closed
+from tests.hub.access.rig import config_with, identity
+from tests.rig import FAST, PATIENCE, a_hub, serving, spokes, until
+
+
+class Heard:
+    """A listener that remembers."""
+
+    def __init__(self) -> None:
+        self.details: list[object] = []
+
+    async def listen(self, event: Event) -> None:
+        self.details.append(event.detail)
+
+    async def has(self, *details: object) -> None:
+        await until(lambda: len(self.details) >= len(details))
+        assert self.details == list(details)
+
+
+async def test_what_is_declared_on_a_connected_spoke_begins_at_once() -> None:
+    heard = Heard()
+    async with a_hub() as hub, spokes(hub.ticket, "app", "other") as (app, other):
+        app.on("jobs.*")(heard.listen)
+
+        @app.operation
+        async def ping() -> str:
+            return "pong"
+
+        @app.operation(kind="query")
+        async def late() -> int:
+            return 7
+
+        await app.call("hub.topics")
+        assert await other.call("ping") == "pong"
+        assert await other.call("late") == 7
+        await other.publish("jobs.new", 1)
+        await heard.has(1)
+
+
+async def test_run_joins_what_start_has_begun() -> None:
+    heard, app = Heard(), Spoke("eager", options=FAST)
+    app.on("jobs")(heard.listen)
+    async with a_hub() as hub, a_hub() as elsewhere, spokes(hub.ticket, "other") as (other,):
+        app.start(hub.ticket)
+        await app.wait_connected(PATIENCE)
+        staying = asyncio.create_task(app.run(hub.ticket))
+        app.start(hub.ticket)
+        with pytest.raises(RuntimeError, match="runs already, with hub"):
+            app.start(elsewhere.ticket)
+        await app.call("hub.topics")
+        for n in range(3):
+            await other.publish("jobs", n)
+        await other.publish("jobs", "end")
+        await heard.has(0, 1, 2, "end")
+        assert len([row for row in await other.call("hub.spokes") if row["name"] == "eager"]) == 1
+        assert not staying.done()
+        await app.close()
+        await staying
+
+
+def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
+    heard, app = Heard(), Spoke("shared", options=FAST)
+    app.on("jobs")(heard.listen)
+
+    @app.operation
+    async def ping() -> str:
+        return "pong"
+
+    async def once(number: int) -> str:
+        async with a_hub() as hub, connect(hub.ticket, options=FAST, timeout=PATIENCE) as other:
+            serving = asyncio.create_task(app.run(hub.ticket))
+            await app.wait_connected(PATIENCE)
+            await app.call("hub.topics")
+            await other.publish("jobs", number)
+            await until(lambda: number in heard.details)
+            answer: str = await other.call("ping")
+            await app.close()
+            await serving
+            return f"{answer} to {app.name}"
+
+    ids = set()
+    for number in range(3):
+        assert asyncio.run(once(number)) == "pong to shared"
+        ids.add(app._secret)
+    assert heard.details == [0, 1, 2]
+    assert len(ids) == 1
+
+
+async def test_a_closed_spoke_says_so_whatever_is_asked_of_it() -> None:
+    async with a_hub() as hub:
+        async with connect(hub.ticket, options=FAST, timeout=PATIENCE) as spoke:
+            await spoke.publish("a", 1)
+        assert spoke.counts()["published"] == 1
+        for asked in (spoke.call("x"), spoke.roll_call("x"), spoke.direct("x"), spoke.publish("a", 1)):
+            with pytest.raises(Closed):
+                await asked
+        with pytest.raises(Closed):
+            spoke.subscribe("a")
+        with pytest.raises(Closed):
+            spoke.stream("a")
+
+
+async def test_who_starts_a_spoke_while_it_ends_is_told() -> None:
+    begun = asyncio.Event()
+
+    async def busy() -> None:
+        begun.set()
+        try:
+            await asyncio.sleep(PATIENCE)
+        finally:
+            await asyncio.sleep(0.05)
+
+    async with a_hub() as hub, serving(hub.ticket, "app", busy=busy) as app, spokes(hub.ticket, "o") as (other,):
+        call = asyncio.create_task(other.call("busy"))
+        await begun.wait()
+        closing = asyncio.create_task(app.close())
+        await asyncio.sleep(0)
+        with pytest.raises(RuntimeError, match="is being closed"):
+            app.start(hub.ticket)
+        await closing
+        app.start(hub.ticket)
+        await app.wait_connected(PATIENCE)
+        await asyncio.gather(call, return_exceptions=True)
+
+
+async def test_a_listener_that_was_refused_asks_again_when_it_connects_anew(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    secret, node_id = identity()
+    heard, app = Heard(), Spoke("app", secret=secret, options=FAST)
+    app.on("orders.new")(heard.listen)
+
+    def hub(pattern: str) -> Hub:
+        scopes = {"app": {"subscribe": [pattern]}, "all": {"publish": [">"]}}
+        return Hub(config_with(scopes, {node_id: ["app"]}, ["all"]).model_copy(update={"data": tmp_path}))
+
+    try:
+        async with hub("bills.*") as first:
+            app.start(first.ticket)
+            await until(lambda: "orders.new hears nothing until the spoke connects anew" in caplog.text)
+        async with hub("orders.*") as second, connect(second.ticket, options=FAST, timeout=PATIENCE) as other:
+            await until(lambda: app.connected)
+            await until(lambda: len(second.router.topics.subscriptions))
+            await other.publish("orders.new", 1)
+            await heard.has(1)
+    finally:
+        await app.close()
+
+
+async def test_a_listener_goes_on_after_a_cancellation_that_is_not_its_own(caplog: pytest.LogCaptureFixture) -> None:
+    details: list[int] = []
+    async with a_hub() as hub, spokes(hub.ticket, "app", "other") as (app, other):
+
+        @app.on("jobs")
+        async def job(event: Event) -> None:
+            details.append(event.detail)
+            if event.detail == 0:
+                task = asyncio.create_task(asyncio.sleep(PATIENCE))
+                task.cancel()
+                await task
+
+        await app.call("hub.topics")
+        await other.publish("jobs", 0)
+        await other.publish("jobs", 1)
+        await until(lambda: details == [0, 1])
+        assert "the listener of jobs failed on an event" in caplog.text
+
+
+@pytest.mark.parametrize("carrier", ["stream", "datagram"])
+async def test_what_a_listener_changes_in_an_event_no_other_sees(carrier: Literal["stream", "datagram"]) -> None:
+    seen: list[Any] = []
+
+    async def changing(event: Event) -> None:
+        event.detail["lines"].append(len(seen))
+        seen.append(event)
+
+    async with a_hub() as hub, spokes(hub.ticket, "app", "other") as (app, other):
+        for pattern in ("jobs.new", "jobs.*"):
+            app.on(pattern)(changing)
+        await app.call("hub.topics")
+        await other.publish("jobs.new", {"lines": []}, carrier=carrier)
+        await until(lambda: len(seen) == 2)
+        assert [event.detail for event in seen] == [{"lines": [0]}, {"lines": [1]}]
+        assert {event.author for event in seen} == {other.node_id}
+
+
+async def test_who_reads_a_subscription_that_has_not_begun_is_told() -> None:
+    async with a_hub() as hub, spokes(hub.ticket, "one") as (one,):
+        with pytest.raises(RuntimeError, match=r"`async with spoke\.subscribe"):
+            await anext(one.subscribe("a.b"))
+        with pytest.raises(TypeError, match=r"a pattern is a string.*subscribe\(\*\['a.b', 'a.c'\]\)"):
+            one.subscribe(["a.b", "a.c"])
+
+
+async def test_a_listener_that_is_too_slow_is_named_by_both_logs(caplog: pytest.LogCaptureFixture) -> None:
+    resting, late = asyncio.Event(), list[Any]()
+    app = Spoke("late", options=replace(FAST, subscription_events=64))
+
+    @app.on("ticks")
+    async def tick(event: Event) -> None:
+        await resting.wait()
+        late.append(event.detail)
+
+    async with a_hub(topics=TopicsConfig(ring_events=64)) as hub, spokes(hub.ticket, "author") as (author,):
+        serving = asyncio.create_task(app.run(hub.ticket))
+        await app.wait_connected(PATIENCE)
+        await app.call("hub.topics")
+        for n in range(512):  # the first ones fill its queue, and it asks the hub to pause
+            await author.publish("ticks", n)
+            if n % 32 == 31:
+                await author.flush()
+                await app.call("hub.topics")
+        resting.set()
+        await until(lambda: any("events of ticks are lost: its reader was too slow" in one for one in caplog.messages))
+        await app.close()
+        await serving
+    assert any(one.startswith(f"late ({ext.node_id(app._secret)[:10]}) is ") for one in caplog.messages)
