@@ -317,7 +317,7 @@ class Spoke(Offering):
         as long as both its ends are connected."""
         self._check_open()
         way = partial(self._directs.find_route, operation, stream=True)
-        asked = {"timeout": timeout, "window": window, "parent": parent_call(), "find_way": way, "result": result}
+        asked = {"timeout": timeout, "window": window, "parent": parent_call(), "find_route": way, "result": result}
         return self._calls.stream(operation, input, **asked)
 
     async def roll_call(
