@@ -141,7 +141,7 @@ def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> N
         return []
 
     patch.setattr(HeadTimers, "on_event", few)
-    patch.setattr(Watermarks, "broadcast", lambda self, *, swarms: (self.life, self.now()))
+    patch.setattr(Watermarks, "broadcast", lambda self, *, swarms: (self.incarnation, self.advance()))
 
 
 FOUND: dict[str, Patch] = {

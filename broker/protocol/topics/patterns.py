@@ -12,7 +12,7 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
@@ -32,6 +32,7 @@ __all__ = [
     "SubscriptionTable",
     "check_pattern",
     "check_topic",
+    "contains",
     "is_reserved",
     "matches",
 ]
@@ -130,6 +131,24 @@ def matches(pattern: str, topic: str) -> bool:
     return len(wanted) == len(tokens) and all(w in ("*", t) for w, t in zip(wanted, tokens, strict=True))
 
 
+def contains(allowed: Iterable[str], pattern: str, depth: int = MAX_TOKENS) -> bool:
+    """Return whether every topic of up to ``depth`` tokens that ``pattern`` matches also matches one of ``allowed``.
+
+    No list of literal tokens is complete, so only a wildcard covers a wildcard. A pattern without ``>`` is therefore
+    covered if it is matched itself, with ``*`` read as an ordinary token. A final ``>`` stands for one such pattern of
+    each length. A pattern that is too deep to match any topic is never covered.
+    """
+    known = tuple(allowed)
+    stem, _, last = pattern.rpartition(".")
+    if last != ">":
+        return any(matches(one, pattern) for one in known)
+    tokens = stem.split(".") if stem else []
+    lengths = range(1, depth - len(tokens) + 1)
+    return bool(lengths) and all(
+        any(matches(one, ".".join([*tokens, *["*"] * extra])) for one in known) for extra in lengths
+    )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubscribeOptions:
     """What is done for a subscriber that cannot keep up. ``patience`` (seconds) counts for ``block`` alone."""
@@ -141,7 +160,7 @@ class SubscribeOptions:
         if self.policy not in get_args(Policy):
             raise ValueError(f"policy {self.policy!r}: one of {', '.join(get_args(Policy))}")
         if not 0 <= self.max_block <= MAX_BLOCK_SECONDS:
-            raise ValueError(f"patience {self.max_block!r}: seconds from 0 to {MAX_BLOCK_SECONDS:g}")
+            raise ValueError(f"max_block must be from 0 to {MAX_BLOCK_SECONDS:g} seconds, not {self.max_block!r}")
 
     def stricter(self, other: SubscribeOptions) -> SubscribeOptions:
         """The stricter of two: ``block`` over ``drop_oldest`` over ``disconnect``, then the longer patience."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from broker.protocol.access.policy import contains
-from broker.protocol.topics.patterns import matches
+from broker.protocol.topics.patterns import contains, matches
 
 __all__ = [
     "MAX_KEY_CHARS",

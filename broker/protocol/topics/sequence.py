@@ -456,8 +456,8 @@ class Sequences(Generic[T]):
         found: list[Verdict] = []
         for key, tracker in self._changed.items():
             verdict = _verdict(key, tracker)
-            if verdict.word != tracker.reported_status:
-                tracker.reported_status = verdict.word
+            if verdict.status != tracker.reported_status:
+                tracker.reported_status = verdict.status
                 found.append(verdict)
         self._changed.clear()
         return found

@@ -1,7 +1,4 @@
-"""What a subscription can say of itself: verdicts, their sum, and the questions that it asks the hub.
-
-Not here: how it comes to them (sequence.py, tracker.py).
-"""
+"""The values in which a subscription reports on delivery: verdicts, their totals, and repair requests."""
 
 from __future__ import annotations
 
@@ -13,11 +10,11 @@ from broker.protocol.topics.tracker import Range
 __all__ = ["Repair", "Summary", "Verdict"]
 
 _MAX_LISTED_RANGES: Final = 8
-"""Lost ranges spelled out in a verdict's word; the others are in its fields."""
+"""The most lost ranges that `Verdict.status` spells out. All of them are in `Verdict.lost`."""
 
 
 class Repair(NamedTuple):
-    """A hole to ask for, both ends included."""
+    """A request for the missing events ``first`` to ``last`` (inclusive) of one sequence."""
 
     topic: str
     publisher: str
@@ -26,17 +23,28 @@ class Repair(NamedTuple):
     last: int
 
     def to_json(self) -> dict[str, Any]:
-        """The detail of ``topic.repair`` (and, in the hub's mouth, ``topic.lost``)."""
+        """Return the detail of a ``topic.repair`` request, or of the hub's ``topic.lost`` reply."""
         return {"topic": self.topic, "author": self.publisher, "epoch": self.epoch, "from": self.first, "to": self.last}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What became of one sequence, from ``start`` up to ``known``, the newest number heard of.
+    """The delivery report for one sequence: the events of one publisher on one topic in one epoch.
 
-    ``received`` events came (and are delivered, or held back behind a hole). ``lost`` and ``missing`` are ranges, both
-    ends included. ``merged`` numbers inside ``lost`` did arrive: there were too many ranges to keep them apart.
-    ``late`` events came after they had been given up.
+    Attributes:
+        topic: The topic name.
+        author: The NodeId of the publisher.
+        epoch: The id of the sequence. A publisher starts a new epoch whenever it numbers from 1 again.
+        start: The first sequence number that the subscription covers.
+        known: The highest sequence number known to exist.
+        received: The number of events that arrived, including those that still wait behind a gap.
+        duplicates: The number of events that arrived a second time and were not delivered again.
+        repaired: The number of events that arrived after they had been noticed as missing.
+        late: The number of events that arrived after they had been reported as lost. They are not delivered.
+        lost: The inclusive ranges of sequence numbers that will never be delivered.
+        missing: The inclusive ranges of sequence numbers that have not arrived but still may.
+        merged: How many numbers inside ``lost`` did arrive. Neighbouring ranges are merged when there are too many.
+        unsure: Whether events may have been missed that neither ``lost`` nor ``missing`` lists.
     """
 
     topic: str
@@ -54,10 +62,11 @@ class Verdict:
     unsure: bool = False
 
     @property
-    def word(self) -> str:
-        """``pending`` while something is missing, else ``lost([a,b],..)``, ``unknown``, ``repaired(n)``, ``complete``.
+    def status(self) -> str:
+        """The verdict as a string: ``pending``, ``lost([a,b],...)``, ``unknown``, ``repaired(n)`` or ``complete``.
 
-        ``unknown``: this sequence had been forgotten for lack of room, so nobody can say what came before.
+        The first of these that applies is returned. ``pending`` means that events are missing but may still arrive, and
+        ``unknown`` that nobody can tell whether events were missed.
         """
         if self.missing:
             return "pending"
@@ -68,12 +77,21 @@ class Verdict:
             return "unknown"
         return f"repaired({self.repaired})" if self.repaired else "complete"
 
+    @property
+    def word(self) -> str:
+        """An alias of `status`."""
+        return self.status
+
     def to_json(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in self.__slots__} | {"verdict": self.word}
+        """Return the fields as a JSON-compatible dict, with `status` under the key ``"verdict"``."""
+        return {name: getattr(self, name) for name in self.__slots__} | {"verdict": self.status}
 
 
 class Summary(NamedTuple):
-    """Sums over all sequences of a subscription. ``forgotten``: sequences of which nothing is known any more."""
+    """Event counts, summed over all sequences of a subscription.
+
+    ``forgotten`` counts the sequences whose state was discarded to bound memory. The other fields match `Verdict`.
+    """
 
     sequences: int
     received: int
@@ -85,7 +103,8 @@ class Summary(NamedTuple):
     forgotten: int
 
     @property
-    def word(self) -> str:
+    def status(self) -> str:
+        """The totals as a string: ``pending``, ``lost(n)``, ``unknown``, ``repaired(n)`` or ``complete``."""
         if self.missing:
             return "pending"
         if self.lost:
@@ -93,3 +112,8 @@ class Summary(NamedTuple):
         if self.forgotten:
             return "unknown"
         return f"repaired({self.repaired})" if self.repaired else "complete"
+
+    @property
+    def word(self) -> str:
+        """An alias of `status`."""
+        return self.status

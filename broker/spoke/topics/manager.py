@@ -229,7 +229,7 @@ class SubscriptionManager(Component):
         found: dict[str, int] = {}
         for subscription in self._all:
             for verdict in subscription.verdicts:
-                word = verdict.word.partition("(")[0]
+                word = verdict.status.partition("(")[0]
                 found[word] = found.get(word, 0) + 1
         return found
 

@@ -157,7 +157,9 @@ class Subscription:
         self.only_datagrams = only_datagrams
         self.datagrams = self.datagrams_dropped = 0
         """Datagrams that came, and those of them that this reader was too slow for."""
-        self._sequences = sequences(since, patience=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size)
+        self._sequences = sequences(
+            since, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
+        )
         self._gossip, self._by_gossip = gossip, gap_patience
         self._waiter: asyncio.Future[None] | None = None
         self._paused = False

@@ -22,7 +22,7 @@ def judge(sim: Sim, one: Subscriber) -> None:
         assert not lost & read
         assert lost | read == set(range(verdict.start, verdict.known + 1)), "neither delivered nor named"
         assert one.dropped.get(key, set()) <= lost
-        assert (verdict.word == "complete") <= (len(read) == verdict.known - verdict.start + 1)
+        assert (verdict.status == "complete") <= (len(read) == verdict.known - verdict.start + 1)
         assert verdict.known <= max(sim.published[key], verdict.start - 1)
     for topic, place in one.due:
         judge_due(sim, one, verdicts.get((topic, place.publisher, place.epoch)), topic, place)

@@ -19,7 +19,7 @@ def test_sequences_put_away_go_on_where_they_were() -> None:
     assert feed(seqs, 2, 4, now=50.0) == [], "no double, and 3 is a hole"
     assert verdict(seqs).missing == ((3, 3),)
     assert feed(seqs, 3) == [3, 4]
-    assert verdict(seqs).word == "unknown", "it had lost something before"
+    assert verdict(seqs).status == "unknown", "it had lost something before"
 
 
 def test_sequences_forgotten_are_never_called_complete() -> None:
@@ -28,20 +28,20 @@ def test_sequences_forgotten_are_never_called_complete() -> None:
         for seq in (1, 2, 3):
             assert seqs.on_event(T, f"b{number}", E, seq, seq, now=float(number)) == [seq]
     assert seqs.summary().forgotten > 0
-    assert seqs.summary().word == "unknown"
+    assert seqs.summary().status == "unknown"
     assert seqs.on_event(T, "b0", E, 5, 5, 200.0) == [5], "from the past nothing is asked for twice"
     found = seqs.verdict(T, "b0", E)
     assert found is not None
-    assert found.word == "unknown"
+    assert found.status == "unknown"
 
 
 def test_a_sequence_put_away_with_a_hole_is_in_doubt_until_it_is_heard_again() -> None:
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1))
     feed(seqs, 1, 3)
     seqs.on_event(T, "b", E, 1, 1, now=1.0)
-    assert seqs.summary().word == "unknown"
+    assert seqs.summary().status == "unknown"
     assert feed(seqs, 2, 3) == [2, 3]
-    assert seqs.summary().word == "complete"
+    assert seqs.summary().status == "complete"
 
 
 def test_a_sequence_that_is_heard_again_still_misses_what_was_known_of_it() -> None:

@@ -192,10 +192,10 @@ def test_what_is_remembered_of_matches_is_bounded(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(
-    "options", [{"policy": "wait"}, {"patience": -1.0}, {"patience": 61.0}, {"patience": float("nan")}]
+    "options", [{"policy": "wait"}, {"max_block": -1.0}, {"max_block": 61.0}, {"max_block": float("nan")}]
 )
 def test_options_out_of_bounds(options: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match=r"polic|patience"):
+    with pytest.raises(ValueError, match=r"polic|max_block"):
         SubscribeOptions(**options)  # type: ignore[arg-type]
 
 

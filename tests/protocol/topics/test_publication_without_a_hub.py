@@ -73,7 +73,7 @@ def test_what_nobody_has_had_makes_no_room_and_is_waited_for() -> None:
     pub.gossiped_offline = 2
     assert not pub.full
     few = book(unacked_events=3)
-    few.given = 0
+    few.gossiped_offline = 0
     for number in range(3):
         assert not few.full
         few.publish(number)

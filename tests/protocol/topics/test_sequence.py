@@ -45,7 +45,7 @@ def verdict(seqs: Sequences[Any], epoch: str = E) -> Verdict:
 def test_in_order_is_delivered_at_once() -> None:
     seqs = one()
     assert feed(seqs, 1, 2, 3) == [1, 2, 3]
-    assert verdict(seqs).word == "complete"
+    assert verdict(seqs).status == "complete"
     assert seqs.due_repairs(0.0) == []
     assert seqs.next_due() is None
 
@@ -53,26 +53,26 @@ def test_in_order_is_delivered_at_once() -> None:
 def test_a_gap_holds_back_is_asked_for_and_repaired() -> None:
     seqs = one()
     assert feed(seqs, 1, 4, 5) == [1]
-    assert verdict(seqs).word == "pending"
+    assert verdict(seqs).status == "pending"
     assert verdict(seqs).missing == ((2, 3),)
     assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 3)]
     assert feed(seqs, 3) == []
     assert feed(seqs, 2) == [2, 3, 4, 5]
-    assert verdict(seqs).word == "repaired(2)"
+    assert verdict(seqs).status == "repaired(2)"
 
 
 def test_duplicates_are_dropped_wherever_they_are() -> None:
     seqs = one()
     assert feed(seqs, 5, 5, 7, 7, 6, 6, 3) == [5, 6, 7]
     assert (verdict(seqs).duplicates, verdict(seqs).start) == (4, 5)
-    assert verdict(seqs).word == "repaired(1)"
+    assert verdict(seqs).status == "repaired(1)"
 
 
 def test_lost_releases_what_waited_and_stays_lost() -> None:
     seqs = one()
     feed(seqs, 1, 4)
     assert seqs.on_lost(T, A, E, 2, 3, 0.0) == [4]
-    assert verdict(seqs).word == "lost([2,3])"
+    assert verdict(seqs).status == "lost([2,3])"
     assert feed(seqs, 3, 5) == [5]
     assert (verdict(seqs).late, verdict(seqs).lost) == (1, ((2, 3),))
     assert seqs.on_lost(T, A, E, 1, 5, 0.0) == []
@@ -85,25 +85,25 @@ def test_lost_ahead_of_a_hole_is_not_delivered_past() -> None:
     assert seqs.on_lost(T, A, E, 4, 5, 0.0) == []
     assert feed(seqs, 6, 5) == []
     assert feed(seqs, 2) == [2, 3, 6]
-    assert verdict(seqs).word == "lost([4,5])"
+    assert verdict(seqs).status == "lost([4,5])"
 
 
 def test_the_last_event_lost_is_seen_by_a_head() -> None:
     seqs = one()
     feed(seqs, 1, 2)
     seqs.on_head(T, A, E, 3, 10.0)
-    assert verdict(seqs).word == "pending"
+    assert verdict(seqs).status == "pending"
     assert seqs.due_repairs(10.0) == [], "it may be on its way"
     assert seqs.next_due() == 11.0
     assert seqs.due_repairs(11.0) == [Repair(T, A, E, 3, 3)]
     assert feed(seqs, 3) == [3]
-    assert verdict(seqs).word == "repaired(1)"
+    assert verdict(seqs).status == "repaired(1)"
 
 
 def test_a_baseline_is_where_it_begins() -> None:
     seqs = one()
     seqs.on_head(T, A, E, 7, 0.0, baseline=True)
-    assert verdict(seqs).word == "complete"
+    assert verdict(seqs).status == "complete"
     assert seqs.positions() == {T: {A: (E, 7)}}
     assert feed(seqs, 7, 8) == [8]
     assert feed(seqs, 10) == []
@@ -114,7 +114,7 @@ def test_an_event_lost_right_after_the_baseline_is_a_hole() -> None:
     seqs = one()
     seqs.on_head(T, A, E, 7, 0.0, baseline=True)
     assert feed(seqs, 9) == []
-    assert verdict(seqs).word == "pending"
+    assert verdict(seqs).status == "pending"
 
 
 def test_a_head_of_an_unknown_author_is_a_hole_from_one() -> None:
@@ -130,9 +130,9 @@ def test_since_says_where_it_begins(since: Since, first: int) -> None:
     assert verdict(seqs).missing == ((first, first),)
     seqs = one(since)
     seqs.on_head(T, A, E, first + 1, 0.0)
-    assert verdict(seqs).word == "pending"
+    assert verdict(seqs).status == "pending"
     assert feed(seqs, first, first + 1) == [first, first + 1]
-    assert verdict(seqs).word == "complete", "what was still to come was no hole"
+    assert verdict(seqs).status == "complete", "what was still to come was no hole"
     assert feed(seqs, *range(1, first)) == []
 
 
@@ -189,7 +189,7 @@ def test_holes_are_asked_for_with_growing_pauses_then_given_up() -> None:
     assert times == [0.0, 1.0, 3.0, 7.0, 15.0, 29.0]
     assert due == 31.0
     assert released == [3]
-    assert verdict(seqs).word == "lost([2,2])"
+    assert verdict(seqs).status == "lost([2,2])"
 
 
 def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
@@ -202,7 +202,7 @@ def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
         assert seqs.expire(now) == []
         assert seqs.due_repairs(now) == []
         assert feed(seqs, number, now=now) == [number]
-    assert verdict(seqs).word == "repaired(999)"
+    assert verdict(seqs).status == "repaired(999)"
 
 
 def test_an_answer_in_parts_is_asked_on_after_a_short_silence() -> None:
@@ -237,7 +237,7 @@ def test_a_subscribe_over_the_same_connection_goes_on_with_the_questions() -> No
         seqs.on_resubscribe(now, reconnected=False)
         now += 2.5
     assert asked == 6
-    assert verdict(seqs).word == "lost([2,2])"
+    assert verdict(seqs).status == "lost([2,2])"
 
 
 def test_a_local_drop_is_lost() -> None:
@@ -245,24 +245,24 @@ def test_a_local_drop_is_lost() -> None:
     feed(seqs, 1, 2, 3)
     for _ in range(2):
         seqs.on_dropped(T, A, E, 2)
-    assert (verdict(seqs).word, verdict(seqs).received) == ("lost([2,2])", 2)
+    assert (verdict(seqs).status, verdict(seqs).received) == ("lost([2,2])", 2)
     seqs.on_dropped(T, A, E, 9)
     seqs.on_dropped(T, "nobody", E, 1)
-    assert verdict(seqs).word == "lost([2,2])"
+    assert verdict(seqs).status == "lost([2,2])"
 
 
 def test_changed_tells_each_word_once() -> None:
     seqs = one()
     feed(seqs, 1, 2)
-    assert [one.word for one in seqs.take_changed()] == ["complete"]
+    assert [one.status for one in seqs.take_changed()] == ["complete"]
     feed(seqs, 3, 5)
-    assert [one.word for one in seqs.take_changed()] == ["pending"]
+    assert [one.status for one in seqs.take_changed()] == ["pending"]
     feed(seqs, 6, 4)
-    assert [one.word for one in seqs.take_changed()] == ["repaired(1)"]
+    assert [one.status for one in seqs.take_changed()] == ["repaired(1)"]
     feed(seqs, 7, 7)
     assert seqs.take_changed() == []
     seqs.on_dropped(T, A, E, 7)
-    assert [one.word for one in seqs.take_changed()] == ["lost([7,7])"]
+    assert [one.status for one in seqs.take_changed()] == ["lost([7,7])"]
 
 
 def test_a_run_is_the_same_as_its_events() -> None:
@@ -287,7 +287,7 @@ def test_held_back_is_bounded_and_the_rest_stays_a_hole(monkeypatch: pytest.Monk
     assert verdict(seqs).missing == ((2, 2), (6, 8))
     assert feed(seqs, 2) == [2, 3, 4, 5]
     assert feed(seqs, 7, 8, 6) == [6, 7, 8]
-    assert (verdict(seqs).received, verdict(seqs).word) == (8, "repaired(4)")
+    assert (verdict(seqs).received, verdict(seqs).status) == (8, "repaired(4)")
 
 
 def test_held_back_is_bounded_over_all_sequences() -> None:
@@ -322,7 +322,7 @@ def test_what_was_known_beyond_the_holes_is_repaired_when_it_comes(monkeypatch: 
     assert verdict(seqs).missing == ((1, 1), (4, 5))
     assert feed(seqs, 1) == [1, 2, 3]
     assert feed(seqs, 4, 5) == [4, 5]
-    assert verdict(seqs).word == "repaired(4)"
+    assert verdict(seqs).status == "repaired(4)"
 
 
 def test_lost_ranges_are_bounded_and_merge_towards_worse(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -345,7 +345,7 @@ def test_a_giant_hole_costs_nothing() -> None:
     feed(seqs, 1, MAX_SEQ)
     assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, MAX_SEQ - 1)]
     assert seqs.on_lost(T, A, E, 2, MAX_SEQ - 1, 0.0) == [MAX_SEQ]
-    assert verdict(seqs).word == f"lost([2,{MAX_SEQ - 1}])"
+    assert verdict(seqs).status == f"lost([2,{MAX_SEQ - 1}])"
 
 
 @pytest.mark.parametrize("bad", [0, -1, MAX_SEQ + 1, 1.5, "1", None])
@@ -376,7 +376,7 @@ def test_a_long_word_is_cut() -> None:
     feed(seqs, *range(1, 41, 2))
     for number in range(2, 40, 2):
         seqs.on_lost(T, A, E, number, number, 0.0)
-    assert verdict(seqs).word.endswith("[16,16],...11 more)")
+    assert verdict(seqs).status.endswith("[16,16],...11 more)")
 
 
 def test_ranges_against_a_set() -> None:
@@ -401,4 +401,4 @@ def test_what_a_former_life_may_have_read_is_not_called_lost() -> None:
     assert sequences.on_lost(T, A, E, 1, 3, 0.0) == []
     assert [*sequences.on_event(T, A, E, 4, 4, 0.0), *sequences.on_event(T, A, E, 5, 5, 0.0)] == [4, 5]
     (verdict,) = sequences.verdicts()
-    assert (verdict.word, verdict.start, verdict.lost) == ("unknown", 4, ())
+    assert (verdict.status, verdict.start, verdict.lost) == ("unknown", 4, ())

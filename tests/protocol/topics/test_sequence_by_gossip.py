@@ -30,7 +30,7 @@ def test_a_gap_is_asked_for_when_the_patience_is_over_and_in_a_stream_at_once() 
     for patience, due in (({T: PATIENCE}, PATIENCE), ({"another": PATIENCE}, 0.0)):
         seqs = one(patience=patience)
         feed(seqs, 1, 4)
-        assert verdict(seqs).word == "pending"
+        assert verdict(seqs).status == "pending"
         assert seqs.next_due() == due
         assert seqs.due_repairs(due - 0.001) == []
         assert seqs.due_repairs(due) == [Repair(T, A, E, 2, 3)]
@@ -53,11 +53,11 @@ def test_the_table_of_patience_may_change_under_way() -> None:
 def test_what_comes_out_of_order_in_time_is_not_repaired_and_what_was_asked_for_is() -> None:
     seqs = one()
     assert feed(seqs, 2, 3, 1, now=0.0) == [1, 2, 3]
-    assert verdict(seqs).word == "complete"
+    assert verdict(seqs).status == "complete"
     feed(seqs, 6, now=1.0)
     assert seqs.due_repairs(2.0) == [Repair(T, A, E, 4, 5)]
     assert feed(seqs, 5, 4, now=2.1) == [4, 5, 6]
-    assert verdict(seqs).word == "repaired(2)"
+    assert verdict(seqs).status == "repaired(2)"
 
 
 def test_a_hole_that_is_filled_in_part_waits_for_its_rest_no_longer_than_the_patience() -> None:
@@ -72,14 +72,14 @@ def test_what_was_missed_while_away_is_repaired_even_if_nobody_asked() -> None:
     feed(seqs, 1, 3)
     seqs.on_resubscribe(0.1)
     feed(seqs, 2, now=0.15)
-    assert verdict(seqs).word == "repaired(1)"
+    assert verdict(seqs).status == "repaired(1)"
 
 
 def test_the_first_of_a_new_author_seen_is_not_the_first_that_it_sent() -> None:
     """Its first batch was lost on the way: to begin where it is first heard would say complete of what is missing."""
     seqs = one()
     assert seqs.on_run(T, A, E, 5, [5, 6], 0.0, new=True) == []
-    assert verdict(seqs).word == "pending"
+    assert verdict(seqs).status == "pending"
     assert verdict(seqs).missing == ((1, 4),)
     known = one()
     assert known.on_run(T, A, E, 5, [5, 6], 0.0, new=False) == [5, 6]
@@ -113,10 +113,10 @@ def test_all_arrive_in_order_whatever_the_order_on_the_way(order: list[int], aga
     for batch in batches:
         out += seqs.on_run(T, A, E, batch[0], batch, 0.0, new=True)
         found = verdict(seqs)
-        assert (found.word == "complete") == (not found.missing)
+        assert (found.status == "complete") == (not found.missing)
         assert out == list(range(1, len(out) + 1))
     assert out == list(range(1, 13))
-    assert verdict(seqs).word == "complete"
+    assert verdict(seqs).status == "complete"
     assert seqs.next_due() is None
 
 
@@ -146,4 +146,4 @@ def test_every_number_that_is_heard_of_is_out_or_missing(data: st.DataObject) ->
         held = set(seqs._trackers[T, A, E].held)
         missing, lost = ({seq for a, b in ranges for seq in range(a, b + 1)} for ranges in (found.missing, found.lost))
         assert out | held | missing | lost >= set(range(found.start, known + 1))
-        assert found.word != "complete" or not (missing | lost | held)
+        assert found.status != "complete" or not (missing | lost | held)

@@ -129,8 +129,8 @@ class Against(RuleBasedStateMachine):
         assert lost <= self.told_lost | self.dropped | (lost & delivered)
         assert found.received == len(delivered) + len(held)
         assert self.seqs._budget.events_left == 65_536 - len(held)
-        assert (found.word in ("complete", f"repaired({found.repaired})")) == (not missing and not lost)
-        assert (found.word == "complete") == (not missing and not lost and not found.repaired)
+        assert (found.status in ("complete", f"repaired({found.repaired})")) == (not missing and not lost)
+        assert (found.status == "complete") == (not missing and not lost and not found.repaired)
         assert len(tracker.gaps) <= tracker_module.MAX_RANGES
         assert len(held) <= tracker_module.MAX_HELD_EVENTS
         # Each range ahead of the first hole is followed by a hole, or by something held.

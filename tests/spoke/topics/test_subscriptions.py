@@ -158,7 +158,7 @@ async def test_a_loss_is_told_for_ever_also_when_there_are_too_many_sequences_to
     hub.owner.on_lost({"topic": T, "author": A, "epoch": E, "from": 2, "to": 3})
     assert one.verdict == "lost([2, 3])"
     hub.send([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(MAX_TRACKERS)])
-    assert {verdict.word for verdict in one.verdicts} == {"complete"}
+    assert {verdict.status for verdict in one.verdicts} == {"complete"}
     assert one.verdict == "lost(2 more)"
 
 
@@ -188,9 +188,9 @@ async def test_what_the_hub_cannot_say_is_unknown_for_good_and_of_whom_it_names_
     hub.up()
     hub.answer(row(1, 2), gap="life")
     assert (one.verdict, "killed" in one.why) == ("unknown", True)
-    assert {verdict.author: verdict.word for verdict in one.verdicts} == {A: "complete", "b": "unknown"}
+    assert {verdict.author: verdict.status for verdict in one.verdicts} == {A: "complete", "b": "unknown"}
     hub.tell(row(1, 1, author="b"))
-    assert [verdict.word for verdict in one.verdicts] == ["complete", "complete"], "it is back, and has no more"
+    assert [verdict.status for verdict in one.verdicts] == ["complete", "complete"], "it is back, and has no more"
     assert one.verdict == "unknown", "another that spoke only then is not"
 
 
