@@ -1,10 +1,11 @@
-"""What a subscriber is handed. Not the wire: that is protocol/codec.py."""
+"""The `Event` class that subscribers receive. Its wire format is in protocol/codec.py."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker.protocol.codec import Message
+from broker.protocol.groups.messages import key_of
 from broker.protocol.values import convert_to
 
 __all__ = ["Event"]
@@ -13,59 +14,118 @@ T = TypeVar("T")
 
 
 class Event(Message):
-    """An event as it was published. ``type`` is its topic. Each listener is given its own; subscriptions of one spoke
-    share ``detail``, so who changes it there takes a copy."""
+    """An event delivered to a subscriber: a named tuple of ``type`` (the topic), ``detail`` (the payload) and ``meta``.
+
+    Each subscription and listener receives its own copy."""
 
     __slots__ = ()
     if TYPE_CHECKING:
         meta: dict[str, Any]
-        """``author`` (NodeId), ``epoch``, ``seq`` and what else came with it. Of a datagram ``carrier`` says so, and
-        there is neither ``epoch`` nor ``seq``."""
+        """The event's metadata: ``author`` (the publisher's NodeId), ``epoch``, ``seq`` and whatever else the publisher
+        added. A datagram has ``carrier: "datagram"``, and neither ``epoch`` nor ``seq``."""
 
     def read(self, kind: type[T]) -> T:
-        """Its detail as a pydantic model, a dataclass, or any other type that JSON can be. ValueError says what does
-        not fit."""
+        """Validate the payload and convert it to a type.
+
+        Args:
+            kind: A pydantic model, a dataclass, or any other type that can be built from JSON.
+        Returns:
+            The payload as an instance of ``kind``.
+        Raises:
+            ValueError: The payload does not match. The message names the topic and the invalid fields.
+        """
         try:
             return convert_to(kind, self.detail)
         except ValueError as error:
             raise ValueError(f"{self.type}: {error}") from None
 
     @property
+    def topic(self) -> str:
+        """The topic that the event was published to; the same as ``type``."""
+        return self.type
+
+    @property
+    def key(self) -> str | None:
+        """The ordering key given to ``publish(key=...)``; None if ``meta["key"]`` is absent or not a string.
+
+        A key that is too long, which only another client library can send, is truncated as consumer groups do."""
+        return key_of(self.meta)
+
+    @property
+    def id(self) -> str | None:
+        """The id given to ``publish(id=...)``; None if ``meta["id"]`` is absent or not a string.
+
+        The hub neither generates ids nor checks that they are unique. Topic, ``author``, ``meta["epoch"]`` and ``seq``
+        together identify an event."""
+        id = self.meta.get("id") if self.meta else None
+        return id if isinstance(id, str) else None
+
+    @property
+    def timestamp(self) -> float | None:
+        """The time of publication by the publisher's clock, in seconds since 1970 like `time.time`.
+
+        It is ``meta["ts"]``, which is in milliseconds, and None if that is absent or not a number."""
+        milliseconds = self.meta.get("ts") if self.meta else None
+        return milliseconds / 1000 if isinstance(milliseconds, int | float) and type(milliseconds) is not bool else None
+
+    @property
     def author(self) -> str:
+        """The publisher's NodeId; empty if the hub did not provide one."""
         return str(self.meta.get("author", ""))
 
     @property
     def seq(self) -> int:
+        """The event's sequence number, counted from 1 for each topic, publisher and epoch; 0 for a datagram."""
         return int(self.meta.get("seq", 0))
 
     @property
     def reliable(self) -> bool:
-        """It has its place in a sequence, of which a verdict speaks. False for a datagram."""
+        """Whether the event has a sequence number, so that verdicts cover it. False for a datagram."""
         return "seq" in self.meta
 
-    # Of subscriptions with a name. Elsewhere an event comes once, and nobody hears what became of it.
+    # Consumer groups override the following. Other subscriptions neither acknowledge nor redeliver events.
 
     @property
-    def again(self) -> bool:
-        """Some member of the name may have begun it before, or even finished it."""
+    def redelivered(self) -> bool:
+        """Whether a member of the consumer group may already have started, or even finished, this event.
+
+        Always False outside a consumer group."""
         return False
 
     @property
     def tries(self) -> int:
-        """How many have failed before this one."""
+        """The number of earlier attempts to process this event that have failed; 0 outside a consumer group."""
         return 0
 
-    async def done(self, timeout: float | None = 30.0) -> None:
+    async def ack(self, timeout: float | None = 30.0) -> None:
         """Acknowledge this event and wait until the hub has stored that. Does nothing outside a consumer group.
 
-        The event's key is free from then on. A handler still counts towards ``at_once``, and a drain waits for it,
+        The event's key is free from then on. A handler still counts towards ``concurrency``, and a drain waits for it,
         until it returns.
 
+        Args:
+            timeout: Seconds to wait for the hub's confirmation; None waits indefinitely.
         Raises:
             CallTimeout: No confirmation within ``timeout`` seconds. The acknowledgement may still be stored.
             Closed: The subscription ended first.
         """
 
     def retry(self, after: float | None = None) -> None:
-        """This try has failed, as if :class:`Retry` were raised."""
-        raise RuntimeError("only an event of a subscription with a name is tried again")
+        """Fail this attempt to process the event, as if :class:`Retry` were raised (a negative acknowledgement).
+
+        Args:
+            after: Seconds until the next attempt, capped at a week. None uses the hub's backoff.
+        Raises:
+            RuntimeError: The event was not delivered by a consumer group.
+            ValueError: ``after`` is negative.
+        """
+        raise RuntimeError("only an event of a consumer group can be retried: subscribe with group=")
+
+    @property
+    def again(self) -> bool:
+        """Whether the event may have been delivered before. An alias of :attr:`redelivered`."""
+        return self.redelivered
+
+    async def done(self, timeout: float | None = 30.0) -> None:
+        """Acknowledge this event. An alias of :meth:`ack`."""
+        await self.ack(timeout)

@@ -4,7 +4,7 @@ from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
 from broker.spoke.direct.manager import Neighbour
 from broker.spoke.groups.presence import Will
-from broker.spoke.groups.subscription import NamedSubscription
+from broker.spoke.groups.subscription import GroupSubscription, NamedSubscription
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipt, Receipts
 from broker.spoke.spoke import Spoke, connect
@@ -14,6 +14,7 @@ from broker.spoke.topics.subscription import Subscription
 __all__ = [
     "Answer",
     "Call",
+    "GroupSubscription",
     "Missing",
     "NamedSubscription",
     "Neighbour",

@@ -34,7 +34,7 @@ from broker.spoke.direct.manager import Neighbour
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will, is_crash
-from broker.spoke.groups.subscription import NamedSubscription
+from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.network import Network, bind_for_ticket
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
@@ -54,6 +54,13 @@ START_POLL = 0.005
 """Seconds between checks whether a spoke has started, which it may do in any thread."""
 
 T = TypeVar("T")
+
+
+def _resolve_alias(name: str, value: T | None, alias: str, alias_value: T | None) -> T | None:
+    """Return the value of an argument that has two spellings, or None if it was given under neither."""
+    if value is not None and alias_value is not None and value != alias_value:
+        raise ValueError(f"{name}={value!r} conflicts with its alias {alias}={alias_value!r}; pass only {name}")
+    return alias_value if value is None else value
 
 
 class Spoke(Offering):
@@ -111,30 +118,50 @@ class Spoke(Offering):
         self,
         pattern: str,
         *,
-        name: str | None = None,
+        group: str | None = None,
         since: Literal["start", "last"] | None = None,
-        at_once: int = 1,
+        concurrency: int | None = None,
         in_order: bool = False,
+        name: str | None = None,
+        at_once: int | None = None,
     ) -> Callable[[Listener], Listener]:
-        """Decorator: the coroutine function gets every event whose topic matches, one at a time.
+        """Return a decorator that registers an async function as the handler of a topic's events.
 
-        With a ``name`` it shares them, as in :meth:`subscribe`: what it returns from is handled, what it raises for is
-        tried again."""
+        Without a group, the handler receives every matching event, one at a time, and its exceptions are logged. In a
+        consumer group, returning acknowledges the event and raising has it retried.
+
+        Args:
+            pattern: Topic name, or a pattern in which ``*`` matches one token and a final ``>`` one or more.
+            group: Consumer group to join, as in :meth:`subscribe`. The next three arguments require it.
+            since: Where the group starts if it is new: "start", "last", or None for now.
+            concurrency: Maximum number of events that the handler processes at a time; 1 by default.
+            in_order: Process all events of the group one at a time; other members stand by.
+            name: Alias of ``group``.
+            at_once: Alias of ``concurrency``.
+        Returns:
+            A decorator that returns the function unchanged. It raises TypeError if the function is not async.
+        Raises:
+            TopicError: The pattern or the group name is invalid.
+            ValueError: An argument is invalid, requires a group, or differs from its alias.
+        """
+        group = _resolve_alias("group", group, "name", name)
+        concurrency = _resolve_alias("concurrency", concurrency, "at_once", at_once)
         check_pattern(pattern)
-        if name is not None:
+        if group is not None:
 
-            def named() -> NamedSubscription:
-                return self._runtime.groups.subscribe([pattern], name, since=since, at_once=at_once, in_order=in_order)
+            def join_group() -> GroupSubscription:
+                groups = self._runtime.groups
+                return groups.subscribe([pattern], group, since=since, concurrency=concurrency, in_order=in_order)
 
-            named()  # what is wrong with it is said here
-        elif since or at_once != 1 or in_order:
-            raise ValueError("since, at_once and in_order are for a listener with a name")
+            join_group()  # raises for invalid arguments now, and sends nothing
+        elif since or concurrency not in (None, 1) or in_order:
+            raise ValueError("since, concurrency and in_order require a consumer group: pass group= to on()")
 
         def declare(listener: Listener) -> Listener:
             return self._owner.call(partial(add, listener))
 
         def add(listener: Listener) -> Listener:
-            self._listeners.add(pattern, listener, None if name is None else named)
+            self._listeners.add(pattern, listener, None if group is None else join_group)
             self._offers_changed()
             return listener
 
@@ -465,41 +492,77 @@ class Spoke(Offering):
         *patterns: str,
         since: Since = None,
         policy: Policy = "block",
-        patience: float | None = None,
+        max_block: float | None = None,
         carrier: str = "auto",
+        patience: float | None = None,
     ) -> Subscription: ...
+    @overload
+    def subscribe(
+        self,
+        *patterns: str,
+        group: str,
+        since: Literal["start", "last"] | None = None,
+        concurrency: int | None = None,
+        in_order: bool = False,
+        at_once: int | None = None,
+    ) -> GroupSubscription: ...
     @overload
     def subscribe(
         self,
         *patterns: str,
         name: str,
         since: Literal["start", "last"] | None = None,
-        at_once: int = 1,
+        concurrency: int | None = None,
         in_order: bool = False,
-    ) -> NamedSubscription: ...
+        at_once: int | None = None,
+    ) -> GroupSubscription: ...
     def subscribe(
         self,
         *patterns: str,
         since: Any = None,
         policy: Policy = "block",
-        patience: float | None = None,
+        max_block: float | None = None,
         carrier: str = "auto",
-        name: str | None = None,
-        at_once: int = 1,
+        group: str | None = None,
+        concurrency: int | None = None,
         in_order: bool = False,
-    ) -> Subscription | NamedSubscription:
-        """Events whose topic matches, from now on, from ``"start"``, from each topic's ``"last"``, from a seq, or
-        from `Subscription.positions`.
+        patience: float | None = None,
+        name: str | None = None,
+        at_once: int | None = None,
+    ) -> Subscription | GroupSubscription:
+        """Create a subscription to topics. It starts when it is entered with ``async with``.
 
-        ``patience``: seconds for which this subscriber may delay publishers under the policy ``block``. None: the
-        hub's ``topics.patience``.
-
-        ``carrier``: ``auto`` is the hub's choice. ``gossip`` asks for a swarm of each topic and begins when it is
-        heard; it takes names, no patterns. ``stream`` keeps this spoke out of them for as long as it lives.
-        ``datagram``: those alone; with any other carrier they come too (:attr:`Event.reliable` tells them apart).
-
-        Of a ``name`` the hub remembers what is handled, and all who use it share the rest; ``since`` counts when it is
-        new. A member works on ``at_once`` events, one of a key; ``in_order`` makes all events one key."""
+        Args:
+            *patterns: Topic names, or patterns in which ``*`` matches one token and a final ``>`` one or more.
+            since: Where to start: None for now, "start" to replay all that the hub has, "last" for each topic's newest
+                event, a sequence number, or the result of `Subscription.positions`. A consumer group accepts the first
+                three, and uses the value only when the group is created.
+            policy: What happens when unread events fill the queue: "block" (delay publishers), "drop_oldest" or
+                "disconnect". Not for consumer groups.
+            max_block: Seconds for which this subscriber may delay publishers under the policy "block". None uses the
+                hub's ``topics.max_block``.
+            carrier: Delivery mode. "auto" lets the hub choose. "gossip" joins each topic's swarm before it starts, and
+                accepts no wildcards. "stream" keeps this spoke out of these swarms until it is closed. "datagram"
+                receives datagrams only; the other modes receive them too (see :attr:`Event.reliable`).
+            group: Consumer group to join. The hub stores the group's progress and delivers each event to one member,
+                at least once.
+            concurrency: Maximum number of events that this member processes at a time; 1 by default. Above 1, use
+                `GroupSubscription.handle` instead of ``async for``. Events with the same key run one at a time.
+            in_order: Process all events of the group one at a time; other members stand by.
+            patience: Alias of ``max_block``.
+            name: Alias of ``group``.
+            at_once: Alias of ``concurrency``.
+        Returns:
+            A `GroupSubscription` if a group is given, otherwise a `Subscription`.
+        Raises:
+            TopicError: A pattern or the group name is invalid.
+            ValueError: An argument is invalid, conflicts with another one, or differs from its alias.
+            TypeError: Several patterns were passed as a list instead of one by one.
+            Closed: The spoke is closed.
+        """
+        group = _resolve_alias("group", group, "name", name)
+        concurrency = _resolve_alias("concurrency", concurrency, "at_once", at_once)
+        max_block = _resolve_alias("max_block", max_block, "patience", patience)
         self._check_open()
         if not patterns:
             raise ValueError("subscribe to at least one pattern")
@@ -508,18 +571,23 @@ class Spoke(Offering):
                 raise TypeError(f"a pattern is a string, and several are given one by one: subscribe(*{pattern!r})")
             check_pattern(pattern)
         check_carrier(carrier)
-        if name is not None:
+        if group is not None:
             if policy != "block" or carrier not in ("auto", "stream"):
-                raise ValueError("a name gets its events from the hub's store: it has no policy and no carrier")
+                raise ValueError(
+                    f"a consumer group reads the hub's store, so it takes no policy and no carrier; "
+                    f"got policy={policy!r}, carrier={carrier!r}"
+                )
             if self._owner.is_foreign() and asyncio._get_running_loop() is not None:
                 log.warning(
                     "consumer group %s is joined outside the spoke's event loop, which is not safe; "
                     "read it on that loop, or declare a handler with on()",
-                    name,
+                    group,
                 )
-            return self._runtime.groups.subscribe(patterns, name, since=since, at_once=at_once, in_order=in_order)
-        if at_once != 1 or in_order:
-            raise ValueError("at_once and in_order are for a subscription with a name")
+            return self._runtime.groups.subscribe(
+                patterns, group, since=since, concurrency=concurrency, in_order=in_order
+            )
+        if concurrency not in (None, 1) or in_order:
+            raise ValueError("concurrency and in_order require a consumer group: pass group= to subscribe()")
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
         for pattern in patterns if carrier == "stream" else ():
@@ -529,7 +597,7 @@ class Spoke(Offering):
             patterns,
             since=since,
             policy=policy,
-            patience=patience,
+            patience=max_block,
             bound=self.options.subscription_events,
             max_bytes=self.options.subscription_bytes,
             owner=self._subscriptions,

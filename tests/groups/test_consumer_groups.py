@@ -358,7 +358,7 @@ async def test_what_cannot_be_a_name_is_refused_at_once():
             assert refused.value.code == code
         for options in [{"since": 3}, {"at_once": 0}, {"at_once": 2, "in_order": True}, {"name": None, "at_once": 2}]:
             for declare in (admin.subscribe, admin.on):
-                with pytest.raises(ValueError, match=r"since|at_once"):
+                with pytest.raises(ValueError, match=r"since|concurrency"):
                     declare("jobs", **{"name": "w", **options})
 
 

@@ -8,7 +8,7 @@ from broker.protocol.groups.dispatcher import GroupRules
 from broker.protocol.groups.group import ConsumerGroup, restore
 from broker.protocol.groups.member import BATCHING_PAUSE, MAX_ACK_DELAY, GroupMember
 from broker.protocol.groups.messages import GroupJoin, GroupStatus, Work
-from broker.protocol.groups.progress import StoredRun
+from broker.protocol.groups.progress import EventRun
 
 
 class Group:
@@ -52,7 +52,7 @@ class Group:
             dealer.on_report(self.seat, report, self.now)
             self.member.on_status(GroupStatus(self.seat.id, report.ref))
         if (wanted := progress.next_read(wants_more=True)) is not None:
-            run = StoredRun(wanted.start, 0.0, 0.0, self.frames[wanted.start :])
+            run = EventRun(wanted.start, 0.0, 0.0, self.frames[wanted.start :])
             progress.on_read(wanted, [run], len(self.frames), has_members=True)
         for events in dealer.dispatch(self.now, self.now).values():
             self.member.on_work(Work(self.seat.id, self.seat.last_report, events), 4096, self.now)
@@ -88,7 +88,7 @@ def test_after_one_crash_a_worker_retries_one_suspect_at_a_time_beside_new_jobs(
     group = Group(range(30))
     group.exchange()
     group.crash()
-    assert sorted(job.tries for job in group.exchange()) == [0] * 7 + [1]
+    assert sorted(job.failed_attempts for job in group.exchange()) == [0] * 7 + [1]
 
 
 def run_quick_jobs(group, count):

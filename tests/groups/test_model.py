@@ -14,7 +14,7 @@ from broker.protocol.groups.dispatcher import GroupRules
 from broker.protocol.groups.group import ConsumerGroup, restore
 from broker.protocol.groups.member import GroupMember
 from broker.protocol.groups.messages import Failure, GroupJoin, GroupStatus, MemberReport, Work, work_frames
-from broker.protocol.groups.progress import IndexRanges, StoredRun
+from broker.protocol.groups.progress import EventRun, IndexRanges
 
 RULES = GroupRules(tries=3, delay=0.1, silence=6.0, grace=2.0)
 TOPICS = ("a", "b")
@@ -57,7 +57,7 @@ class World:
                 self.poison.add((topic, place))
             if expires:
                 self.mortal.add((topic, place))
-        self.log[topic].append(run := StoredRun(begin, self.now, expires, frames))
+        self.log[topic].append(run := EventRun(begin, self.now, expires, frames))
         self.name.progress.grow(
             self.name.track(topic), self.end(topic), [run], has_members=bool(self.name.dispatcher.members)
         )
@@ -170,7 +170,7 @@ class World:
             elif detail["code"]:
                 worker.up.append(member.join().frame())
             else:
-                member.answered(GroupStatus.read(detail))
+                member.on_status(GroupStatus.read(detail))
         for job in [job for job in member.running.values() if chance.random() < 0.6]:
             if (job.id[0], job.id[2]) in self.poison or chance.random() < failing:
                 member.fail(job, "no")

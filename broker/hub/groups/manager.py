@@ -36,8 +36,7 @@ from broker.protocol.groups.messages import (
     describe_skipped,
     work_frames,
 )
-from broker.protocol.groups.progress import StoredRun as Stored
-from broker.protocol.groups.progress import StoreRead
+from broker.protocol.groups.progress import EventRun, StoreRead
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.patterns import matches
@@ -615,8 +614,8 @@ def _send_unsent(member: _ConnectedMember) -> None:
     member.state.is_congested = bool(member.unsent)
 
 
-def _readable_runs(runs: list[StoredRun]) -> list[Stored]:
-    return [Stored(run.start, run.at, run.expires, run.frames) for run in runs if run.frames]
+def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:
+    return [EventRun(run.start, run.at, run.expires, run.frames) for run in runs if run.frames]
 
 
 def _truncated_dead_letters(runs: list[StoredRun]) -> Iterator[int]:

@@ -16,9 +16,9 @@ from broker.errors import ConfigError
 from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
-from broker.hub.replication.replicator import Replicator, wait_until_stored
+from broker.hub.replication.replicator import Replicator, wait_for_commit
 from broker.hub.replication.translation import ProgressTranslator
-from broker.hub.store.opening import wait_until_stored as all_stored
+from broker.hub.store.opening import wait_until_stored
 from broker.hub.store.redis import COORDINATOR_KEY, GROUP_RECORDS, LEASE_KEY, TERM_RECORD, History, RedisStore
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
@@ -48,7 +48,7 @@ async def replicating(
             await terms.tried.wait()
             yield
         finally:
-            await all_stored(topics.store)
+            await wait_until_stored(topics.store)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -103,7 +103,7 @@ class _Coordination:
 
     async def catch_up(self) -> None:
         await self._replicator.catch_up()
-        await wait_until_stored(self._topic_store)
+        await wait_for_commit(self._topic_store)
 
     async def replicate(self) -> None:
         self._proxy.announce()

@@ -23,7 +23,7 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.wire import PRESENCE_PREFIX
 from broker.redis.server import Server
 
-__all__ = ["Replicator", "wait_until_stored"]
+__all__ = ["Replicator", "wait_for_commit"]
 
 log = logging.getLogger("broker.hub")
 
@@ -125,7 +125,7 @@ class Replicator(StoreListener):
             place, self._last[key] = runs[-1].end, _run_identity(runs[-1])
             self._store.put(KIND, key, self._last[key])
             if lacking:
-                await wait_until_stored(self._store)
+                await wait_for_commit(self._store)
         if not whole or place < end:
             await self._check_for_gaps(other, topic, end)
 
@@ -170,7 +170,7 @@ def _run_identity(run: StoredRun) -> list[Any]:
     return [run.end, run.epoch, run.first, run.at]
 
 
-async def wait_until_stored(kept: TopicStore) -> None:
+async def wait_for_commit(kept: TopicStore) -> None:
     """Returns when all is that was published and put so far."""
     done = asyncio.Event()
     kept.when_stored(done.set)

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from broker.protocol.codec import decode
 from broker.protocol.topics.retention import ttl_of
 
-__all__ = ["Attempts", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "StoredRun", "TopicProgress"]
+__all__ = ["Attempts", "EventRun", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "TopicProgress"]
 
 READ_AHEAD_BYTES: Final = 8 * 1024 * 1024
 """Bytes that a name has read and not yet looked at, shared among the topics that it is behind in; and one run."""
@@ -28,7 +28,7 @@ MAX_LOSSES: Final = 8
 """The newest losses are kept by topic and reason; all are counted."""
 
 
-class StoredRun(NamedTuple):
+class EventRun(NamedTuple):
     """Events that follow each other from ``place`` on. ``at``, ``expires``: seconds since 1970; 0 for never."""
 
     start: int
@@ -101,7 +101,7 @@ class TopicProgress:
     """Places that members have."""
     read: int = 0
     """What is before it has been looked at."""
-    runs: deque[StoredRun] = field(default_factory=deque)
+    runs: deque[EventRun] = field(default_factory=deque)
     size: int = 0
 
 
@@ -141,9 +141,7 @@ class GroupProgress:
         self.changed_topics[track.topic] = None
         self._reschedule(track)
 
-    def grow(
-        self, track: TopicProgress, end: int, runs: Sequence[StoredRun] = (), *, has_members: bool = False
-    ) -> None:
+    def grow(self, track: TopicProgress, end: int, runs: Sequence[EventRun] = (), *, has_members: bool = False) -> None:
         """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
         before, track.end = track.end, max(end, track.end)
         self.waiting += track.settled.count_missing(before, end)
@@ -208,7 +206,7 @@ class GroupProgress:
             count += self.losses.pop().events
         self.losses.append(Loss(track.topic, why, count))
 
-    def _settle_clears(self, track: TopicProgress, run: StoredRun) -> int:
+    def _settle_clears(self, track: TopicProgress, run: EventRun) -> int:
         """Settle the events that only clear a last value (``ttl=0`` and an empty detail), and return their number.
 
         They are never delivered and carry nothing, so their expiry is no loss."""
@@ -233,7 +231,7 @@ class GroupProgress:
         track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if wants_more else None
         return None if track is None or track.runs else StoreRead(track, track.read, track.end)
 
-    def on_read(self, wanted: StoreRead, runs: Sequence[StoredRun], until: int, *, has_members: bool) -> None:
+    def on_read(self, wanted: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
         """What the store has from the wanted place to before ``until``."""
         track, place, _ = wanted
         if self.tracks.get(track.topic) is not track or place != track.read or track.runs:
@@ -248,7 +246,7 @@ class GroupProgress:
         else:
             self._restart(track, until)
 
-    def next_run(self) -> tuple[TopicProgress, StoredRun] | None:
+    def next_run(self) -> tuple[TopicProgress, EventRun] | None:
         """The run to look at now, if it is at hand."""
         if self._unknown or (track := self._oldest()) is None or not track.runs:
             return None
@@ -265,7 +263,7 @@ class GroupProgress:
             self._restart(track, 0)
 
     def _buffer(
-        self, track: TopicProgress, runs: Sequence[StoredRun], *, has_members: bool, needed: bool = False
+        self, track: TopicProgress, runs: Sequence[EventRun], *, has_members: bool, needed: bool = False
     ) -> None:
         share = READ_AHEAD_BYTES // (len(self.behind) + len(self._unknown) + 1)
         if not track.runs:

@@ -19,7 +19,7 @@ from broker.protocol.groups.messages import (
 )
 from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.spoke.component import Component, ConnectedHub
-from broker.spoke.groups.subscription import NamedSubscription
+from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.link import Link
 
 __all__ = ["Memberships"]
@@ -34,34 +34,37 @@ class Memberships(Component):
     def __init__(self, link: Link) -> None:
         self._link = link
         self._hub: ConnectedHub | None = None
-        self._subscriptions: dict[str, NamedSubscription] = {}
+        self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = False
         self.received = 0
         self.controls = {"topic.work": self._on_work, "topic.standing": self._on_status}
 
     def subscribe(
-        self, patterns: Sequence[str], name: str, *, since: Any, in_order: bool, at_once: int
-    ) -> NamedSubscription:
+        self, patterns: Sequence[str], name: str, *, since: Any, in_order: bool, concurrency: int | None
+    ) -> GroupSubscription:
         """Of patterns that are checked. Nothing is sent until it begins."""
         check_group_name(name)
         if since not in (None, "start", "last"):
             raise ValueError(f"since {since!r:.60}: a name remembers its place; a new one has 'start', 'last' or None")
-        if type(at_once) is not int or not 1 <= at_once <= (1 if in_order else MAX_CONCURRENCY):
-            raise ValueError(f"at_once {at_once!r}: 1 to {MAX_CONCURRENCY}, and with in_order 1")
+        concurrency = 1 if concurrency is None else concurrency
+        if type(concurrency) is not int or not 1 <= concurrency <= (1 if in_order else MAX_CONCURRENCY):
+            raise ValueError(
+                f"concurrency must be from 1 to {MAX_CONCURRENCY}, and 1 with in_order; got {concurrency!r}"
+            )
         if len(patterns) > MAX_PATTERNS:
             raise ValueError(f"a name has {MAX_PATTERNS} patterns at most")
-        join = GroupJoin(self._link.rng.randbytes(8).hex(), name, list(patterns), since, bool(in_order), at_once)
-        return NamedSubscription(join, self, self._link.clock)
+        join = GroupJoin(self._link.rng.randbytes(8).hex(), name, list(patterns), since, bool(in_order), concurrency)
+        return GroupSubscription(join, self, self._link.clock)
 
     # What a subscription asks.
 
-    def begin(self, subscription: NamedSubscription) -> None:
+    def begin(self, subscription: GroupSubscription) -> None:
         if self._closed:
             raise Closed("the spoke was closed")
         self._subscriptions[subscription.id] = subscription
         self._join(subscription)
 
-    def end(self, subscription: NamedSubscription) -> None:
+    def end(self, subscription: GroupSubscription) -> None:
         self._subscriptions.pop(subscription.id, None)
 
     def report(self, report: MemberReport) -> None:
@@ -81,7 +84,7 @@ class Memberships(Component):
             subscription.member.on_disconnected()
             subscription.moved()
 
-    def _join(self, subscription: NamedSubscription) -> None:
+    def _join(self, subscription: GroupSubscription) -> None:
         if self._hub is None:
             return
         if GROUPS_CAPABILITY not in self._hub.registration.capabilities:

@@ -27,7 +27,7 @@ from broker.runtime.signals import Stopped
 from broker.spoke.groups.executor_work import ExecutorWork
 from broker.spoke.groups.exits import exit_in_progress
 
-__all__ = ["NamedSubscription", "check_handler"]
+__all__ = ["GroupSubscription", "NamedSubscription", "check_handler"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -89,8 +89,8 @@ def _exit_caused_by(job: Job) -> SystemExit | None:
 
 
 class GroupOwner(Protocol):
-    def begin(self, subscription: NamedSubscription) -> None: ...
-    def end(self, subscription: NamedSubscription) -> None: ...
+    def begin(self, subscription: GroupSubscription) -> None: ...
+    def end(self, subscription: GroupSubscription) -> None: ...
     def report(self, report: MemberReport) -> None: ...
 
 
@@ -105,19 +105,19 @@ class _GroupEvent(Event):
     """An event that knows whose it is."""
 
     _job: Job
-    _subscription: NamedSubscription
+    _subscription: GroupSubscription
 
     @property
-    def again(self) -> bool:
+    def redelivered(self) -> bool:
         return self._job.redelivered
 
     @property
     def tries(self) -> int:
         return self._job.failed_attempts
 
-    async def done(self, timeout: float | None = 30.0) -> None:
+    async def ack(self, timeout: float | None = 30.0) -> None:
         if self._subscription._owner_loop.is_foreign():
-            return await self._subscription._owner_loop.run(partial(self.done, timeout))
+            return await self._subscription._owner_loop.run(partial(self.ack, timeout))
         self._subscription.ended(self._job, None)
         await self._subscription.stored(timeout)
 
@@ -128,7 +128,7 @@ class _GroupEvent(Event):
 class _LoopIterator:
     """The iterator of one ``async for``. It lets the subscription tell a loop's next turn from a new loop."""
 
-    def __init__(self, subscription: NamedSubscription, source: object) -> None:
+    def __init__(self, subscription: GroupSubscription, source: object) -> None:
         self._subscription, self._source = subscription, source
 
     def __aiter__(self) -> _LoopIterator:
@@ -138,7 +138,7 @@ class _LoopIterator:
         return self._subscription._advance(self, self._source)
 
 
-class NamedSubscription:
+class GroupSubscription:
     """``async with spoke.subscribe(..., name=...) as events``, and then ``async for`` or :meth:`handle`.
 
     The next turn of a loop acknowledges the previous event, and so does the next call of ``anext(events)``. An event at
@@ -534,3 +534,7 @@ class NamedSubscription:
                 task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+
+NamedSubscription = GroupSubscription
+"""An alias of `GroupSubscription`."""
