@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from broker.hub.names.names import Names
-from broker.hub.names.presence import Presences
-from broker.hub.topics.readers import LaggingSubscribers
 
 from broker.hub.access.limits import NodeLimits
+from broker.hub.groups.manager import GroupManager
+from broker.hub.groups.presence import PresenceTracker
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol import codec, registration, ticket
 from broker.protocol.access import policy as access
-from broker.protocol.calls import choosing, outcomes
+from broker.protocol.calls import balancing, result_cache
 from broker.protocol.calls import table as calls
 from broker.protocol.calls.caller import OutgoingCalls
-from broker.protocol.topics import names as routing
+from broker.protocol.topics import patterns as routing
 from broker.protocol.topics import positions as place
 from broker.protocol.topics import ring, tracker
 from tests.fuzz.targets import TARGETS
@@ -32,31 +32,31 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("messages", "nesting"): (codec, "_check_nesting", lambda _value: None),
     ("messages", "twice"): (registration, "_bad", lambda *_: ValueError("not a FrameError")),
     ("frames", "cut-short"): (codec.FrameReader, "finish", lambda _reader: None),
-    ("batches", "other-events"): (place, "origin", lambda _meta: None),
+    ("batches", "other-events"): (place, "parse_origin", lambda _meta: None),
     ("details", "no-request-id"): (calls, "request_id_of", lambda detail, _type: str(detail["requestId"])),
-    ("offers", "never-balanced"): (choosing, "MAX_SCANNED", 1),
+    ("offers", "never-balanced"): (balancing, "MAX_SCANNED", 1),
     ("calls", "late-children"): (calls.CallTable, "_remember_aborted", lambda _table, _id: None),
-    ("calls", "unbounded"): (calls.CallLimits, "check_room", lambda *_: None),
-    ("streams", "no-credit"): (OutgoingCalls, "consumed", lambda *_: []),
+    ("calls", "unbounded"): (calls.CallLimits, "check_capacity", lambda *_: None),
+    ("streams", "no-credit"): (OutgoingCalls, "on_consumed", lambda *_: []),
     ("again", "items-not-counted"): (
-        outcomes.ResultCache,
-        "item",
-        lambda memory, asked, item: memory._keep(asked, asked.connection.sent, item),
+        result_cache.ResultCache,
+        "add_item",
+        lambda memory, asked, item: memory._store(asked, asked.connection.sent, item),
     ),
     ("again", "credit-for-more"): (
-        outcomes.ResultCache,
-        "credited",
+        result_cache.ResultCache,
+        "on_credit",
         lambda memory, life, one, n: memory._evict(life.calls[one], min(n + 1, len(life.calls[one].frames))),
     ),
-    ("subscriptions", "left-in-the-trie"): (routing.Subscriptions, "_prune", lambda *_: None),
+    ("subscriptions", "left-in-the-trie"): (routing.SubscriptionTable, "_prune", lambda *_: None),
     ("ring", "pauses-forgotten"): (ring.Ring, "pause", lambda *_: None),
     ("sequence", "losses-forgotten"): (tracker, "add_range", lambda *_: None),
     ("access", "all-match"): (access, "matches", lambda _one, _pattern: True),
     ("tickets", "unchecked"): (ticket, "_fault", lambda *_: None),
-    ("hub", "left-in-the-rings"): (LaggingSubscribers, "gone", lambda *_: None),
-    ("hub", "unlimited"): (NodeLimits, "subscriptions", lambda _limits, _session, patterns: patterns),
-    ("lasting", "always-online"): (Presences, "gone", lambda *_: None),
-    ("lasting", "never-lost"): (Names, "tick", lambda *_: None),
+    ("hub", "left-in-the-rings"): (LaggingSubscribers, "on_disconnected", lambda *_: None),
+    ("hub", "unlimited"): (NodeLimits, "filter_subscriptions", lambda _limits, _session, patterns: patterns),
+    ("lasting", "always-online"): (PresenceTracker, "on_disconnected", lambda *_: None),
+    ("lasting", "never-lost"): (GroupManager, "tick", lambda *_: None),
 }
 
 

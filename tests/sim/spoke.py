@@ -59,7 +59,7 @@ class SimLink:
     """spoke/link/link.py, as far as the other shells know it."""
 
     def __init__(self, process: Process, endpoint: SimEndpoint, options: SpokeOptions) -> None:
-        self.clock, self.chance, self.options = process.clock, process.chance, options
+        self.clock, self.rng, self.options = process.clock, process.chance, options
         self.node_id, self.max_frame_bytes = endpoint.node_id, options.max_frame_bytes
         self._process, self.endpoint = process, endpoint
         self.wire: Wire | None = None
