@@ -164,7 +164,7 @@ async def _run_probe(
     watch, seconds, inflight, rate = load
     with stop_signal() as stop:
         try:
-            async with probe.at(ticket, connect_timeout):
+            async with probe.connect(ticket, connect_timeout):
                 await probe.wait_direct(watch)
                 if not rate:
                     await probe.call_at_full_speed(seconds, inflight)

@@ -1,5 +1,4 @@
-"""The HTTP port of ``broker serve --http``: a spoke's own metrics and health. Not here: the numbers
-(hub/metrics/metrics.py, monitoring/extension.py)."""
+"""Serves a spoke's metrics and health checks, for ``broker serve --http``. The metrics are in ``broker.monitoring``."""
 
 from __future__ import annotations
 
@@ -25,13 +24,20 @@ def spoke_http(
     not_ready_reason: Callable[[], str | None] = lambda: None,
     collectors: Sequence[Collector] = (),
 ) -> AbstractAsyncContextManager[str]:
-    """Serves while the block runs; gives the address that was bound. ``not_yet``: why this spoke takes no work, beside
-    having no hub. ``collectors``: what there is to tell beside a spoke's own numbers."""
+    """Return a context manager that serves the spoke's metrics and health checks, and yields the bound address.
+
+    Args:
+        address: The ``host:port`` to bind.
+        spoke: The spoke to report on. It is not ready while it is disconnected from its hub.
+        not_ready_reason: Returns any other reason why the spoke cannot take work, or None.
+        collectors: Additional Prometheus collectors.
+    """
     from broker.config import split_address
-    from broker.hub.metrics.metrics import SpokeGauges, SpokeMetrics, watch_loop_lag
     from broker.monitoring.direct import DirectCollector
     from broker.monitoring.extension import ExtensionCollector
     from broker.monitoring.http import serve_http
+    from broker.monitoring.process import watch_loop_lag
+    from broker.monitoring.spoke import SpokeGauges, SpokeMetrics
     from broker.monitoring.swarms import SwarmCollector
     from broker.version import VERSION
 
@@ -48,7 +54,7 @@ def spoke_http(
     def not_ready() -> str | None:
         if reason := not_ready_reason():
             return reason
-        return None if spoke.connected else f"no connection to the hub: {spoke.trouble() or 'it is being dialled'}"
+        return None if spoke.connected else f"no connection to the hub: {spoke.trouble() or 'connecting'}"
 
     def status() -> str:
         hub = spoke.hub_node_id if spoke.connected else "not connected"

@@ -1,47 +1,55 @@
-"""What a spoke's ``/metrics`` tells of direct connections with other spokes. Not here: the counting
-(spoke/direct/manager.py, spoke/calls/client.py)."""
+"""The Prometheus metrics of a spoke's direct connections to other spokes.
+
+The counting happens in spoke/direct/ and spoke/calls/.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
+from typing import Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-if TYPE_CHECKING:
-    from broker import Spoke
-
 __all__ = ["DirectCollector"]
 
 COUNTER_HELP = {
-    "answered": "Calls that came over direct connections.",
-    "denied": "Of those that came, the ones that no grant covers.",
-    "again": "Calls asked once more by way of the hub, since their direct connection ended.",
-    "resumed": "The same, at the spoke that was asked.",
-    "forgotten": "Calls and streams stopped, since their direct connection had ended and nobody asked for them again.",
-    "cut": "Direct connections and grants that the hub has taken back.",
+    "answered": "Calls that this spoke received over direct connections.",
+    "denied": "Calls received over direct connections that were denied because no grant covers them.",
+    "again": "Outgoing calls that were resumed through the hub because their direct connection ended.",
+    "resumed": "Incoming calls that the caller resumed through the hub because their direct connection ended.",
+    "forgotten": "Incoming calls that were cancelled because their direct connection ended and they were not resumed.",
+    "cut": "Direct connections and grants that the hub has revoked.",
 }
 
 
-class DirectCollector(Collector):
-    """Read when somebody scrapes."""
+class DirectSource(Protocol):
+    """The method of ``Spoke`` from which :class:`DirectCollector` reads its counts."""
 
-    def __init__(self, spoke: Spoke) -> None:
+    def direct_counts(self) -> Mapping[str, int]: ...
+
+
+class DirectCollector(Collector):
+    """A Prometheus collector for a spoke's direct connections and the calls that use them."""
+
+    def __init__(self, spoke: DirectSource) -> None:
         self._spoke = spoke
 
     def collect(self) -> Iterator[Metric]:
         counts = self._spoke.direct_counts()
-        text = "Other spokes that can be called directly now."
+        text = "Other spokes that this spoke can currently call over a direct connection."
         yield GaugeMetricFamily("broker_spoke_direct_connections", text, value=counts["connections"])
-        asked = CounterMetricFamily("broker_spoke_calls_asked", "Calls made, by their path.", labels=("path",))
+        text = "Calls that this spoke has made, by path: direct (to the other spoke) or hub (through the hub)."
+        asked = CounterMetricFamily("broker_spoke_calls_asked", text, labels=("path",))
         for path, key in (("direct", "asked"), ("hub", "by_hub")):
             asked.add_metric((path,), counts[key])
         yield asked
         for key, text in COUNTER_HELP.items():
             yield CounterMetricFamily(f"broker_spoke_direct_{key}", text, value=counts.get(key, 0))
         refused = CounterMetricFamily(
-            "broker_spoke_grants_refused", "Grants not taken here, and why.", labels=("reason",)
+            "broker_spoke_grants_refused",
+            "Grants for direct connections that this spoke rejected, by reason.",
+            labels=("reason",),
         )
         for key, count in counts.items():
             if key.startswith("refused_"):

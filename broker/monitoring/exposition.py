@@ -1,8 +1,8 @@
-"""How numbers become the text that Prometheus reads: in either format, and fast.
+"""Encodes metrics in the Prometheus text format and in OpenMetrics.
 
-Families with many lines (by topic, by operation) are tables, which write their lines straight from the counts: the
-library needs many times as long, and a scrape holds the event loop up. Small families go through the library. Both are
-seen by a registry alike. Not here: what is counted (metrics.py), the HTTP port (http.py).
+A scrape blocks the event loop, and prometheus_client is many times slower than formatting lines directly. Families
+with many series (by topic, by operation) are therefore tables, which write their own lines. Small families go through
+the library. A registry treats both kinds alike.
 """
 
 from __future__ import annotations
@@ -21,17 +21,22 @@ from prometheus_client.openmetrics import exposition as openmetrics_exposition
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-__all__ = ["CounterTable", "Histogram", "HistogramTable", "TracedHistogram", "content_type", "encode"]
+__all__ = ["OTHER", "CounterTable", "Histogram", "HistogramTable", "TracedHistogram", "content_type", "encode"]
 
+OTHER: Final = "other"
+"""The label value under which everything beyond a limit on label values is counted."""
 TRACE_LABEL: Final = "trace_id"
 MAX_TRACE_ID: Final = 120
-"""Characters. OpenMetrics gives an exemplar's label 128, its name included; a longer id has no exemplar."""
+"""The longest id, in characters, that gets an exemplar. OpenMetrics allows 128 for the label's name and value."""
 NO_ESCAPING: Final = "allow-utf-8"
-"""Lets the library take names as they are. Else it looks at each character of each name, which is most of its time."""
+"""The escaping scheme that makes prometheus_client leave names unchanged.
+
+With any other scheme it inspects every character of every name, which takes most of its time.
+"""
 
 
 class Histogram:
-    """Counts by upper bounds, the last of which is infinity."""
+    """A histogram with the given upper bucket bounds, plus a last bucket for infinity."""
 
     __slots__ = ("bounds", "counts", "edges", "total")
 
@@ -49,12 +54,12 @@ class Histogram:
         self.total += value * count
 
     def buckets(self) -> list[tuple[str, float]]:
-        """(upper bound, count up to it), as the library wants them."""
+        """Return (upper bound, cumulative count) for each bucket, as prometheus_client expects them."""
         return list(zip(self.edges, map(float, accumulate(self.counts)), strict=True))
 
 
 class TracedHistogram(Histogram):
-    """One that remembers for each bucket the last value and whose it was."""
+    """A histogram that also remembers each bucket's latest value and its trace id, for OpenMetrics exemplars."""
 
     __slots__ = ("traces", "values")
 
@@ -70,7 +75,7 @@ class TracedHistogram(Histogram):
         self.traces[bucket], self.values[bucket] = trace, value
 
     def exemplars(self) -> list[Exemplar | None]:
-        """One for each bucket. Without a time: then it is that of the scrape."""
+        """Return each bucket's exemplar, or None. Exemplars have no timestamp, so Prometheus uses the scrape's."""
         return [
             Exemplar({TRACE_LABEL: trace}, value) if 0 < len(trace) <= MAX_TRACE_ID else None
             for trace, value in zip(self.traces, self.values, strict=True)
@@ -84,7 +89,7 @@ def _bucket_labels(bounds: tuple[float, ...]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4_096)
 def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
-    """In the library's order."""
+    """Format labels as ``name="value",...``, sorted by name as prometheus_client does."""
     return ",".join(f'{name}="{_escape(value)}"' for name, value in sorted(zip(names, values, strict=True)))
 
 
@@ -93,7 +98,7 @@ def _escape(value: str) -> str:
 
 
 class FastFamily(Metric):
-    """A family that writes itself. Whoever asks for its samples gets the library's."""
+    """A metric family that formats its own text lines, for speed. ``samples`` still works for other readers."""
 
     def lines(self, openmetrics: bool) -> Iterator[str]:
         name = self.name if openmetrics or self.type != "counter" else f"{self.name}_total"
@@ -112,11 +117,11 @@ class FastFamily(Metric):
 
     @samples.setter
     def samples(self, _none: list[Sample]) -> None:
-        """The library begins with an empty list."""
+        """Ignore the empty list that ``Metric.__init__`` assigns."""
 
 
 class CounterTable(FastFamily):
-    """Counters: ``rows`` are label values and the count."""
+    """A counter family with many series. Each of ``rows`` is (label values, count)."""
 
     def __init__(
         self, name: str, text: str, labels: tuple[str, ...], rows: Sequence[tuple[tuple[str, ...], int]]
@@ -135,7 +140,7 @@ class CounterTable(FastFamily):
 
 
 class HistogramTable(FastFamily):
-    """Histograms by one label, with exemplars in OpenMetrics."""
+    """A histogram family with one label. In OpenMetrics, its buckets have exemplars."""
 
     def __init__(self, name: str, text: str, label: str, rows: Iterable[tuple[str, TracedHistogram]]) -> None:
         super().__init__(name, text, "histogram")
@@ -145,10 +150,10 @@ class HistogramTable(FastFamily):
         name = self.name
         for value, histogram in self._rows:
             labels = _format_labels((self._label,), (value,))
-            told = map(_format_exemplar, histogram.exemplars()) if openmetrics else [""] * len(histogram.counts)
+            exemplars = map(_format_exemplar, histogram.exemplars()) if openmetrics else [""] * len(histogram.counts)
             count = 0
-            for edge, more, exemplar in zip(histogram.edges, histogram.counts, told, strict=True):
-                count += more
+            for edge, in_bucket, exemplar in zip(histogram.edges, histogram.counts, exemplars, strict=True):
+                count += in_bucket
                 yield f'{name}_bucket{{le="{edge}",{labels}}} {count}.0{exemplar}\n'
             yield f"{name}_count{{{labels}}} {count}.0\n{name}_sum{{{labels}}} {histogram.total!r}\n"
 
@@ -168,7 +173,7 @@ def _format_exemplar(exemplar: Exemplar | None) -> str:
 
 
 class _Collected(Collector):
-    """Families that were collected already, as the library wants to be given them."""
+    """Wraps metric families that were already collected, because prometheus_client only encodes collectors."""
 
     def __init__(self, families: list[Metric]) -> None:
         self._families = families
@@ -182,7 +187,7 @@ def content_type(openmetrics: bool) -> str:
 
 
 def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
-    """Everything in the registry as text, in one of the two formats."""
+    """Encode all metrics of a registry, in OpenMetrics or in the Prometheus text format."""
     families = list(registry.collect())
     lines = [line for table in families if isinstance(table, FastFamily) for line in table.lines(openmetrics)]
     small = _Collected([family for family in families if not isinstance(family, FastFamily)])

@@ -1,6 +1,7 @@
-"""What the extension and the kernel count anyway: QUIC, sockets, gossip's messages, tokio. Read when somebody scrapes,
-of a hub and of a spoke under the same names. Not here: what this package counts itself (metrics.py,
-gossip.py)."""
+"""Prometheus metrics from counters that the Rust extension and the kernel maintain: QUIC, UDP, gossip and tokio.
+
+They are read at each scrape. Hubs and spokes expose them under the same names.
+"""
 
 from __future__ import annotations
 
@@ -22,44 +23,59 @@ from prometheus_client.registry import Collector
 
 from broker import _gossip_ext as ext
 
-__all__ = ["RTT_BUCKETS", "ExtensionCollector", "extension_families", "socket_counts"]
+__all__ = [
+    "BATCH_ITEMS_HELP",
+    "DIRECTIONS",
+    "RTT_BUCKETS",
+    "ExtensionCollector",
+    "extension_families",
+    "labelled_counter",
+    "socket_counts",
+]
 
 RTT_BUCKETS: Final = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005),
     *(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
 )
-"""Seconds: one machine to a satellite behind a far relay."""
+"""Upper bounds, in seconds, of the round-trip time histogram: from loopback to a satellite link through a relay."""
 RTT_EDGES: Final = (*map(str, RTT_BUCKETS), "+Inf")
 PROC_NET: Final = Path("/proc/net")
 DIRECTIONS: Final = ("in", "out")
+BATCH_ITEMS_HELP: Final = (
+    "Items, such as received messages, that the Rust extension passed to Python in one wake-up of the event loop. "
+    "Batches grow under load."
+)
 
 COUNTERS: Final = {
-    "full_queues": ("lane_full", "Times a connection's queue had no room for what was to be sent."),
-    "silent_connections": ("stream_timeouts", "Connections closed because they did not say anything in time."),
-    "quic_connections_opened": ("connections_opened", "QUIC connections that were made, of every protocol."),
-    "quic_connections_closed": ("connections_closed", "QUIC connections that have ended."),
+    "full_queues": ("lane_full", "Times that a send was refused because the connection's send queue was full."),
+    "silent_connections": (
+        "stream_timeouts",
+        "Connections that were closed because the peer sent no first message in time.",
+    ),
+    "quic_connections_opened": ("connections_opened", "QUIC connections that were opened, for all protocols."),
+    "quic_connections_closed": ("connections_closed", "QUIC connections that were closed, for all protocols."),
     "udp_datagrams_received": ("udp_datagrams_in", "UDP datagrams received."),
-    "udp_batches_received": ("udp_batches_in", "Times that several datagrams came with one system call."),
+    "udp_batches_received": ("udp_batches_in", "Batches of UDP datagrams received. Each batch takes one system call."),
     "holepunch_attempts": (
         "holepunch_attempts",
-        "Times that a way through NAT was tried for a connection that this side dialled.",
+        "NAT hole punching attempts for connections that this process dialled.",
     ),
-    "relay_connects": ("relay_connects", "Connections to relays that were made."),
-    "relay_connects_failed": ("relay_connects_failed", "Attempts to reach a relay that came to nothing."),
-    "relay_disconnects": ("relay_disconnects", "Connections to relays that have ended."),
+    "relay_connects": ("relay_connects", "Connections to relay servers that were established."),
+    "relay_connects_failed": ("relay_connects_failed", "Failed attempts to connect to a relay server."),
+    "relay_disconnects": ("relay_disconnects", "Connections to relay servers that have ended."),
     "relay_cut_connections": (
         "relay_cut",
-        "Connections ended because their relay, or the endpoint that it led to, was gone and there was another.",
+        "Relayed connections that were closed because their relay was lost or the local endpoint was rebuilt.",
     ),
-    "gossip_dials_failed": ("gossip_dials_failed", "Dials to peers for gossip that came to nothing."),
+    "gossip_dials_failed": ("gossip_dials_failed", "Failed attempts to connect to a gossip peer."),
 }
-"""Name of the metric: name of the counter, text."""
+"""The extension's counter name and the help text of each unlabelled counter metric, by the metric's name."""
 BY_DIRECTION: Final = {
-    "direct_bytes": ("direct_bytes", "Bytes over direct paths."),
-    "relay_bytes": ("relay_bytes", "Bytes over relay paths."),
-    "frames": ("frames", "Messages on streams, of calls and topics alike."),
-    "stream_bytes": ("bytes", "Their bytes, with their headers."),
-    "datagrams": ("datagrams", "Unreliable events."),
+    "direct_bytes": ("direct_bytes", "Bytes transferred over direct network paths"),
+    "relay_bytes": ("relay_bytes", "Bytes transferred through relay servers"),
+    "frames": ("frames", "Messages on QUIC streams, for both calls and topics"),
+    "stream_bytes": ("bytes", "Bytes of messages on QUIC streams, including their headers"),
+    "datagrams": ("datagrams", "Events transferred as unreliable datagrams"),
 }
 DATAGRAMS_DROPPED: Final = {
     ("in", "no_room"): "datagrams_dropped",
@@ -67,42 +83,53 @@ DATAGRAMS_DROPPED: Final = {
     ("out", "too_large"): "datagrams_too_large",
     ("out", "unsupported"): "datagrams_unsupported",
 }
-"""(direction, reason): name of the counter. ``out``: one for each receiver that was left out."""
+"""The extension's counter of dropped datagrams for each (direction, reason). ``out`` counts once per receiver."""
 QUIC: Final = {
-    "quic_packets_sent": ("packets_out", "QUIC packets sent, acknowledgements among them."),
-    "quic_packets_lost": ("packets_lost", "QUIC packets that were declared lost."),
-    "quic_lost_bytes": ("bytes_lost", "Bytes in lost packets: what QUIC sends again."),
-    "quic_congestion_events": ("congestion_events", "Times that QUIC slowed down because of loss."),
+    "quic_packets_sent": ("packets_out", "QUIC packets sent, including acknowledgements"),
+    "quic_packets_lost": ("packets_lost", "QUIC packets that were declared lost"),
+    "quic_lost_bytes": ("bytes_lost", "Bytes in lost QUIC packets, whose content QUIC retransmits"),
+    "quic_congestion_events": ("congestion_events", "Times that QUIC reduced its rate because of packet loss"),
 }
 QUIC_BY_DIRECTION: Final = {
-    "quic_datagrams": ("datagrams", "UDP datagrams of QUIC connections."),
-    "quic_bytes": ("bytes", "Bytes in them."),
+    "quic_datagrams": ("datagrams", "UDP datagrams of QUIC connections"),
+    "quic_bytes": ("bytes", "Bytes in the UDP datagrams of QUIC connections"),
 }
 RUNTIME: Final = {
-    "workers": "Threads that run the network's tasks.",
-    "alive_tasks": "The network's tasks.",
-    "queue_depth": "Tasks of the network that were woken from outside and wait for their turn.",
+    "workers": "Worker threads of the tokio runtime, which does the networking.",
+    "alive_tasks": "Tasks in the tokio runtime, which does the networking.",
+    "queue_depth": "Tasks in the tokio runtime's global queue: woken from outside the runtime and waiting to run.",
 }
 RUNTIME_TOTALS: Final = {
-    "busy_seconds": "Time in which the network's tasks ran.",
-    "parks": "Times that the network had nothing to do.",
+    "busy_seconds": "Time that the tokio runtime spent running networking tasks.",
+    "parks": "Times that the tokio runtime became idle.",
 }
 
 
 def extension_families(
     counters: Mapping[str, int], overview: ext.Overview | None, datagrams_refused: Mapping[str, int] | None = None
 ) -> Iterator[Metric]:
-    """``counters``: of ``Endpoint.counters``. Without an overview, those alone. ``datagrams_refused``: by reason, what
-    came to Python and went no further."""
+    """Yield the network metrics of one endpoint.
+
+    Args:
+        counters: The result of ``Endpoint.counters()``.
+        overview: The result of ``Endpoint.overview()``. Without it, the QUIC, socket and tokio metrics are omitted.
+        datagrams_refused: The number of received datagrams that Python code rejected, by reason.
+    """
     for name, (counter, text) in COUNTERS.items():
         yield CounterMetricFamily(f"broker_{name}", text, value=counters.get(counter, 0))
     for name, (counter, text) in BY_DIRECTION.items():
         yield labelled_counter(
-            name, text, "direction", {way: counters.get(f"{counter}_{way}", 0) for way in DIRECTIONS}
+            name,
+            f"{text}, by direction (in, out).",
+            "direction",
+            {direction: counters.get(f"{counter}_{direction}", 0) for direction in DIRECTIONS},
         )
     changes = {to: counters.get(f"paths_to_{to}", 0) for to in ("direct", "relay")}
     yield labelled_counter(
-        "path_changes", "Connections that went over to another kind of path after their first message.", "to", changes
+        "path_changes",
+        "Times that a connection changed its path after its first message, by the new path (direct, relay).",
+        "to",
+        changes,
     )
     yield _dropped_datagram_family(counters, datagrams_refused or {})
     yield from _gossip_families(counters)
@@ -113,6 +140,7 @@ def extension_families(
 
 
 def labelled_counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
+    """Build the counter ``broker_NAME`` with one label, from the count for each label value."""
     family = CounterMetricFamily(f"broker_{name}", text, labels=(label,))
     for value, count in values.items():
         family.add_metric((value,), count)
@@ -120,10 +148,13 @@ def labelled_counter(name: str, text: str, label: str, values: Mapping[str, int]
 
 
 def _dropped_datagram_family(counters: Mapping[str, int], refused: Mapping[str, int]) -> Metric:
-    text = "Datagrams that came and were not passed on, and receivers that did not get one."
+    text = (
+        "Dropped datagram events, by direction and reason. in: received and not passed on. out: not sent, counted once "
+        "per receiver. The reason no_room means that the receiver (in) or the network path (out) is too slow."
+    )
     family = CounterMetricFamily("broker_datagrams_dropped", text, labels=("direction", "reason"))
-    for (way, reason), counter in DATAGRAMS_DROPPED.items():
-        family.add_metric((way, reason), counters.get(counter, 0))
+    for (direction, reason), counter in DATAGRAMS_DROPPED.items():
+        family.add_metric((direction, reason), counters.get(counter, 0))
     for reason, count in refused.items():
         family.add_metric(("in", reason), count)
     return family
@@ -131,35 +162,57 @@ def _dropped_datagram_family(counters: Mapping[str, int], refused: Mapping[str, 
 
 def _gossip_families(counters: Mapping[str, int]) -> Iterator[Metric]:
     labels = ("kind", "direction")
-    messages = CounterMetricFamily("broker_gossip_messages", "Messages of iroh-gossip, over all swarms.", labels=labels)
-    sizes = CounterMetricFamily("broker_gossip_message_bytes", "Their bytes.", labels=labels)
-    for kind in ("control", "data"):
-        for way in DIRECTIONS:
-            messages.add_metric((kind, way), counters.get(f"gossip_{kind}_{way}", 0))
-            sizes.add_metric((kind, way), counters.get(f"gossip_{kind}_bytes_{way}", 0))
-    yield from (messages, sizes)
-    changes = {way: counters.get(f"gossip_neighbours_{way}", 0) for way in ("up", "down")}
-    yield labelled_counter(
-        "gossip_neighbour_changes", "Neighbours that came and went, over all swarms.", "change", changes
+    scope = "in all swarms, by kind (control, data) and direction (in, out)."
+    messages = CounterMetricFamily("broker_gossip_messages", f"Gossip protocol messages {scope}", labels=labels)
+    sizes = CounterMetricFamily(
+        "broker_gossip_message_bytes", f"Bytes of gossip protocol messages {scope}", labels=labels
     )
-    cut = {why: counters.get(f"gossip_{why}", 0) for why in ("cut", "stalled", "unused")}
-    yield labelled_counter("gossip_connections_ended", "Gossip connections that this side has ended.", "reason", cut)
+    for kind in ("control", "data"):
+        for direction in DIRECTIONS:
+            messages.add_metric((kind, direction), counters.get(f"gossip_{kind}_{direction}", 0))
+            sizes.add_metric((kind, direction), counters.get(f"gossip_{kind}_bytes_{direction}", 0))
+    yield from (messages, sizes)
+    changes = {direction: counters.get(f"gossip_neighbours_{direction}", 0) for direction in ("up", "down")}
+    yield labelled_counter(
+        "gossip_neighbour_changes",
+        "Gossip neighbours that were added (up) or removed (down), in all swarms.",
+        "change",
+        changes,
+    )
+    cut = {reason: counters.get(f"gossip_{reason}", 0) for reason in ("cut", "stalled", "unused")}
+    yield labelled_counter(
+        "gossip_connections_ended",
+        "Gossip connections that this process closed, by reason: cut (the peer was removed or is not allowed), "
+        "stalled (the peer stopped reading) or unused.",
+        "reason",
+        cut,
+    )
 
 
 def _quic_families(overview: ext.Overview) -> Iterator[Metric]:
     for name, (counter, text) in QUIC.items():
         yield labelled_counter(
-            name, text, "alpn", {alpn: totals[counter] for alpn, totals in sorted(overview.quic.items())}
+            name,
+            f"{text}, by protocol (alpn).",
+            "alpn",
+            {alpn: totals[counter] for alpn, totals in sorted(overview.quic.items())},
         )
     for name, (counter, text) in QUIC_BY_DIRECTION.items():
-        family = CounterMetricFamily(f"broker_{name}", text, labels=("alpn", "direction"))
+        description = f"{text}, by protocol (alpn) and direction (in, out)."
+        family = CounterMetricFamily(f"broker_{name}", description, labels=("alpn", "direction"))
         for alpn, totals in sorted(overview.quic.items()):
-            for way in DIRECTIONS:
-                family.add_metric((alpn, way), totals[f"{counter}_{way}"])
+            for direction in DIRECTIONS:
+                family.add_metric((alpn, direction), totals[f"{counter}_{direction}"])
         yield family
-    connections = GaugeMetricFamily("broker_quic_connections", "QUIC connections now.", labels=("alpn", "path"))
+    connections = GaugeMetricFamily(
+        "broker_quic_connections",
+        "Open QUIC connections, by protocol (alpn) and network path.",
+        labels=("alpn", "path"),
+    )
     trips = GaugeHistogramMetricFamily(
-        "broker_quic_rtt_seconds", "Round trips of the connections that there are now.", labels=("alpn", "path")
+        "broker_quic_rtt_seconds",
+        "Current round-trip times of the open QUIC connections, by protocol (alpn) and network path.",
+        labels=("alpn", "path"),
     )
     for alpn, paths in sorted(overview.rtt.items()):
         for path, (counts, total) in sorted(paths.items()):
@@ -187,8 +240,10 @@ def _socket_families(addresses: Iterable[str]) -> Iterator[Metric]:
 
 
 def socket_counts(addresses: Iterable[str], folder: Path = PROC_NET) -> tuple[int, int] | None:
-    """(datagrams dropped, bytes waiting) of the UDP sockets that are bound to these ``ip:port``, as Linux counts them;
-    None where it does not say."""
+    """Return (datagrams dropped, bytes queued) of the UDP sockets bound to the given ``ip:port`` addresses.
+
+    The counts come from Linux's /proc/net. Returns None if they cannot be read.
+    """
     drops = waiting = 0
     wanted = [_kernel_address(address) for address in addresses]
     try:
@@ -205,7 +260,7 @@ def socket_counts(addresses: Iterable[str], folder: Path = PROC_NET) -> tuple[in
 
 
 def _kernel_address(address: str) -> str:
-    """As /proc/net writes it: in hex, each 32 bits in the machine's own order."""
+    """Format ``ip:port`` as /proc/net does: in hexadecimal, with each 32-bit word in native byte order."""
     host, _, port = address.rpartition(":")
     packed = ipaddress.ip_address(host.strip("[]").partition("%")[0]).packed
     words = (packed[start : start + 4] for start in range(0, len(packed), 4))
@@ -213,7 +268,7 @@ def _kernel_address(address: str) -> str:
 
 
 class ExtensionCollector(Collector):
-    """For a spoke: its endpoint's, while it has one, and how much one wake-up of its loop brought."""
+    """A Prometheus collector for a spoke's network metrics. It yields nothing while the spoke has no endpoint."""
 
     def __init__(self, endpoint: Callable[[], ext.Endpoint | None]) -> None:
         self._endpoint = endpoint
@@ -221,10 +276,9 @@ class ExtensionCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         if (endpoint := self._endpoint()) is not None:
             counters = endpoint.counters()
-            text = "Items that one wake-up of the loop brought from the extension."
             yield SummaryMetricFamily(
                 "broker_border_batch_items",
-                text,
+                BATCH_ITEMS_HELP,
                 count_value=counters["wakeups"],
                 sum_value=counters["drained_items"],
             )

@@ -1,7 +1,7 @@
-"""The hub's (or a spoke's) HTTP port: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
+"""The HTTP server of hubs, spokes and relays: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
-``/healthz`` says that the process lives; ``/readyz`` says whether to send it work, and if not, why. Nothing here
-changes anything. Not here: what is measured (metrics.py), the console, and ``/ws`` (web.py).
+``/healthz`` reports that the process is alive. ``/readyz`` reports whether it can take work and, if not, why. All these
+routes are read-only. A hub adds the console and ``/ws`` as further routes (hub/web.py).
 """
 
 from __future__ import annotations
@@ -29,27 +29,33 @@ __all__ = ["Certificate", "serve_http"]
 log = logging.getLogger("broker.hub")
 
 SHUTDOWN_SECONDS: Final = 1.0
-"""A scrape in flight gets so long to finish when the server stops."""
+"""Seconds that a running request gets to finish when the HTTP server stops."""
 IDLE_SECONDS: Final = 30.0
-"""A connection on which nothing is asked for so long ends. Scrapers that come every 15 s keep theirs."""
+"""Seconds after which an idle HTTP connection is closed. A scraper with an interval of 15 s keeps its connection."""
 MAX_CONNECTIONS: Final = 64
-"""Beyond them the oldest ends: each is a file of the hub's, and its peers need those."""
+"""The number of HTTP connections above which the oldest is closed. Each uses a file descriptor that peers may need."""
 TLS_OPTIONS: Final = {
     "ssl_handshake_timeout": 5.0,
     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
     "ssl_incoming_bio_size": 33_000,
     "ssl_outgoing_bio_size": 33_000,
 }
-"""Two records each way. asyncio's own TLS holds 256 KiB a connection, which is why aiofastnet has the port."""
+"""TLS settings for aiofastnet, with buffers for two records in each direction.
+
+The server uses aiofastnet because asyncio's own TLS allocates 256 KiB per connection.
+"""
 OPENMETRICS: Final = "application/openmetrics-text"
 GZIP_FROM_BYTES: Final = 4_096
 GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
-"""From here on compressing holds the loop up for longer than a thread costs. Some 30 KiB are usual."""
+"""The response size from which compression runs in a thread.
+
+Above it, blocking the event loop costs more than a thread does. A typical scrape has about 30 KiB.
+"""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 
 
 class Certificate(Watched):
-    """A renewed one is shown from the next connection on."""
+    """A TLS certificate and its key, reloaded when their files change. New connections use the renewed certificate."""
 
     def __init__(self, cert: Path, key: Path) -> None:
         super().__init__(cert, key)
@@ -59,17 +65,18 @@ class Certificate(Watched):
     def reload_if_changed(self) -> None:
         if self.changed():
             try:
-                self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))  # half a pair would spoil the one in use
+                # check first: a mismatch would break the live context
+                self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
                 self._load_into(self.context)
             except ConfigError as error:
-                log.error("the certificate that was there before stays in force: %s", error)
+                log.error("cannot load the new TLS certificate, still using the previous one: %s", error)
 
     def _load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
         try:
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError as error:
-            what = f"{self._cert} and {self._key} are not a PEM certificate and its key without a password"
-            raise ConfigError(f"{what}: {error.strerror}", key="web.cert") from None
+            problem = f"{self._cert} and {self._key} must be a PEM certificate and its key without a password"
+            raise ConfigError(f"{problem}: {error.strerror}", key="web.cert") from None
         return context
 
 
@@ -84,9 +91,20 @@ async def serve_http(
     routes: Sequence[web.RouteDef] = (),
     tls: Certificate | None = None,
 ) -> AsyncIterator[str]:
-    """Serves on ``host:port`` while the block runs and gives the address that was bound. ``not_ready`` says why work
-    should go elsewhere (``draining``), or None; ``told`` is what ``/readyz`` says besides; ``status`` is the text of
-    the page. ``routes`` go before the others. Raises :class:`BindError`."""
+    """Run the HTTP server for the duration of the context, and yield the address that it bound.
+
+    Args:
+        address: The ``host:port`` to bind.
+        registry: The metrics for ``/metrics``.
+        not_ready: Returns why the process cannot take work, such as ``draining``, or None if it can.
+        status: Returns the text of the status page at ``/``.
+        ready_details: Returns additional fields for the response of ``/readyz``.
+        routes: Additional routes, which replace built-in ones with the same method and path.
+        tls: The certificate for HTTPS, or None for plain HTTP.
+
+    Raises:
+        BindError: The address cannot be bound.
+    """
     runner = web.AppRunner(
         _application(registry, not_ready, status, ready_details, routes),
         access_log=None,
@@ -121,13 +139,13 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None) ->
         return await aiofastnet.create_server(asyncio.get_running_loop(), connection, host, port, **secure)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            why = "is in use by another program"
+            problem = "is in use by another program"
         elif error.errno in (errno.EACCES, errno.EPERM):
-            why = "may not be used by this user"
+            problem = "may not be used by this user"
         else:
-            why = f"cannot be bound: {error.strerror or error}"
-        advice = "give another one with --http HOST:PORT, or --http off"
-        raise BindError(f"the HTTP address {address} {why}\n{advice}") from None
+            problem = f"cannot be bound: {error.strerror or error}"
+        advice = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
+        raise BindError(f"the HTTP address {address} {problem}\n{advice}") from None
 
 
 def _application(

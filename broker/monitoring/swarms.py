@@ -1,63 +1,83 @@
-"""What a spoke's ``/metrics`` tells of topics over gossip, under the names that a hub uses. Not here: the counting
-(spoke/gossip/swarms.py, spoke/gossip/repairs.py)."""
+"""The gossip metrics of a spoke, and the help texts of those that a hub exposes under the same names.
+
+The counting happens in the extension and in spoke/gossip/.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
+from typing import Final, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.hub.gossip.metrics import BAD_BATCH_REASONS
+from broker.monitoring.extension import DIRECTIONS, labelled_counter
 
-if TYPE_CHECKING:
-    from broker import Spoke
+__all__ = ["BAD_BATCH_REASONS", "SWARM_HELP", "SwarmCollector", "traffic_families"]
 
-__all__ = ["SwarmCollector"]
+VERDICTS: Final = ("complete", "repaired", "lost", "pending", "unknown")
+BAD_BATCH_REASONS: Final = (
+    *("malformed", "wrong_topic", "bad_signature", "not_allowed"),
+    *("bad_chain", "stale", "over_rate"),
+)
+"""Names of the extension's counters of rejected gossip batches. Each is also a value of the label ``reason``."""
+SPOKE_BAD_BATCH_REASONS: Final = ("unreadable", "uninvited", "bad_batches")
+"""Further reasons to reject a gossip batch, which a spoke detects in Python."""
+SWARM_HELP: Final = {
+    "neighbours": "Direct gossip neighbours of this process, summed over all swarms.",
+    "batches": "Signed gossip batches of events, by direction (in, out). Head announcements are not counted.",
+    "events": "Events in signed gossip batches, by direction (in, out).",
+    "bytes": "Bytes of signed gossip batches and head announcements, by direction (in, out).",
+    "bad_batches": (
+        "Gossip batches that were rejected, by reason. stale is harmless: the batch contained nothing new. The other "
+        "reasons indicate a peer that sends invalid, unauthorised or too much data."
+    ),
+    "lagged": "Times that gossip messages were dropped because this process did not read them fast enough.",
+    "repairs": (
+        "Repair requests for gaps in gossip topics, by direction: asked (sent by this process), served (received by "
+        "it) or, at a hub, merged (answered from the lookup of an earlier, identical request)."
+    ),
+}
+"""Help texts of the ``broker_swarm_*`` metrics that both hubs and spokes expose, by the rest of the metric's name."""
 
-VERDICTS = ("complete", "repaired", "lost", "pending", "unknown")
-SPOKE_BAD_BATCH_REASONS = ("unreadable", "uninvited", "bad_batches")
-"""Of those that a spoke finds out itself."""
+
+class GossipSource(Protocol):
+    """The methods of ``Spoke`` from which :class:`SwarmCollector` reads its counts."""
+
+    def gossip_counts(self) -> Mapping[str, int]: ...
+    def verdict_counts(self) -> Mapping[str, int]: ...
+
+
+def traffic_families(counts: Mapping[str, int]) -> Iterator[Metric]:
+    """Yield the metrics for gossip batches, events and bytes, given the extension's counters summed over all swarms."""
+    for unit in ("batches", "events", "bytes"):
+        values = {direction: counts.get(f"{unit}_{direction}", 0) for direction in DIRECTIONS}
+        yield labelled_counter(f"swarm_{unit}", SWARM_HELP[unit], "direction", values)
 
 
 class SwarmCollector(Collector):
-    """Read when somebody scrapes."""
+    """A Prometheus collector for a spoke's gossip traffic and the verdicts of its subscriptions."""
 
-    def __init__(self, spoke: Spoke) -> None:
+    def __init__(self, spoke: GossipSource) -> None:
         self._spoke = spoke
 
     def collect(self) -> Iterator[Metric]:
         counts = self._spoke.gossip_counts()
-        yield GaugeMetricFamily("broker_swarms", "Topics' swarms that it is in.", value=counts.get("swarms", 0))
-        yield GaugeMetricFamily(
-            "broker_swarm_neighbours", "Neighbours in all swarms.", value=counts.get("neighbours", 0)
-        )
-        for what, text in (("batches", "Signed batches"), ("events", "Events in them"), ("bytes", "Their bytes")):
-            yield _labelled(
-                f"broker_swarm_{what}",
-                f"{text}, in and out.",
-                "direction",
-                {way: counts.get(f"{what}_{way}", 0) for way in ("in", "out")},
-            )
+        text = "Gossip swarms that this spoke is a member of."
+        yield GaugeMetricFamily("broker_swarms", text, value=counts.get("swarms", 0))
+        yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=counts.get("neighbours", 0))
+        yield from traffic_families(counts)
         bad = {reason: counts.get(reason, 0) for reason in (*BAD_BATCH_REASONS, *SPOKE_BAD_BATCH_REASONS)}
-        yield _labelled("broker_swarm_bad_batches", "Batches that were not taken.", "reason", bad)
-        yield CounterMetricFamily(
-            "broker_swarm_lagged", "Times gossip overran this spoke.", value=counts.get("lagged", 0)
-        )
+        yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
+        yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=counts.get("lagged", 0))
         repairs = {"asked": counts.get("repairs_wanted", 0), "served": counts.get("repairs_asked", 0)}
-        yield _labelled("broker_swarm_repairs", "Ranges that it asked for, or was asked for.", "direction", repairs)
-        words = self._spoke.verdict_counts()
-        verdicts = GaugeMetricFamily(
-            "broker_subscription_sequences", "Authors' sequences in subscriptions, by verdict.", labels=("verdict",)
+        yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
+        by_status = self._spoke.verdict_counts()
+        text = (
+            "Sequences (one per topic, publisher and epoch) that this spoke's subscriptions track, by verdict: "
+            "complete, repaired, lost, pending or unknown."
         )
-        for word in VERDICTS:
-            verdicts.add_metric((word,), words.get(word, 0))
+        verdicts = GaugeMetricFamily("broker_subscription_sequences", text, labels=("verdict",))
+        for status in VERDICTS:
+            verdicts.add_metric((status,), by_status.get(status, 0))
         yield verdicts
-
-
-def _labelled(name: str, text: str, label: str, values: dict[str, int]) -> Metric:
-    family = CounterMetricFamily(name, text, labels=(label,))
-    for value, count in values.items():
-        family.add_metric((value,), count)
-    return family

@@ -1,54 +1,68 @@
-"""What is counted of topics over gossip, over all swarms of a hub and those that are over. No label is of a spoke's
-choosing. Not here: the events of each topic, which are counted like all others (metrics.py, carrier ``gossip``)."""
+"""The hub's gossip metrics, summed over all current and closed swarms.
+
+Spokes cannot influence any label value here. The events of each gossip topic are counted in hub/metrics/metrics.py,
+with the label ``carrier="gossip"``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.monitoring.extension import DIRECTIONS, labelled_counter
+from broker.monitoring.swarms import BAD_BATCH_REASONS, SWARM_HELP, traffic_families
+
 if TYPE_CHECKING:
-    from broker.hub.gossip.swarm import TopicSwarm
+    from broker import _gossip_ext as ext
+    from broker.protocol.gossip.overlay import Overlay
+    from broker.protocol.gossip.pacing import Pacing
+    from broker.protocol.topics.sequence import Sequences
 
-__all__ = ["BAD_BATCH_REASONS", "SwarmTotals"]
+__all__ = ["SwarmTotals"]
 
-BAD_BATCH_REASONS: Final = (
-    "malformed",
-    "wrong_topic",
-    "bad_signature",
-    "not_allowed",
-    "bad_chain",
-    "stale",
-    "over_rate",
-)
-"""Why a batch was not taken, in the extension's words."""
 GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
-"""Counters of a swarm that are not totals."""
+"""Entries of ``Swarm.counters()`` that are current values, not totals, and so are discarded when a swarm closes."""
+
+
+class ScrapedSwarm(Protocol):
+    """The attributes of a ``TopicSwarm`` that a Prometheus scrape reads."""
+
+    handles: dict[int, ext.Swarm]
+    overlay: Overlay
+    pacing: Pacing
+    sequences: Sequences[Any]
+
+    @property
+    def left_out(self) -> int: ...
 
 
 class SwarmTotals:
-    """The counts of one hub. ``add`` takes in those of a swarm that is left."""
+    """One hub's gossip counters, including the final counts of swarms that it has left."""
 
     def __init__(self) -> None:
         self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
         self.left_behind = 0
-        """Times a member held an author up until its patience was spent."""
-        self.demoted = self.failed_moves = 0
-        """Members that were moved to the stream for lagging, and topics that were because gossip did not help."""
+        """Times that a slow swarm member used up its backpressure budget, so that publishers stopped waiting for it."""
+        self.demoted = 0
+        """Swarm members that were moved to stream delivery because they lagged."""
+        self.failed_moves = 0
+        """Topics that were moved back to stream delivery because gossip did not help."""
         self.mismatched = 0
-        """Events by stream that are not the ones that batches had named."""
+        """Events received by stream whose hash differs from the one that a gossip batch had announced."""
         self.switches = {"gossip": 0, "stream": 0}
         self.joins = {"hub": 0, "member": 0}
-        """By this hub; by members, which from then on get nothing by stream."""
+        """Swarm joins by this hub and by members. A member that has joined no longer receives the topic by stream."""
         self._closed_totals: dict[str, int] = {}
 
     def add(self, counters: Mapping[str, int]) -> None:
+        """Add the final counters of a swarm that the hub is leaving, so that the totals never decrease."""
         for name, count in counters.items():
             if name not in GAUGE_COUNTERS:
                 self._closed_totals[name] = self._closed_totals.get(name, 0) + count
 
-    def _sum_counters(self, swarms: Iterable[TopicSwarm]) -> dict[str, int]:
+    def _sum_counters(self, swarms: Iterable[ScrapedSwarm]) -> dict[str, int]:
         sums = dict(self._closed_totals)
         for swarm in swarms:
             for handle in swarm.handles.values():
@@ -56,100 +70,98 @@ class SwarmTotals:
                     sums[name] = sums.get(name, 0) + count
         return sums
 
-    def families(self, swarms: Iterable[TopicSwarm]) -> Iterator[Metric]:
-        """What Prometheus sees."""
+    def families(self, swarms: Iterable[ScrapedSwarm]) -> Iterator[Metric]:
+        """Yield the hub's gossip metrics for a Prometheus scrape, given its current swarms."""
         swarms = list(swarms)
         sums = self._sum_counters(swarms)
         standby = sum(swarm.overlay.mode == "standby" for swarm in swarms)
-        yield GaugeMetricFamily("broker_swarms", "Topics that travel by gossip.", value=len(swarms) - standby)
-        yield GaugeMetricFamily("broker_swarms_standby", "Swarms that are kept ready for a burst.", value=standby)
+        yield GaugeMetricFamily(
+            "broker_swarms", "Topics that the hub currently delivers by gossip.", value=len(swarms) - standby
+        )
+        yield GaugeMetricFamily(
+            "broker_swarms_standby", "Gossip swarms that are idle but stay connected, ready for a burst.", value=standby
+        )
         yield CounterMetricFamily(
-            "broker_swarm_demotions", "Members that lagged and were moved to the stream.", value=self.demoted
+            "broker_swarm_demotions",
+            "Swarm members that were moved to stream delivery because they lagged.",
+            value=self.demoted,
         )
         yield CounterMetricFamily(
             "broker_carrier_failed_moves",
-            "Topics that went back to streams because gossip did not help.",
+            "Times that a topic was moved back to stream delivery because gossip did not help.",
             value=self.failed_moves,
         )
-        yield _direction_family("broker_swarm_chunks", "Valid chunks of large events.", sums, "chunks")
+        yield labelled_counter(
+            "swarm_chunks",
+            "Valid gossip chunks of large events, by direction (in, out).",
+            "direction",
+            {direction: sums.get(f"chunks_{direction}", 0) for direction in DIRECTIONS},
+        )
         yield CounterMetricFamily(
             "broker_swarm_chunks_dropped",
-            "Chunks of events that stayed incomplete, found no room or did not match their hash.",
+            "Gossip chunks that were dropped because their event stayed incomplete, did not fit into the buffer or "
+            "did not match its hash.",
             value=sums.get("chunks_dropped", 0),
         )
         yield CounterMetricFamily(
             "broker_swarm_unsent",
-            "Gossip messages dropped because a neighbour's queue was full.",
+            "Gossip messages that were dropped because a neighbour's send queue was full.",
             value=sums.get("unsent", 0),
         )
         yield GaugeMetricFamily(
             "broker_swarm_members",
-            "Connections in swarms, counted once a topic.",
+            "Connections that are members of a gossip swarm, counted once per topic.",
             value=sum(len(swarm.overlay) for swarm in swarms),
         )
-        yield GaugeMetricFamily(
-            "broker_swarm_neighbours", "The hub's neighbours in all swarms.", value=sums.get("neighbours", 0)
-        )
-        yield _direction_family("broker_swarm_batches", "Signed batches, heads left out.", sums, "batches")
-        yield _direction_family("broker_swarm_events", "Events in signed batches.", sums, "events")
-        yield _direction_family("broker_swarm_bytes", "Bytes of signed batches and heads.", sums, "bytes")
-        bad = CounterMetricFamily("broker_swarm_bad_batches", "Batches that were not taken.", labels=("reason",))
-        for reason in BAD_BATCH_REASONS:
-            bad.add_metric((reason,), sums.get(reason, 0))
-        bad.add_metric(("contradicts",), self.contradicted)
-        yield bad
+        yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=sums.get("neighbours", 0))
+        yield from traffic_families(sums)
+        bad = {**{reason: sums.get(reason, 0) for reason in BAD_BATCH_REASONS}, "contradicts": self.contradicted}
+        yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
         yield CounterMetricFamily(
             "broker_swarm_mismatched",
-            "Events that are not the ones that their batches had named by hash, and were not taken.",
+            "Events that were rejected because their hash differs from the one that a gossip batch had announced.",
             value=self.mismatched,
         )
-        yield CounterMetricFamily("broker_swarm_lagged", "Times gossip overran the hub.", value=sums.get("lagged", 0))
+        yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=sums.get("lagged", 0))
         yield CounterMetricFamily(
             "broker_swarm_left_out",
-            "Events that found no room in gossip and are left to repair.",
+            "Events that were not sent by gossip because its queue was full. Subscribers get them through repair.",
             value=self.left_out + sum(swarm.left_out for swarm in swarms),
         )
         yield CounterMetricFamily(
             "broker_swarm_left_behind",
-            "Times a member held an author up for all of its patience, and was waited for no longer.",
+            "Times that a slow swarm member used up its backpressure budget, so that the publisher stopped waiting "
+            "for it.",
             value=self.left_behind + sum(swarm.pacing.left_behind for swarm in swarms),
         )
-        repairs = CounterMetricFamily(
-            "broker_swarm_repairs",
-            "Ranges that the hub asked for, or was asked for; merged: look-ups that an earlier one of these spared.",
-            labels=("direction",),
+        repairs = {"asked": self.repairs_asked, "served": self.repairs_served, "merged": self.repairs_merged}
+        yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
+        yield labelled_counter(
+            "swarm_joins",
+            "Gossip swarm joins, counted once per topic and swarm generation, by who joined (hub, member).",
+            "by",
+            self.joins,
         )
-        repairs.add_metric(("asked",), self.repairs_asked)
-        repairs.add_metric(("served",), self.repairs_served)
-        repairs.add_metric(("merged",), self.repairs_merged)
-        yield repairs
-        joins = CounterMetricFamily("broker_swarm_joins", "Swarms joined, once a topic and generation.", labels=("by",))
-        for who, count in self.joins.items():
-            joins.add_metric((who,), count)
-        yield joins
-        switches = CounterMetricFamily("broker_carrier_switches", "Topics that changed their carrier.", labels=("to",))
-        for carrier, count in self.switches.items():
-            switches.add_metric((carrier,), count)
-        yield switches
+        yield labelled_counter(
+            "carrier_switches",
+            "Times that a topic changed its delivery mode, by the new mode (gossip, stream).",
+            "to",
+            self.switches,
+        )
         yield _verdict_family(swarms)
 
 
-def _direction_family(name: str, text: str, sums: Mapping[str, int], what: str) -> Metric:
-    family = CounterMetricFamily(name, text, labels=("direction",))
-    for direction in ("in", "out"):
-        family.add_metric((direction,), sums.get(f"{what}_{direction}", 0))
-    return family
-
-
-def _verdict_family(swarms: Iterable[TopicSwarm]) -> Metric:
-    """How whole the hub's own view of the sequences in swarms is."""
-    words = dict.fromkeys(("complete", "repaired", "lost", "missing", "unknown"), 0)
+def _verdict_family(swarms: Iterable[ScrapedSwarm]) -> Metric:
+    """Build the gauge that counts the publishers' sequences in all swarms by how completely the hub received them."""
+    counts = dict.fromkeys(("complete", "repaired", "lost", "missing", "unknown"), 0)
     for swarm in swarms:
         for verdict in swarm.sequences.verdicts():
-            words["missing" if verdict.missing else verdict.word.partition("(")[0]] += 1
-    family = GaugeMetricFamily(
-        "broker_swarm_sequences", "Authors' sequences in swarms, by the hub's verdict.", labels=("verdict",)
+            counts["missing" if verdict.missing else verdict.word.partition("(")[0]] += 1
+    text = (
+        "Sequences (one per topic, publisher and epoch) in gossip swarms, by the hub's own verdict: complete, "
+        "repaired, lost, missing (a gap is still open) or unknown."
     )
-    for word, count in words.items():
-        family.add_metric((word,), count)
+    family = GaugeMetricFamily("broker_swarm_sequences", text, labels=("verdict",))
+    for status, count in counts.items():
+        family.add_metric((status,), count)
     return family

@@ -1,1 +1,1 @@
-"""What a hub, and a spoke, count, and the text that Prometheus reads."""
+"""The hub's Prometheus metrics. Code that hubs share with spokes and relays is in ``broker.monitoring``."""

@@ -1,4 +1,4 @@
-"""What Prometheus sees of names. ``names.most`` bounds the label."""
+"""The Prometheus metrics of consumer groups. ``groups.max_groups`` limits the values of their label ``name``."""
 
 from __future__ import annotations
 
@@ -11,19 +11,24 @@ from prometheus_client.registry import Collector
 __all__ = ["GroupMetrics"]
 
 FAMILIES: Final = {
-    "connected": ("members", "Members of a name that are connected."),
-    "waiting": ("waiting", "Events of a name that no member has yet."),
-    "out": ("out", "Events that are with its members."),
-    "failed": ("failed", "Events with a failed try and another to come."),
-    "oldest": ("oldest_seconds", "Age of the oldest event that is not handled."),
-    "aged": ("aged_ratio", "The same as a share of the age at which its topic removes it."),
-    "dead": ("dead_total", "Events that were given up after their last try."),
-    "lost": ("lost_total", "Events that were removed, expired or damaged before they were handled."),
+    "connected": ("members", "Connected members of a consumer group."),
+    "waiting": ("waiting", "Events of a consumer group that are not yet assigned to a member."),
+    "out": ("out", "Events of a consumer group that were delivered to a member and are not yet acknowledged."),
+    "failed": ("failed", "Events of a consumer group that have failed an attempt and will be retried."),
+    "oldest": ("oldest_seconds", "Age of a consumer group's oldest unacknowledged event."),
+    "aged": (
+        "aged_ratio",
+        "Age of a consumer group's oldest unacknowledged event, divided by its topic's retention time.",
+    ),
+    "dead": ("dead_total", "Events of a consumer group that failed their last attempt and became dead letters."),
+    "lost": ("lost_total", "Events that were removed, expired or damaged before a consumer group acknowledged them."),
 }
-"""By the key in a row of ``hub.names``."""
+"""The suffix and help text of each consumer group metric, by its key in a row of the ``hub.names`` listing."""
 
 
 class GroupMetrics(Collector):
+    """A Prometheus collector for consumer groups. ``rows`` returns each group's listing row, by group name."""
+
     def __init__(self, rows: Callable[[], Mapping[str, Mapping[str, Any]]]) -> None:
         self._rows = rows
 
@@ -31,7 +36,7 @@ class GroupMetrics(Collector):
         rows = self._rows()
         for key, (metric, text) in FAMILIES.items():
             kind = CounterMetricFamily if metric.endswith("_total") else GaugeMetricFamily
-            family = kind(f"broker_name_{metric}", text, labels=("name",))
+            family = kind(f"broker_name_{metric}", f"{text} The label name is the group's name.", labels=("name",))
             for name, row in rows.items():
                 family.add_metric((name,), row[key])
             yield family

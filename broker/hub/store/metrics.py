@@ -1,4 +1,4 @@
-"""What there is to tell of kept topics. The counting is hub/store/topic_store.py's."""
+"""The Prometheus metrics of the hub's event store. The counting happens in topic_store.py."""
 
 from __future__ import annotations
 
@@ -15,26 +15,44 @@ __all__ = ["StoreMetrics"]
 
 
 class StoreMetrics(Collector):
+    """A Prometheus collector for the store's size, commits, errors and removed events."""
+
     def __init__(self, store: TopicStore, clock: Clock) -> None:
         self._store, self._clock = store, clock
 
     def collect(self) -> Iterator[Metric]:
-        kept = self._store
-        kept.now()
-        running = 0.0 if kept.commit_started is None else self._clock.monotonic() - kept.commit_started
+        store = self._store
+        store.now()
+        running = 0.0 if store.commit_started is None else self._clock.monotonic() - store.commit_started
         for name, text, value in (
-            ("bytes", "Bytes of the events that are kept.", kept.size),
-            ("waiting_bytes", "Bytes of kept topics that are not stored, and so not acknowledged.", kept.waiting_bytes),
-            ("commit_age_seconds", "For how long the commit under way has been running.", running),
-            ("clock_jumped", "1 while a jump of the clock is not believed.", kept.now.jumped_at is not None),
+            ("bytes", "Bytes of the events in the store.", store.size),
+            (
+                "waiting_bytes",
+                "Bytes of events that wait for a commit and are not yet acknowledged.",
+                store.waiting_bytes,
+            ),
+            (
+                "commit_age_seconds",
+                "Time for which the current store commit has been running; 0 if there is none.",
+                running,
+            ),
+            (
+                "clock_jumped",
+                "1 while the store distrusts the system clock after a jump, otherwise 0.",
+                store.now.jumped_at is not None,
+            ),
         ):
             yield GaugeMetricFamily(f"broker_store_{name}", text, value=float(value))
-        yield CounterMetricFamily("broker_store_errors", "Commits and reads that failed.", value=kept.errors)
+        yield CounterMetricFamily("broker_store_errors", "Store commits and reads that failed.", value=store.errors)
         yield CounterMetricFamily(
-            "broker_store_damaged", "Reads that met damaged or missing events.", value=kept.damaged
+            "broker_store_damaged", "Store reads that found damaged or missing events.", value=store.damaged
         )
-        removed = [((why,), kept.retention.removed[why]) for why in ("age", "size", "expired", "room")]
-        yield CounterTable("broker_store_removed", "Events that were removed.", ("why",), removed)
+        removed = [((reason,), store.retention.removed[reason]) for reason in ("age", "size", "expired", "room")]
+        text = (
+            "Events removed from the store. The label why is age or size (the topic's retention policy), expired (the "
+            "event's ttl) or room (evicted because a limit of the whole store was reached)."
+        )
+        yield CounterTable("broker_store_removed", text, ("why",), removed)
         yield HistogramMetricFamily(
-            "broker_store_commit_seconds", "Time that a commit took.", kept.commits.buckets(), kept.commits.total
+            "broker_store_commit_seconds", "Duration of store commits.", store.commits.buckets(), store.commits.total
         )

@@ -12,7 +12,9 @@ from prometheus_client import generate_latest
 from prometheus_client.openmetrics.exposition import generate_latest as openmetrics
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from broker.hub.metrics.metrics import HubGauges, HubMetrics, SpokeGauges, SpokeMetrics, close_label, watch_loop_lag
+from broker.hub.metrics.metrics import HubGauges, HubMetrics, close_label
+from broker.monitoring.process import watch_loop_lag
+from broker.monitoring.spoke import SpokeGauges, SpokeMetrics
 from broker.protocol.wire import CloseCode
 
 ROOT = Path(__file__).parents[3]

@@ -19,7 +19,7 @@ from prometheus_client.core import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from broker.cli.spoke_http import spoke_http
-from broker.hub.metrics.metrics import CallStats
+from broker.monitoring.calls import CallStats
 from broker.monitoring.extension import socket_counts
 from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
 from tests.testbed.testbed import free_port

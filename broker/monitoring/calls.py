@@ -1,0 +1,91 @@
+"""Call counts and latency histograms by operation, for the metrics of both hubs and spokes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client.core import Metric
+
+from broker.monitoring.exposition import OTHER, CounterTable, HistogramTable, TracedHistogram
+
+__all__ = ["CallStats"]
+
+CALL_BUCKETS: Final = (
+    *(0.00001, 0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
+    *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0),
+)
+"""Upper bounds, in seconds, of the buckets of the call latency histogram.
+
+A handler that does not wait takes 5 us, a call on one machine 0.3 ms, and the default timeout is 30 s.
+"""
+CALL_CODES: Final = (
+    *("OK", "OPERATION_NOT_FOUND", "ACCESS_DENIED", "VALIDATION_ERROR"),
+    *("TIMEOUT", "ABORTED", "EXECUTION_ERROR", "UNKNOWN_ERROR"),
+)
+"""Allowed values of the label ``code``. A spoke may answer with any code, so others are counted as UNKNOWN_ERROR."""
+
+
+class _OperationStats:
+    """The number of finished calls of one operation by result code, and their latency histogram."""
+
+    __slots__ = ("codes", "seconds")
+
+    def __init__(self) -> None:
+        self.codes: dict[str, int] = {}
+        self.seconds = TracedHistogram(CALL_BUCKETS)
+
+
+class CallStats:
+    """Counts and times finished calls by operation. Operations beyond the first ``limit`` share the label ``other``."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._operations: dict[str, _OperationStats] = {}
+        self._other = _OperationStats()
+        # Start at zero, so that the sum over all operations exists before the first call fails.
+        self._other.codes = dict.fromkeys(CALL_CODES, 0)
+
+    def record(self, operation: str, code: str, seconds: float | None, trace: str = "") -> None:
+        """Count a finished call.
+
+        Args:
+            operation: The operation that was called.
+            code: ``OK`` or an error code.
+            seconds: The call's duration. None for a stream, whose duration depends on how long the caller reads.
+            trace: The call's requestId, which becomes an exemplar of the latency histogram.
+        """
+        stats = self._operations.get(operation)
+        if stats is None:
+            stats = self._stats_for_new_operation(operation, code)
+        if code not in CALL_CODES:
+            code = "UNKNOWN_ERROR"
+        stats.codes[code] = stats.codes.get(code, 0) + 1
+        if seconds is not None:
+            stats.seconds.add(seconds, trace)
+
+    def _stats_for_new_operation(self, operation: str, code: str) -> _OperationStats:
+        # If operations that do not exist got labels, any caller could use up the limit.
+        if code in ("OPERATION_NOT_FOUND", "ACCESS_DENIED") or len(self._operations) >= self._limit:
+            return self._other
+        if operation == OTHER:  # two series with the same labels would make the whole scrape invalid
+            return self._other
+        return self._operations.setdefault(operation, _OperationStats())
+
+    def families(self, prefix: str) -> Iterator[Metric]:
+        """Yield the metrics ``PREFIX_calls_total`` and ``PREFIX_call_seconds``."""
+        seen = [one for one in (*self._operations.items(), (OTHER, self._other)) if one[1].codes]
+        yield CounterTable(
+            f"{prefix}_calls",
+            "Finished calls, by operation and by result code (OK or an error code). Calls to unknown operations, and "
+            "to operations beyond the label limit, are counted under the operation other.",
+            ("operation", "code"),
+            [((name, code), count) for name, operation in seen for code, count in operation.codes.items()],
+        )
+        yield HistogramTable(
+            f"{prefix}_call_seconds",
+            "Call latency, from the request's arrival to the end of the call, by operation. Streams are not timed. "
+            "In OpenMetrics, exemplars give the requestId of single calls as trace_id.",
+            "operation",
+            [(name, operation.seconds) for name, operation in seen],
+        )

@@ -1,0 +1,42 @@
+"""Metrics about the process that both hubs and spokes expose: its version, and the lag of its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+from collections.abc import Callable
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
+
+from broker.monitoring.exposition import Histogram
+
+__all__ = ["LAG_BUCKETS", "build_info_family", "loop_lag_family", "watch_loop_lag"]
+
+LAG_BUCKETS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+"""Upper bounds, in seconds, of the buckets of the event loop lag histogram."""
+LAG_INTERVAL: Final = 0.5
+"""Seconds between two measurements of the event loop's lag."""
+
+
+def build_info_family(version: str) -> Metric:
+    """Build the metric ``broker_build_info`` for this version of the package."""
+    text = "Always 1. The labels give the versions of the broker and of Python."
+    family = GaugeMetricFamily("broker_build_info", text, labels=("version", "python"))
+    family.add_metric((version, platform.python_version()), 1)
+    return family
+
+
+def loop_lag_family(lag: Histogram) -> Metric:
+    """Build the metric ``broker_loop_lag_seconds`` from the measurements of :func:`watch_loop_lag`."""
+    text = f"Event loop lag: how late a timer fires. Measured every {LAG_INTERVAL:g} s."
+    return HistogramMetricFamily("broker_loop_lag_seconds", text, buckets=lag.buckets(), sum_value=lag.total)
+
+
+async def watch_loop_lag(record: Callable[[float], None]) -> None:
+    """Measure how late the running event loop fires a timer, and pass the seconds to ``record``, until cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        due = loop.time() + LAG_INTERVAL
+        await asyncio.sleep(LAG_INTERVAL)
+        record(max(0.0, loop.time() - due))
