@@ -16,8 +16,8 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, bridge, call, check, demo, hub, key, lab, ls, pub, relay, serve, store, sub
-from broker.cli import group as name
+from broker.cli import admit, bench, bridge, call, check, demo, group, hub, key, lab, ls, pub, relay, serve, store, sub
+from broker.cli.options import CommandWithOldFlags
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
@@ -73,7 +73,7 @@ for command, panel in (
     (pub.pub, "Use"),
     (sub.sub, "Use"),
     (ls.ls, "Use"),
-    (name.name, "Administer"),
+    (group.group, "Administer"),
     (admit.invite, "Administer"),
     (admit.ban, "Administer"),
     (admit.unban, "Administer"),
@@ -83,7 +83,9 @@ for command, panel in (
     (store.store, "Tools"),
 ):
     settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
-    app.command(rich_help_panel=panel, context_settings=settings)(command)
+    app.command(cls=CommandWithOldFlags, rich_help_panel=panel, context_settings=settings)(command)
+# The old name of `broker group`.
+app.command("name", hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(group.group)
 app.add_typer(key.app, rich_help_panel="Tools")
 app.add_typer(lab.app, rich_help_panel="Tools")
 

@@ -1,4 +1,4 @@
-"""``broker name``: rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of the store."""
+"""``broker group``: rewinds or deletes a consumer group, redelivers its dead letters, or accepts lost events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.errors import BrokerError, UsageError, ValidationFailed
 
-__all__ = ["name"]
+__all__ = ["group"]
 
 SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 WHEN = "start, now, so long ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
@@ -28,11 +28,11 @@ TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group'
 
 
 @client_command
-def name(
+def group(
     ticket: TicketArgument,
     which: Annotated[
         str | None,
-        typer.Argument(metavar="NAME", help="The group; `broker ls TICKET names` lists them.", show_default=False),
+        typer.Argument(metavar="NAME", help="The group; `broker ls TICKET groups` lists them.", show_default=False),
     ] = None,
     rewind: Annotated[
         str | None,
@@ -68,12 +68,12 @@ def name(
         input["rewind"] = _parse_when(rewind)
     if len(input) != 1:
         raise UsageError(
-            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss; `broker ls TICKET names` only looks"
+            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss; `broker ls TICKET groups` only looks"
         )
     if which is not None:
         input["name"] = which
     elif not accept_loss:
-        raise UsageError("give the NAME of a consumer group; `broker ls TICKET names` lists them")
+        raise UsageError("give the NAME of a consumer group; `broker ls TICKET groups` lists them")
     return run(_change(common, ticket, input))
 
 
@@ -93,7 +93,7 @@ def _parse_when(text: str) -> Any:
 
 async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> int:
     writer = LineWriter()
-    async with common.connect(ticket, "broker name") as spoke:
+    async with common.connect(ticket, "broker group") as spoke:
         try:
             answer = await spoke.call("hub.name", input)
         except ValidationFailed as error:  # it says what to do, and no schema would

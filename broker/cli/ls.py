@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ls"]
 
-Kind = Literal["spokes", "operations", "topics", "names"]
+Kind = Literal["spokes", "operations", "topics", "groups", "names"]
+"""The lists that ``broker ls`` can show. ``names`` is the old name of ``groups``."""
 KINDS: tuple[Kind, ...] = ("spokes", "operations", "topics")
 
 PAGE_ROWS = 1_000
@@ -55,8 +56,8 @@ COLUMNS: dict[Kind, Columns] = {
         "authors": lambda row: row.get("authors"),
         "events": lambda row: row.get("events"),
     },
-    "names": {
-        "name": lambda row: row["name"],
+    "groups": {
+        "group": lambda row: row["name"],
         "patterns": lambda row: " ".join(row["patterns"]) + " (in order)" * row["inOrder"],
         "members": lambda row: row["connected"],
         **{count: itemgetter(count) for count in ("waiting", "out", "failed", "dead", "lost")},
@@ -75,13 +76,17 @@ def ls(
     kind: Annotated[
         Kind | None,
         typer.Argument(
-            metavar="[spokes|operations|topics|names]", help="The first three if not given.", show_default=False
+            metavar="[spokes|operations|topics|groups]",
+            help="The list to show. \\[default: spokes, operations and topics]",
+            show_default=False,
+            show_choices=False,
         ),
     ] = None,
     *,
     common: ClientOptions,
 ) -> int:
-    """Lists the spokes, operations, topics or names of a hub as they are now."""
+    """List the spokes, operations, topics or consumer groups of a hub."""
+    kind = "groups" if kind == "names" else kind
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 
 
@@ -91,7 +96,7 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
     async with common.connect(ticket, "broker ls") as spoke:
         for kind in kinds:
             listed: list[Any] = []
-            async for page in _pages(spoke, f"hub.{kind}"):
+            async for page in _pages(spoke, "hub.names" if kind == "groups" else f"hub.{kind}"):
                 # The one that asks is no news.
                 rows = [row for row in page if kind != "spokes" or row["node_id"] != spoke.node_id]
                 if common.json:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
+from typer.core import TyperCommand
 
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
@@ -29,6 +30,7 @@ __all__ = [
     "Carrier",
     "CarrierOption",
     "ClientOptions",
+    "CommandWithOldFlags",
     "ConnectTimeout",
     "DrainTimeout",
     "Json",
@@ -178,6 +180,19 @@ class ClientOptions:
         """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip``."""
         if carrier == "gossip" and not self.gossip:
             raise UsageError("--no-gossip and --carrier gossip exclude each other")
+
+
+class CommandWithOldFlags(TyperCommand):
+    """A command with renamed options: ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
+
+    The old flag and variable keep working, but the help shows only the new ones.
+    """
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        for option in self.params:  # typer builds the command anew for each run, and the help ends the run
+            if isinstance(option.envvar, list):
+                option.opts, option.envvar = option.opts[:1], option.envvar[0]
+        super().format_help(ctx, formatter)
 
 
 def client_command(command: Callable[..., int]) -> Callable[..., int]:

@@ -75,37 +75,61 @@ def sub(
     policy: Annotated[
         Literal["block", "drop_oldest", "disconnect"], typer.Option("--policy", help="When this reader is too slow.")
     ] = "block",
-    patience: Annotated[
+    max_block: Annotated[
         float | None,
         typer.Option(
+            "--max-block",
             "--patience",
+            envvar=["BROKER_SUB_MAX_BLOCK", "BROKER_SUB_PATIENCE"],
             metavar="S",
             min=0.0,
-            help="Seconds for which this reader may delay publishers (block). \\[default: the hub's topics.patience]",
+            help="Seconds for which this subscriber may delay publishers under --policy block. "
+            "\\[default: the hub's topics.max_block]",
             show_default=False,
         ),
     ] = None,
-    check: Annotated[bool, typer.Option("--check", help="Ends with a verdict of each author: what was lost.")] = False,
-    name: Annotated[
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check",
+            help="At the end, print a verdict for each publisher. Exit with status 1 unless all events arrived.",
+        ),
+    ] = False,
+    group: Annotated[
         str | None,
         typer.Option(
+            "--group",
             "--name",
+            envvar=["BROKER_SUB_GROUP", "BROKER_SUB_NAME"],
             metavar="NAME",
-            help="Goes on where this name was, and shares with all who use it.",
+            help="Join this consumer group: resume from its stored progress, and share events with its other members.",
             show_default=False,
         ),
     ] = None,
-    in_order: Annotated[bool, typer.Option("--in-order", help="One event of the name at a time.")] = False,
+    in_order: Annotated[
+        bool, typer.Option("--in-order", help="With --group: the whole group processes one event at a time.")
+    ] = False,
     exec: Annotated[
         str | None,
         typer.Option(
             "--exec",
             metavar="COMMAND",
-            help="Gets each detail of the name on stdin; status 0 is handled.",
+            help="With --group: run COMMAND for each event, with its payload on stdin. Status 0 acknowledges it.",
             show_default=False,
         ),
     ] = None,
-    at_once: Annotated[int, typer.Option("--at-once", metavar="N", min=1, max=1_000, help="Commands at a time.")] = 1,
+    concurrency: Annotated[
+        int,
+        typer.Option(
+            "--concurrency",
+            "--at-once",
+            envvar=["BROKER_SUB_CONCURRENCY", "BROKER_SUB_AT_ONCE"],
+            metavar="N",
+            min=1,
+            max=1_000,
+            help="With --exec: maximum number of commands that run at the same time.",
+        ),
+    ] = 1,
     *,
     common: ClientOptions,
 ) -> int:
@@ -117,18 +141,18 @@ def sub(
         )
     common.check_carrier(carrier)
     start = _parse_since(since)
-    if name is None and (in_order or exec is not None):
-        raise UsageError("--in-order and --exec are for a subscription with a --name")
-    if at_once > 1 and (in_order or exec is None):
-        raise UsageError("--at-once goes with --exec, and not with --in-order")
-    if name is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
-        raise UsageError("a --name has no --policy and no --carrier, and its --since is start or last")
-    command = None if exec is None else Command.from_command_line(str(name), exec, "--exec")
+    if group is None and (in_order or exec is not None):
+        raise UsageError("--in-order and --exec need a consumer group: add --group NAME")
+    if concurrency > 1 and (in_order or exec is None):
+        raise UsageError("--concurrency needs --exec, and cannot be combined with --in-order")
+    if group is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
+        raise UsageError("--group cannot be combined with --policy or --carrier, and its --since must be start or last")
+    command = None if exec is None else Command.from_command_line(str(group), exec, "--exec")
 
     async def main() -> int:
         async with (
             common.connect(ticket, "broker sub") as spoke,
-            spoke.subscribe(*topics, since=start, policy=policy, patience=patience, carrier=carrier) as events,
+            spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
             return await _EventPrinter(common, events, count, seconds).run(check)
@@ -141,13 +165,13 @@ def sub(
 
         async with (
             common.connect(ticket, "broker sub") as spoke,
-            spoke.subscribe(*topics, name=name, since=since, at_once=at_once, in_order=in_order) as events,
+            spoke.subscribe(*topics, group=name, since=since, concurrency=concurrency, in_order=in_order) as events,
             writer.watch_reader(),
         ):
             log.info("subscribed to %s as %s", ", ".join(topics), name)
             return await run_member(events, show, command, count=count, seconds=seconds, check=check)
 
-    return run(main() if name is None else member(name, start))
+    return run(main() if group is None else member(group, start))
 
 
 def _parse_since(text: str | None) -> Literal["start", "last"] | int | None:

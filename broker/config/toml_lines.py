@@ -1,4 +1,4 @@
-"""Where a TOML text has each key: tomllib tells values and not lines. Not here: what the keys mean (config.py)."""
+"""Finds the line number of each key in a TOML text, for error messages. tomllib returns only values."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ _TOKEN: Final = re.compile(
 
 
 def key_lines(text: str) -> dict[tuple[str, ...], int]:
-    """The line of each table header and assignment of a TOML text that tomllib has accepted."""
+    """Find the line of each table header and assignment in a TOML text.
+
+    Args:
+        text: A text that tomllib has parsed without error.
+
+    Returns:
+        Line numbers, from 1, by key. A key is the tuple of its parts.
+    """
     lines: dict[tuple[str, ...], int] = {}
     table: tuple[str, ...] = ()
     parts: list[str] = []

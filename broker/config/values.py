@@ -1,5 +1,7 @@
-"""What single values of a hub's config may be, and the types that say so. A mistake is a ValueError that says what is
-right. Not here: the keys (config.py)."""
+"""Types and validators for single config values, such as addresses, NodeIds and patterns.
+
+A validator returns the normalised value, or raises a ValueError that describes the expected form.
+"""
 
 from __future__ import annotations
 
@@ -51,19 +53,29 @@ OFF: Final = ("", "off")
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """``host:port`` or ``[v6]:port``. ValueError says what is wrong."""
+    """Split a network address into its host and port.
+
+    Args:
+        text: ``host:port``, or ``[address]:port`` for IPv6.
+
+    Returns:
+        The host, without brackets, and the port.
+
+    Raises:
+        ValueError: The text has neither form.
+    """
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:0 (port 0 is a free one)")
+        raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:0 (port 0 chooses a free port)")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ValueError(f"an IPv6 address stands in brackets, such as [{host}]:{port}")
+        raise ValueError(f"an IPv6 address must be in brackets, such as [{host}]:{port}")
     return host, int(port)
 
 
 def join_address(host: str, port: int) -> str:
-    """What :func:`split_address` takes apart."""
+    """Format a host and port as ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -72,12 +84,12 @@ def _udp_address(text: str) -> str:
     try:
         address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
     except ValueError:
-        raise ValueError(f"{host!r} is not an IP address; 0.0.0.0 or [::] takes every interface") from None
+        raise ValueError(f"{host!r} is not an IP address; use 0.0.0.0 or [::] for every interface") from None
     return join_address(str(address), port)
 
 
 def _advertised_address(text: str) -> str:
-    """Where others dial. A name is looked up when the hub starts."""
+    """Validate an address that the hub advertises for others to dial. A host name is accepted and not resolved here."""
     host, port = split_address(text)
     if port == 0:
         raise ValueError(f"{text!r} has no port that others could dial: give the one that leads to this hub")
@@ -85,7 +97,7 @@ def _advertised_address(text: str) -> str:
         address = ipaddress.ip_address(host)
     except ValueError:
         if not re.fullmatch(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host):
-            raise ValueError(f"{host!r} is neither an IP address nor a host's name") from None
+            raise ValueError(f"{host!r} is neither an IP address nor a host name") from None
         return text
     if address.is_unspecified or address.is_multicast:
         raise ValueError(f"nobody can dial {host}: give the address that leads to this hub")
@@ -100,7 +112,17 @@ def _http_address(text: str) -> str:
 
 
 def relay_url(text: str) -> str:
-    """As everybody writes it: one relay has one URL. ValueError says what is wrong."""
+    """Normalise a relay's URL, so that all spellings of one relay compare equal.
+
+    Args:
+        text: An ``http://`` or ``https://`` URL without a path.
+
+    Returns:
+        The URL in lower case and ASCII, without a default port or trailing slash.
+
+    Raises:
+        ValueError: The text is not such a URL.
+    """
     match = re.fullmatch(r"(https?)://([^/\s?#@]+?)/?", text, re.IGNORECASE)
     if match is None:
         raise ValueError(f"{text!r} is not a relay's URL, such as https://relay.example.org")
@@ -116,13 +138,13 @@ def _node_id(text: str) -> str:
         raise ValueError(f"{text!r} is not a NodeId, which is 64 hex digits; `broker key show FILE` prints one")
     text = text.lower()
     if not ext.is_node_id(text):
-        raise ValueError(f"{text} is not a NodeId: it has 64 hex digits, and no key has these; copy it again")
+        raise ValueError(f"{text} is not a NodeId: its 64 hex digits are not a valid public key; copy it again")
     return text
 
 
 def _node_ids(listed: tuple[str, ...]) -> tuple[str, ...]:
     if (count := len(set(listed))) > MAX_ENTRIES:
-        raise ValueError(f"{count} NodeIds, at most {MAX_ENTRIES} go in a list")
+        raise ValueError(f"the list has {count} NodeIds, and the limit is {MAX_ENTRIES}")
     return listed
 
 
@@ -140,20 +162,28 @@ def _operation_pattern(text: str) -> str:
 
 
 def scope_name(text: str) -> str:
-    """ValueError unless scopes may be called so."""
+    """Validate the name of a scope.
+
+    Args:
+        text: 1 to 64 letters, digits and the characters ``_ . : -``.
+
+    Returns:
+        The name, unchanged.
+
+    Raises:
+        ValueError: The name is malformed, or is the reserved name ``admin``.
+    """
     if not re.fullmatch(r"[A-Za-z0-9_.:-]{1,64}", text):
-        raise ValueError(f"{text[:80]!r} is not a scope's name: 1 to 64 letters, digits and _ . : -")
+        raise ValueError(f"{text[:80]!r} is not a scope's name: use 1 to 64 letters, digits and _ . : -")
     if text == ADMIN:
-        raise ValueError(f"{ADMIN!r} is what administrators are stamped with; admission.admins makes them")
+        raise ValueError(f"{ADMIN!r} is reserved for administrators; list them in admission.admins instead")
     return text
 
 
 def _definable_scope(text: str) -> str:
-    """A scope that a config may say the meaning of."""
+    """Validate the name of a scope that a config defines or assigns. The scope of a cluster's hubs is reserved."""
     if scope_name(text) == CLUSTER_SCOPE:
-        raise ValueError(
-            f"{CLUSTER_SCOPE!r} is the scope of the realm's hubs, who may do everything; take another name"
-        )
+        raise ValueError(f"{CLUSTER_SCOPE!r} is reserved for the hubs of a cluster; choose another name")
     return text
 
 
@@ -167,7 +197,7 @@ def _origin(text: str) -> str:
     try:
         url = HubUrl.read(text)
         if url.path != "/" or url.invite:
-            raise ValueError("it has no path")
+            raise ValueError("it must not have a path")
     except ValueError as error:
         raise ValueError(f"{text!r} is not an origin, such as https://hub.example.org: {error}") from None
     return url.origin
@@ -189,7 +219,7 @@ def _store_engine(text: str) -> str:
 
 
 TableOrBoolean = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
-"""Of a table: ``true`` is its defaults, ``false`` none."""
+"""Lets a table be written as a boolean: ``true`` means the table's defaults, and ``false`` means None."""
 StoreEngine = Annotated[str, AfterValidator(_store_engine)]
 Amount = Annotated[int, Field(ge=0, le=2**53)]
 NodeId = Annotated[str, AfterValidator(_node_id)]

@@ -109,7 +109,7 @@ def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
         ("sub x t --since yesterday", "--since yesterday: give a seq from 1, or start"),
         ("sub x t --since 0", "--since 0"),
         ("sub x t --count 0", "Invalid value for '--count'"),
-        ("ls x everything", "Invalid value for '[spokes|operations|topics|names]'"),
+        ("ls x everything", "Invalid value for '[spokes|operations|topics|groups]'"),
         ("serve", "which hub?"),
         ("serve x", "nothing to offer"),
         ("serve shop:app", "Give its TICKET before MODULE:APP"),

@@ -77,7 +77,7 @@ EXAMPLES = {
     "access.scopes": {"s": {"call": ["a"], "offer": ["b"], "publish": ["c"], "subscribe": ["d"]}, "base": {}},
     "access.nodes": {NODE_ID: ["base"]},
     "access.default": ["base"],
-    "topics.keep": {"a.>": {"age": 1, "bytes": 2, "events": 3}, "b.>": False},
+    "topics.retention": {"a.>": {"age": 1, "bytes": 2, "events": 3}, "b.>": False},
     "topics.carriers": {"a.>": "stream", "b.>": "gossip", "c.>": "auto"},
 }
 CANDIDATES = ["x", "127.0.0.1:1", "http://127.0.0.1:1", "memory", "stream", "debug", "json", NODE_ID, "127.0.0.1"]

@@ -46,7 +46,7 @@ def test_a_file_is_read(tmp_path: Path) -> None:
     open = true
     ticket_file = "t"
     [topics]
-    patience = 1        # a whole number is a number
+    max_block = 1        # a whole number is a number
     ring_events = 1_000
     [admission]
     allow = ["{NODE_ID.upper()}"]
@@ -54,7 +54,7 @@ def test_a_file_is_read(tmp_path: Path) -> None:
     config = load_config(write(tmp_path, text), {})
     assert (config.bind, config.http, config.open, config.ticket_file) == ("[::]:4433", "", True, Path("t"))
     assert config.relays == ("https://relay.example.org",)
-    assert (config.topics.patience, config.topics.ring_events) == (1.0, 1_000)
+    assert (config.topics.max_block, config.topics.ring_events) == (1.0, 1_000)
     assert config.admission.allow == (NODE_ID,)
 
 
@@ -86,7 +86,7 @@ def test_variables_have_the_types_of_their_keys() -> None:
     [
         ("\nbnid = 'x'", "bnid", 2, "did you mean bind?"),
         ("[topics]\n\n# a comment = 1\nring_event = 5", "topics.ring_event", 4, "did you mean topics.ring_events?"),
-        ("patience = 2", "patience", 1, "did you mean topics.patience?"),
+        ("patience = 2", "patience", 1, "did you mean topics.max_block?"),
         ("open = 'yes'", "open", 1, 'not "yes"'),
         ("open = true\nbind = 'nowhere'", "bind", 2, "HOST:PORT"),
         ("bind = 'example.org:1'", "bind", 1, "IP address"),
@@ -95,12 +95,12 @@ def test_variables_have_the_types_of_their_keys() -> None:
         ("relays = [\n 'https://ok.example',\n 'ftp://no.example'\n]", "relays[1]", 1, "relay's URL"),
         ("[admission]\nallow = ['abc']", "admission.allow[0]", 2, "64 hex digits"),
         ("[admission]\ndeny = ['ID']\nadmins = ['ID']", "admission.admins", 3, "is in deny too"),
-        ("[admission]\nallow = [MANY]", "admission.allow", 2, "20001 NodeIds, at most 20000 go"),
-        ("[calls]\ndefault_timeout = 9\nmax_timeout = 8", "calls", 1, "default_timeout is 9 s, and max_timeout 8 s"),
+        ("[admission]\nallow = [MANY]", "admission.allow", 2, "has 20001 NodeIds, and the limit is 20000"),
+        ("[calls]\ndefault_timeout = 9\nmax_timeout = 8", "calls", 1, "(9 s) must not exceed max_timeout (8 s)"),
         ("topics = 3", "topics", 1, "object"),
         ("topics = {ring_events = 1.5}", "topics.ring_events", 1, "integer"),
         ("[limits]\nmax_frame_bytes = 10", "limits.max_frame_bytes", 2, "4096"),
-        ("[topics]\npatience = nan", "topics.patience", 2, "number"),
+        ("[topics]\nmax_block = nan", "topics.max_block", 2, "number"),
         ("drain_timeout = -1", "drain_timeout", 1, "greater than or equal to 0"),
         ("log_level = 'loud'", "log_level", 1, "'debug'"),
         ("name = 'a'\n[nope]\nx = 1", "nope", 2, "unknown key"),
@@ -124,7 +124,7 @@ def test_a_list_that_no_hub_takes_is_named_with_its_line(tmp_path: Path, monkeyp
     assert load_config(write(tmp_path, f"[admission]\nallow = {same}"), {}).admission.allow == (NODE_ID,) * 2
     for name in ("allow", "deny", "admins"):
         error = mistake(tmp_path, f"[admission]\n{name} = {other}")
-        assert str(error) == f"{tmp_path}/hub.toml:2: admission.{name}: 2 NodeIds, at most 1 go in a list"
+        assert str(error) == f"{tmp_path}/hub.toml:2: admission.{name}: the list has 2 NodeIds, and the limit is 1"
 
 
 @pytest.mark.parametrize(("text", "line"), [("a = 1\nb = [", 2), ("\n\nx =", 3), ("a = 1\na = 2\n", 2), ("'", 1)])
@@ -241,11 +241,11 @@ SCOPE = "[access.scopes.reader]\ncall = ['hub.*']\nsubscribe = ['a.>']\n"
         (SCOPE + "publish = ['hub.x']", "access.scopes.reader.publish[0]", 4, "reserved"),
         (SCOPE + "offer = ['a..b']", "access.scopes.reader.offer[0]", 4, "is not a pattern"),
         (SCOPE + "[access.nodes]\nabc = ['reader']", "access.nodes.abc", 5, "is not a NodeId"),
-        (SCOPE + f"[access.nodes]\n{'ab' * 32} = ['reader']", "access.nodes." + "ab" * 32, 5, "no key has these"),
+        (SCOPE + f"[access.nodes]\n{'ab' * 32} = ['reader']", "access.nodes." + "ab" * 32, 5, "not a valid public key"),
         (SCOPE + f"[access.nodes]\n{NODE_ID} = ['writer']", "access.nodes", 4, "there is no [access.scopes.writer]"),
         ("[access]\ndefault = ['writer']", "access.default", 2, "there is no [access.scopes.writer]"),
         ("[access.scopes.admin]\ncall = ['>']", "access.scopes.admin", 1, "admission.admins"),
-        ("[access.scopes.realm]\ncall = ['a']", "access.scopes.realm", 1, "the scope of the realm's hubs"),
+        ("[access.scopes.realm]\ncall = ['a']", "access.scopes.realm", 1, "reserved for the hubs of a cluster"),
     ],
 )
 def test_a_mistake_in_a_policy_is_named_with_its_line(
@@ -273,8 +273,8 @@ def test_a_policy_is_read(tmp_path: Path) -> None:
         ("[topics.carriers]\n'a.>.b' = 'stream'", "topics.carriers.a.>.b", 2, "must be the last token"),
         ("[topics]\nuplink_bytes = 5", "topics.uplink_bytes", 2, "1024"),
         ("[gossip]\nmessage_bytes = 100", "gossip.message_bytes", 2, "512"),
-        ("[gossip]\nenabled = false\n[topics]\ncarrier = 'gossip'", "gossip", 1, "one of the two has to go"),
-        ("[topics.carriers]\na = 'gossip'\n[gossip]\nenabled = false", "gossip", 3, "one of the two has to go"),
+        ("[gossip]\nenabled = false\n[topics]\ncarrier = 'gossip'", "gossip", 1, "change one of the two"),
+        ("[topics.carriers]\na = 'gossip'\n[gossip]\nenabled = false", "gossip", 3, "change one of the two"),
     ],
 )
 def test_a_mistake_about_carriers_is_named_with_its_line(
@@ -312,7 +312,7 @@ def test_one_relay_has_one_url(written: str, url: str) -> None:
         ("203.0.113.7", "HOST:PORT"),
         ("203.0.113.7:0", "no port that others could dial"),
         ("0.0.0.0:4433", "nobody can dial"),
-        ("my host:4433", "neither an IP address nor a host's name"),
+        ("my host:4433", "neither an IP address nor a host name"),
         ("2001:db8::1:4433", "brackets"),
     ],
 )

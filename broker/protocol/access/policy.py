@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import ConfigError
-from broker.protocol.topics.patterns import MAX_TOKENS, MAX_TOPIC_BYTES, matches
+from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, contains
 
 __all__ = [
     "ADMIN",
@@ -31,7 +31,6 @@ __all__ = [
     "Policy",
     "Scope",
     "check_operation_pattern",
-    "contains",
 ]
 
 MAX_ENTRIES: Final = 20_000
@@ -48,24 +47,6 @@ Action = Literal["call", "offer", "publish", "subscribe"]
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+|\*")
-
-
-def contains(allowed: Iterable[str], pattern: str, depth: int = MAX_TOKENS) -> bool:
-    """Whether each topic of at most ``depth`` tokens that ``pattern`` matches is matched by one of ``allowed``.
-
-    There are more tokens than anybody can list, so a wildcard is covered by wildcards only: a pattern without ``>`` is
-    covered when it is matched itself, ``*`` read as one more token. A last ``>`` stands for a pattern of each length.
-    What is too deep to match any topic is covered by nothing: it is nobody's to use.
-    """
-    known = tuple(allowed)
-    stem, _, last = pattern.rpartition(".")
-    if last != ">":
-        return any(matches(one, pattern) for one in known)
-    tokens = stem.split(".") if stem else []
-    lengths = range(1, depth - len(tokens) + 1)
-    return bool(lengths) and all(
-        any(matches(one, ".".join([*tokens, *["*"] * more])) for one in known) for more in lengths
-    )
 
 
 def check_operation_pattern(pattern: str) -> None:

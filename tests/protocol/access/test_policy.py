@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from broker.errors import ConfigError
 from broker.protocol.access import policy as access
-from broker.protocol.access.policy import ADMIN, Action, Permissions, Policy, Scope, check_operation_pattern, contains
-from broker.protocol.topics.patterns import matches
+from broker.protocol.access.policy import ADMIN, Action, Permissions, Policy, Scope, check_operation_pattern
+from broker.protocol.topics.patterns import contains, matches
 
 A, B, C, D = ("a" * 64, "b" * 64, "c" * 64, "d" * 64)
 DEPTH = 4

@@ -1,0 +1,340 @@
+"""Loads a config from a TOML file, environment variables and flags, and turns mistakes into helpful errors.
+
+Flags override variables, which override the file. A mistake raises a :class:`ConfigError` with the dotted key as the
+user wrote it, and with its source: the file and line, the variable, or the flag.
+"""
+
+from __future__ import annotations
+
+import difflib
+import itertools
+import os
+import re
+import tomllib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
+
+import orjson
+from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
+
+from broker.config.models import HubConfig, RetentionConfig, ScopeConfig
+from broker.config.table import Table, old_names
+from broker.config.toml_lines import key_lines
+from broker.errors import ConfigError
+from broker.protocol.values import as_utf8
+from broker.redis import SCHEMES
+from broker.runtime.files import read_whole
+
+__all__ = ["ENTRY_MODELS", "ENVIRONMENT_PREFIX", "KeyDescription", "describe_keys", "load", "load_config", "spellings"]
+
+ENVIRONMENT_PREFIX: Final = "BROKER_"
+"""The prefix of the environment variables that configure a hub."""
+ENTRY_MODELS: Final[dict[str, type[Table]]] = {"access.scopes": ScopeConfig, "topics.retention": RetentionConfig}
+"""The hub's keys that map user-chosen names to tables, with the model of one such table."""
+
+
+def load_config(
+    path: Path | None = None,
+    env: Mapping[str, str] | None = None,
+    overrides: Mapping[str, Any] | None = None,
+) -> HubConfig:
+    """Load a hub's configuration from a file, ``BROKER_*`` variables and overrides.
+
+    Args:
+        path: TOML file to read, if any.
+        env: Environment variables, which override the file. Defaults to ``os.environ``.
+        overrides: Values by dotted key, which override everything else. None values are ignored.
+
+    Returns:
+        The validated configuration.
+
+    Raises:
+        ConfigError: The file cannot be read, or a key is unknown or has an invalid value.
+    """
+    return load(HubConfig, ENVIRONMENT_PREFIX, path, env, overrides)
+
+
+T = TypeVar("T", bound=Table)
+
+
+def load(
+    model: type[T],
+    prefix: str,
+    path: Path | None = None,
+    env: Mapping[str, str] | None = None,
+    overrides: Mapping[str, Any] | None = None,
+) -> T:
+    """Load any config model from a file, environment variables and overrides.
+
+    Args:
+        model: The class of the top-level table, such as :class:`HubConfig`.
+        prefix: Prefix of the model's variables. The key ``a.b`` is read from the prefix followed by ``A_B``.
+        path: TOML file to read, if any.
+        env: Environment variables, which override the file. Defaults to ``os.environ``.
+        overrides: Values by dotted key, which override everything else. None values are ignored.
+
+    Returns:
+        The validated instance of ``model``.
+
+    Raises:
+        ConfigError: The file cannot be read, or a key is unknown or has an invalid value.
+    """
+    text, merged = _read_file(path)
+    sources: dict[str, tuple[str, str]] = {}
+    for key, variable, value in _from_environment(model, prefix, os.environ if env is None else env):
+        _set_key(model, merged, key, value)
+        sources[_current_key(model, key.split("."))] = key, variable
+    for key, value in (overrides or {}).items():
+        if value is not None:
+            _set_key(model, merged, key, _to_json_value(value))
+            flag = key.removesuffix("s") if isinstance(value, list | tuple) else key  # a repeatable flag is singular
+            sources[_current_key(model, key.split("."))] = key, "--" + flag.replace("_", "-")
+    try:
+        # Strict validation of JSON rejects a string in place of a number, as TOML should, but still converts strings to
+        # paths and lists to tuples.
+        return model.model_validate_json(orjson.dumps(merged, default=str), strict=True)
+    except ValidationError as error:
+        raise _config_error(model, error, text, path, sources) from None
+
+
+def _read_file(path: Path | None) -> tuple[str, dict[str, Any]]:
+    """Return the text of a TOML file and its parsed content. Both are empty if there is no path."""
+    if path is None:
+        return "", {}
+    try:
+        with path.open("rb") as file:
+            text = as_utf8(read_whole(file)).decode().replace("\r\n", "\n")
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"not UTF-8 text (byte {error.start})", file=str(path)) from None
+    except OSError as error:
+        advice = "`broker check --keys` lists the keys that a config file can have"
+        raise ConfigError(f"the config file cannot be read: {error.strerror}\n{advice}", file=str(path)) from None
+    try:
+        return text, tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        message, line = _syntax_error(str(error), text)
+        raise ConfigError(f"not valid TOML: {message}", line=line, file=str(path)) from None
+
+
+def _syntax_error(message: str, text: str) -> tuple[str, int]:
+    """Split a tomllib error message into its description and its line number, which tomllib gives only as text."""
+    position = re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", message)
+    if position is None:
+        return message, 1
+    return message[: position.start()], int(position[1] or len(text.splitlines()) or 1)
+
+
+def _to_json_value(value: Any) -> Any:
+    if isinstance(value, Path):
+        return str(value)
+    return [_to_json_value(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def _set_key(model: type[BaseModel], table: dict[str, Any], key: str, value: Any) -> None:
+    """Set a dotted key in nested dicts, replacing the value that it has under its current or its old name."""
+    inner_model: type[BaseModel] | None = model
+    *parents, last = key.split(".")
+    for parent in parents:
+        written = next((name for name in _names_of(inner_model, parent) if name in table), parent)
+        inner = table.setdefault(written, {})
+        if not isinstance(inner, dict):
+            return  # the file has a plain value where a table belongs, which validation reports
+        table, inner_model = inner, _nested_model(inner_model, parent)
+    for name in _names_of(inner_model, last):
+        table.pop(name, None)
+    table[last] = value
+
+
+def _names_of(model: type[BaseModel] | None, name: str) -> list[str]:
+    """Return all names of one key of a table, given any of them. The current name comes first."""
+    current = old_names(model) if model else {}
+    name = current.get(name, name)
+    return [name, *(old for old, new in current.items() if new == name)]
+
+
+def _nested_model(model: type[BaseModel] | None, name: str) -> type[BaseModel] | None:
+    """Return the model of the table that a key holds, or None if the key is unknown or holds a value."""
+    field = model.model_fields.get(_names_of(model, name)[0]) if model else None
+    annotation = field.annotation if field else None
+    return annotation if isinstance(annotation, type) and issubclass(annotation, BaseModel) else None
+
+
+def _names_along(model: type[BaseModel] | None, parts: Sequence[str]) -> Iterator[list[str]]:
+    """Yield all names of each part of a dotted key."""
+    for part in parts:
+        yield _names_of(model, part)
+        model = _nested_model(model, part)
+
+
+def _current_key(model: type[BaseModel], parts: Sequence[str]) -> str:
+    """Join the parts of a key with dots, replacing old names with current ones."""
+    return ".".join(names[0] for names in _names_along(model, parts))
+
+
+def spellings(model: type[BaseModel], key: str) -> list[str]:
+    """Return every accepted spelling of a dotted key, from all current names (first) to all old names (last)."""
+    return [".".join(parts) for parts in itertools.product(*_names_along(model, key.split(".")))]
+
+
+def _leaf_fields(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    """Yield the dotted key and the field of every value in a model and its nested tables."""
+    for name, field in model.model_fields.items():
+        if (nested := _nested_model(model, name)) is not None:
+            yield from _leaf_fields(nested, f"{prefix}{name}.")
+        else:
+            yield prefix + name, field
+
+
+class KeyDescription(NamedTuple):
+    """The documentation of one config key, as ``broker check --keys`` lists it."""
+
+    key: str
+    """The dotted key, such as ``topics.ring_events``."""
+    variable: str
+    """The environment variable that sets the key."""
+    default: Any
+    """The default as a plain JSON value, or None if the key is unset by default."""
+    description: str
+    """The description of the key, on one line."""
+
+
+def describe_keys(model: type[Table] = HubConfig, prefix: str = ENVIRONMENT_PREFIX) -> list[KeyDescription]:
+    """Describe every key of a config model, under its current name.
+
+    Args:
+        model: The class of the top-level table.
+        prefix: Prefix of the model's environment variables.
+
+    Returns:
+        One description for each key, in the order of definition.
+    """
+    return [
+        KeyDescription(
+            key,
+            _variable_name(prefix, key),
+            orjson.loads(orjson.dumps(field.default, default=str)),
+            " ".join((field.description or "").split()),
+        )
+        for key, field in _leaf_fields(model)
+    ]
+
+
+def _variable_name(prefix: str, key: str) -> str:
+    return prefix + key.upper().replace(".", "_")
+
+
+def _from_environment(model: type[Table], prefix: str, env: Mapping[str, str]) -> Iterator[tuple[str, str, Any]]:
+    """Yield the key, variable name and parsed value for each config key that is set in the environment.
+
+    A key's current name wins over its old one. Unknown variables with the prefix are ignored, because Kubernetes
+    creates some for a service called broker.
+    """
+    for current, field in _leaf_fields(model):
+        for key in spellings(model, current):
+            variable = _variable_name(prefix, key)
+            if (text := env.get(variable)) is not None:
+                try:
+                    yield key, variable, _parse_variable(text, field.annotation)
+                except ValueError as error:
+                    raise ConfigError(f"{error} (from {variable})", key=key) from None
+                break
+
+
+def _parse_variable(text: str, annotation: Any) -> Any:
+    """Parse a variable's text for a field's type: lists are comma-separated, and tables are JSON."""
+    kinds = _plain_types(annotation)
+    if tuple in kinds:
+        return [part.strip() for part in text.split(",") if part.strip()]
+    if dict in kinds:
+        return orjson.loads(text)  # its errors are ValueErrors
+    if bool in kinds:
+        return _parse_boolean(text)
+    for kind, noun in ((int, "a whole number"), (float, "a number")):
+        if kind in kinds:
+            return _parse_number(kind, text, noun)
+    return text
+
+
+def _plain_types(annotation: Any) -> set[Any]:
+    """Return the plain types in an annotation, such as ``int`` and ``NoneType`` in ``Annotated[int, ...] | None``."""
+    origin = get_origin(annotation)
+    if origin in (tuple, dict):
+        return {origin}
+    if origin is None:
+        return {annotation}
+    return set().union(
+        *(_plain_types(part) for part in get_args(annotation) if isinstance(part, type) or get_origin(part))
+    )
+
+
+def _parse_boolean(text: str) -> bool:
+    lowered = text.strip().lower()
+    if lowered in ("1", "true", "yes", "on"):
+        return True
+    if lowered in ("0", "false", "no", "off", ""):
+        return False
+    raise ValueError(f"{text!r} is neither true nor false")
+
+
+def _parse_number(kind: Callable[[str], Any], text: str, noun: str) -> Any:
+    try:
+        return kind(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not {noun}") from None
+
+
+def _config_error(
+    model: type[Table], error: ValidationError, text: str, path: Path | None, sources: Mapping[str, tuple[str, str]]
+) -> ConfigError:
+    """Turn the first validation error into a ConfigError that says where the value was set.
+
+    ``sources`` maps the current name of each key that a variable or flag set to its spelling there and that source.
+    """
+    first, *others = error.errors(include_url=False)
+    location = [part for part in first["loc"] if part != "[key]"]  # pydantic's marker for an invalid dict key
+    names = [part for part in location if isinstance(part, str)]
+    message = _explain(first["type"], first["msg"], first.get("input"), names, model)
+    if others:
+        message += f" (and {len(others)} more)"
+    for depth in range(len(names), 0, -1):
+        if (found := sources.get(_current_key(model, names[:depth]))) is not None:
+            written, source = found
+            return ConfigError(f"{message} (from {source})", key=_format_location([written, *location[depth:]]))
+    lines = key_lines(text)
+    line = next((lines[known] for n in range(len(names), 0, -1) if (known := tuple(names[:n])) in lines), None)
+    return ConfigError(message, key=_format_location(location), line=line, file=str(path) if path else None)
+
+
+def _format_location(location: Sequence[str | int]) -> str:
+    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).lstrip(".")
+
+
+def _explain(kind: str, message: str, value: Any, names: list[str], model: type[Table]) -> str:
+    """Reword one of pydantic's errors for the user. ``names`` are the parts of the dotted key."""
+    if kind == "extra_forbidden":
+        *_, (current, *old) = _names_along(model, names)
+        if old:  # a known key is rejected only if its other name is set too
+            return f"{old[0]} is the old name of {current}, and both are set; keep only {current}"
+        return "unknown key" + _suggestion(_current_key(model, names), names[-1], model)
+    if kind == "value_error":
+        return message.removeprefix("Value error, ")
+    text = message[:1].lower() + message[1:]
+    given = orjson.dumps(value, default=str).decode()
+    # A Redis URL may contain a password, so it is never quoted.
+    return text if any(scheme in given for scheme in SCHEMES) else f"{text}, not {given:.80}"
+
+
+def _suggestion(key: str, last_part: str, model: type[Table]) -> str:
+    """Return a hint for an unknown dotted key: the current name of the most similar known key, if there is one."""
+    known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
+    for parent, entry_model in ENTRY_MODELS.items():
+        if key.startswith(f"{parent}."):
+            known = {(leaf := key.removesuffix(last_part) + name): leaf for name in entry_model.model_fields}
+    tables = {spelling.partition(".")[0]: leaf.partition(".")[0] for spelling, leaf in known.items() if "." in leaf}
+    candidates = known | tables
+    near = difflib.get_close_matches(key, candidates, n=1)
+    if not near:  # perhaps the right key in the wrong table
+        near = [spelling for spelling in known if spelling.rpartition(".")[2] == last_part]
+    return f"; did you mean {candidates[near[0]]}?" if near else "; `broker check --keys` lists the keys"

@@ -1,0 +1,411 @@
+"""The keys of a hub's configuration, with their types, defaults and descriptions.
+
+The docstring of a field is the description that ``broker check --keys`` and docs/reference/config.md show.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, Self
+
+from pydantic import Field, ValidationInfo, field_validator, model_validator
+
+from broker.config.table import Table, renamed
+from broker.config.values import (
+    KIB,
+    MIB,
+    AdvertisedAddress,
+    Amount,
+    CarrierChoice,
+    Count,
+    HttpAddress,
+    Network,
+    NodeId,
+    NodeIds,
+    OperationPatterns,
+    Origin,
+    PkarrUrl,
+    RelayUrl,
+    ScopeName,
+    Seconds,
+    StoreEngine,
+    TableOrBoolean,
+    TopicPattern,
+    TopicPatterns,
+    UdpAddress,
+)
+from broker.protocol.access.policy import MAX_ENTRIES
+from broker.protocol.registration import MAX_OPERATIONS
+from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
+from broker.protocol.topics.retention import RetentionPolicy
+
+__all__ = [
+    "AccessConfig",
+    "AdmissionConfig",
+    "CallsConfig",
+    "GossipConfig",
+    "GroupsConfig",
+    "HubConfig",
+    "KeepConfig",
+    "LimitsConfig",
+    "MetricsConfig",
+    "NamesConfig",
+    "RetentionConfig",
+    "ScopeConfig",
+    "StoreConfig",
+    "TopicsConfig",
+    "WebConfig",
+]
+
+MAX_ADVERTISED: Final = 8
+"""The most addresses that a hub may advertise: half of the 16 that spokes accept for one hub."""
+
+
+class AdmissionConfig(Table):
+    """The NodeIds that may connect to the hub. ``deny`` overrides ``allow``, which overrides the hub's ``open``."""
+
+    allow: NodeIds = ()
+    """NodeIds that may connect without an invite."""
+    deny: NodeIds = ()
+    """NodeIds that are always refused, even if they are allowed or invited."""
+    admins: NodeIds = ()
+    """NodeIds of administrators, who may connect, do everything, and invite or ban others while the hub runs."""
+
+    @field_validator("allow", "deny", "admins")
+    @classmethod
+    def _check_lists(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        if len(value) > MAX_ENTRIES:
+            raise ValueError(f"the list has {len(value)} NodeIds, and the limit is {MAX_ENTRIES}")
+        if info.field_name == "admins" and (both := set(value).intersection(info.data.get("deny", ()))):
+            raise ValueError(f"{min(both)} is in deny too, so it cannot connect; remove it from one of the two lists")
+        return value
+
+
+class ScopeConfig(Table):
+    """The permissions of one scope, as patterns: ``*`` matches one token, and a final ``>`` matches one or more."""
+
+    call: OperationPatterns = ()
+    """Patterns of the operations that holders of the scope may call."""
+    offer: OperationPatterns = ()
+    """Patterns of the operations that holders of the scope may offer."""
+    publish: TopicPatterns = ()
+    """Patterns of the topics that holders of the scope may publish to."""
+    subscribe: TopicPatterns = ()
+    """Patterns of the topics that holders of the scope may subscribe to."""
+
+
+class AccessConfig(Table):
+    """Authorization: the permissions of admitted NodeIds. If no scope is defined, they may do everything."""
+
+    scopes: dict[ScopeName, ScopeConfig] = Field(default={})
+    """Scopes by name. Each lists what its holders may ``call``, ``offer``, ``publish`` and ``subscribe`` to."""
+    nodes: dict[NodeId, tuple[ScopeName, ...]] = Field(default={})
+    """Scope names by NodeId. A NodeId also has the scopes of its invite. An entry here does not admit it."""
+    default: tuple[ScopeName, ...] = ()
+    """Scopes of an admitted NodeId that has none of its own."""
+
+    @field_validator("nodes", "default")
+    @classmethod
+    def _check_scopes_are_defined(cls, value: Any, info: ValidationInfo) -> Any:
+        named = {name for names in value.values() for name in names} if isinstance(value, dict) else set(value)
+        # If ``info.data`` has no scopes, they failed validation, and that error is already reported.
+        if unknown := sorted(named.difference(info.data.get("scopes", named))):
+            raise ValueError(f"there is no [access.scopes.{unknown[0]}]; define that scope, or correct the name")
+        return value
+
+
+class RetentionConfig(Table):
+    """The retention policy of a durable topic. Its oldest events are deleted when any limit is exceeded."""
+
+    age: Annotated[float, Field(ge=0, le=1e10, allow_inf_nan=False)] = RetentionPolicy().age
+    """Seconds for which an event is retained; 0 means no limit."""
+    bytes: Amount = RetentionPolicy().bytes
+    """Maximum bytes of events that one topic retains; 0 means no limit."""
+    events: Amount = RetentionPolicy().events
+    """Maximum number of events that one topic retains; 0 means no limit."""
+
+
+class StoreConfig(Table):
+    """The store that holds durable topics and the progress of consumer groups."""
+
+    engine: Annotated[StoreEngine | None, Field(repr=False)] = None
+    """Storage engine: ``sqlite``, ``memory`` or a Redis URL. If unset, it is ``sqlite`` for a hub with ``data`` and
+    ``memory`` otherwise."""
+    bytes: Annotated[Amount, Field(ge=MIB)] = 10_240 * MIB
+    """Maximum bytes of stored events in all topics. Above it, the largest topics lose their oldest events."""
+    free_bytes: Amount = 512 * MIB
+    """Bytes to leave free on the disk. While less is free, the largest topics lose their oldest events."""
+    waiting_bytes: Annotated[Amount, Field(ge=MIB)] = 256 * MIB
+    """Maximum bytes of events that wait to be stored. A spoke that publishes beyond it is disconnected, and resends
+    its events."""
+    unsafe: bool = False
+    """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
+
+
+class TopicsConfig(Table):
+    """Buffering, retention, backpressure and delivery mode of topics."""
+
+    ring_events: Annotated[int, Field(ge=16, le=10_000_000)] = 65_536
+    """Maximum number of events in a topic's ring, the memory buffer that serves late and lagging subscribers."""
+    ring_bytes: Annotated[int, Field(ge=64 * KIB, le=16_384 * MIB)] = 64 * MIB
+    """Maximum bytes of events in a topic's ring."""
+    log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
+    """Maximum bytes in the rings of all topics. Above it, the least active topics lose their oldest buffered events."""
+    max_topics: Annotated[Count, renamed("most_topics", to="max_topics")] = 100_000
+    """Maximum number of topics. Above it, the hub evicts a topic together with its stored events."""
+    retention: Annotated[
+        dict[TopicPattern, Annotated[RetentionConfig | None, TableOrBoolean]], renamed("keep", to="retention")
+    ] = Field(default={})
+    """Retention policies by topic pattern: a table with ``age``, ``bytes`` and ``events``, ``true`` for the defaults,
+    or ``false`` to buffer the topic in memory without storing it. The longest matching pattern applies."""
+    max_block: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False), renamed("patience", to="max_block")] = 2.0
+    """Default backpressure budget: seconds, capped at 60, for which a slow subscriber with policy "block" may delay
+    publishers. A subscriber can set a value of its own."""
+    carrier: CarrierChoice = "auto"
+    """Default delivery mode: ``stream`` sends each subscriber a copy from the hub, ``gossip`` lets subscribers forward
+    events to each other, and ``auto`` chooses by the hub's load."""
+    carriers: dict[TopicPattern, CarrierChoice] = Field(default={})
+    """Delivery modes by topic pattern, overriding ``carrier``. The longest matching pattern applies."""
+    uplink_bytes: Annotated[float, Field(ge=KIB, le=1e12, allow_inf_nan=False)] = 1_250_000_000
+    """Bytes per second that the hub may send by stream before ``auto`` moves the most expensive topics to gossip."""
+    cpu_deliveries: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 1_500_000.0
+    """Deliveries per second that the hub may make by stream before ``auto`` moves the most expensive topics to
+    gossip."""
+
+    @property
+    def most_topics(self) -> int:
+        """Old name of ``max_topics``."""
+        return self.max_topics
+
+    @property
+    def keep(self) -> dict[str, RetentionConfig | None]:
+        """Old name of ``retention``."""
+        return self.retention
+
+    @property
+    def patience(self) -> float:
+        """Old name of ``max_block``."""
+        return self.max_block
+
+
+class GossipConfig(Table):
+    """Delivery by gossip, in which subscribers forward events to each other."""
+
+    enabled: bool = True
+    """Allow delivery by gossip. If false, the hub delivers every topic by stream and refuses gossip connections."""
+    message_bytes: Annotated[int, Field(ge=512, le=65_536)] = REALM_BYTES
+    """Maximum size of a gossip message in bytes; it must be the same at every hub of a cluster. A larger event is sent
+    in chunks. A high value lets a burst of events share one message, and does not enlarge that of a single event."""
+
+
+class LimitsConfig(Table):
+    """Resource limits that stop one peer from harming others. A ``*_per_node`` limit applies to the sum over all
+    connections of a NodeId, and a ``*_per_peer`` limit to one connection."""
+
+    max_frame_bytes: Annotated[int, Field(ge=4 * KIB, le=64 * MIB)] = MIB
+    """Maximum size in bytes of an event, a call's input or its output. Spokes adopt it unless they set their own."""
+    calls_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 8 * MIB
+    """Size in bytes of a connection's send queue for calls and control messages."""
+    topics_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = MIB
+    """Size in bytes of a connection's send queue for events. When it is full, the subscriber catches up from the
+    topic's ring or the store."""
+    inbox_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 4 * MIB
+    """Maximum bytes received from one connection that the hub has not processed yet."""
+    connections: Count = 20_000
+    """Maximum number of connections to the hub."""
+    connections_per_node: Count = 64
+    """Maximum number of connections of one NodeId."""
+    calls_in_flight_per_node: Count = 4_096
+    """Maximum number of unfinished calls made by one NodeId. A scatter-gather call (``roll_call``) counts once for each
+    spoke that it asks, here and in ``calls_in_flight``."""
+    subscriptions_per_node: Count = 10_000
+    """Maximum number of topics and patterns that one NodeId subscribes to."""
+    publish_rate_per_node: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 200_000.0
+    """Events per second that one NodeId may publish. Above it, the hub delays acknowledgements, which slows the
+    publisher down; only datagrams are dropped."""
+    queued_bytes_per_node: Annotated[int, Field(ge=64 * KIB, le=65_536 * MIB)] = 64 * MIB
+    """Maximum bytes that wait to be sent to one NodeId. Above it, the hub closes that NodeId's fullest connection."""
+    calls_in_flight: Count = 100_000
+    """Maximum number of unfinished calls in the whole hub."""
+    calls_in_flight_per_peer: Count = 1_024
+    """Maximum number of unfinished calls that one connection makes, and also that it is asked to answer."""
+    operations_per_peer: Annotated[int, Field(ge=1, le=MAX_OPERATIONS)] = MAX_OPERATIONS
+    """Maximum number of operations that one connection offers. The hub ignores further ones and tells the spoke."""
+    open_timeout: Seconds = 10.0
+    """Seconds in which a new connection must open its stream and send its first frame."""
+    frame_timeout: Seconds = 30.0
+    """Seconds for which a partly received frame may make no progress. After that time it must also average 1 kB/s."""
+    idle_timeout: Seconds = 6.0
+    """Seconds without a packet after which a connection is closed. After a third of this time, a silent network path
+    is given up if a relay offers another."""
+
+
+class CallsConfig(Table):
+    """Timeouts of calls (RPC) that the hub routes."""
+
+    default_timeout: Seconds = 30.0
+    """Timeout in seconds of a call whose caller sets none. Streaming calls have no default timeout."""
+    max_timeout: Seconds = 3_600.0
+    """Longest timeout in seconds that a caller may set. A longer one is shortened to this value."""
+
+    @model_validator(mode="after")
+    def _check_timeouts(self) -> Self:
+        # Setting only one of the two is no error, even if it contradicts the other's default.
+        if self.default_timeout > self.max_timeout and {"default_timeout", "max_timeout"} <= self.model_fields_set:
+            raise ValueError(
+                f"default_timeout ({self.default_timeout:g} s) must not exceed max_timeout ({self.max_timeout:g} s)"
+            )
+        return self
+
+
+class GroupsConfig(Table):
+    """Limits, retries and failure detection of consumer groups."""
+
+    max_groups: Annotated[int, Field(ge=0, le=10_000), renamed("most", to="max_groups")] = 1_000
+    """Maximum number of consumer groups."""
+    max_attempts: Annotated[int, Field(ge=1, le=1_000_000), renamed("tries", to="max_attempts")] = 5
+    """Number of failed attempts to process an event after which it becomes a dead letter."""
+    delay: Annotated[float, Field(ge=0, le=3_600)] = 1.0
+    """Seconds before a failed event is redelivered. The delay grows fivefold with each failure, up to an hour."""
+    session_timeout: Annotated[float, Field(ge=1, le=86_400), renamed("silence", to="session_timeout")] = 30.0
+    """Seconds without a report from a member after which the hub removes it and reassigns its events."""
+    grace: Annotated[float, Field(ge=0, le=86_400)] = 10.0
+    """Seconds after a member disconnects until the hub removes it and reassigns its events."""
+
+    @property
+    def most(self) -> int:
+        """Old name of ``max_groups``."""
+        return self.max_groups
+
+    @property
+    def tries(self) -> int:
+        """Old name of ``max_attempts``."""
+        return self.max_attempts
+
+    @property
+    def silence(self) -> float:
+        """Old name of ``session_timeout``."""
+        return self.session_timeout
+
+
+class MetricsConfig(Table):
+    """Limits on the number of metric label values that spokes can create."""
+
+    topic_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
+    """Maximum number of topics with a label value of their own. Further topics are counted under ``other``."""
+    operation_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
+    """Maximum number of operations with a label value of their own. Further ones are counted under ``other``."""
+
+
+class WebConfig(Table):
+    """The WebSocket endpoint ``/ws`` on the HTTP port. Without TLS or a proxy it serves only the local machine."""
+
+    enabled: bool = True
+    """Accept WebSocket connections at ``/ws``."""
+    origins: tuple[Origin, ...] = ()
+    """Origins of this hub and of the web pages that may connect, such as ``https://hub.example.org``. The address that
+    the HTTP port is bound to needs no entry."""
+    proxies: tuple[Network, ...] = ()
+    """Addresses or networks of reverse proxies. They may connect without TLS, and their ``X-Forwarded-For`` header is
+    trusted."""
+    cert: Path | None = None
+    """PEM file with a certificate chain. If set, the whole HTTP port uses TLS. It is reloaded when it changes."""
+    key: Path | None = None
+    """PEM file with the private key of ``cert``."""
+    connections_per_address: Count = 1_000
+    """Maximum number of WebSocket connections from one IP address. An IPv6 /64 counts as one address."""
+
+    @model_validator(mode="after")
+    def _check_cert_and_key(self) -> Self:
+        if (self.cert is None) != (self.key is None):
+            raise ValueError("cert and key go together: set both or neither")
+        return self
+
+
+class HubConfig(Table):
+    """The complete configuration of a hub. Times are in seconds and sizes in bytes."""
+
+    key: Path | None = None
+    """File with the hub's identity (its secret key). If unset, the hub uses the one in ``data``; without either, it
+    has a new identity at each start."""
+    data: Path | None = None
+    """Directory for persistent state: the identity, the port, admissions, durable topics and consumer groups."""
+    bind: UdpAddress = "127.0.0.1:0"
+    """UDP address to listen on, as ``HOST:PORT``. Port 0 chooses a free port."""
+    advertise: Annotated[tuple[AdvertisedAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
+    """Public addresses of a hub behind a port mapping (Docker, a router, a cloud), each as ``HOST:PORT``. They come
+    first in the ticket. Host names are resolved when the hub starts."""
+    http: HttpAddress = "127.0.0.1:9464"
+    """TCP address for metrics, health checks, the console and WebSocket clients. ``""`` or ``"off"`` disables HTTP."""
+    relays: Annotated[tuple[RelayUrl, ...], Field(max_length=MAX_RELAYS)] = ()
+    """URLs of relays through which the hub can be reached. They are included in the ticket."""
+    relay_ca: Path | None = None
+    """PEM file of the certificate authorities to trust for relays. If unset, those that browsers trust are used."""
+    relay_quic_port: Annotated[int, Field(ge=0, le=65_535)] = 0
+    """UDP port at which the relays tell the hub its public address. 0 means the port of their URL, which is right for
+    ``broker relay``; iroh's own relays use 7842."""
+    lookup: PkarrUrl | None = None
+    """URL of a pkarr service, where the hub publishes its address and looks up the NodeIds that it dials."""
+    ticket_file: Path | None = None
+    """File to which the hub writes its ticket once it accepts connections."""
+    dial: tuple[str, ...] = ()
+    """Tickets (or ``@FILE``) of listening spokes that the hub connects to."""
+    join: str | None = None
+    """Ticket (or ``@FILE``) of a hub whose cluster this hub joins."""
+    open: bool = False
+    """Admit every NodeId that is not denied or banned."""
+    name: Annotated[str, Field(min_length=1, max_length=128)] | None = None
+    """Display name of the hub in its start-up output, on its status page and in the console."""
+    realm: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")] | None = None
+    """Ignored; accepted so that config files that have it still load. Use ``join`` to form a cluster."""
+    drain_timeout: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 10.0
+    """Seconds that calls and events in flight have to finish when the hub is told to stop."""
+    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    """Lowest level that is logged: ``debug``, ``info``, ``warning`` or ``error``."""
+    log_format: Literal["text", "json"] = "text"
+    """Format of the log on stderr: ``text``, or ``json`` for one object per line."""
+    admission: AdmissionConfig = AdmissionConfig()
+    """The NodeIds that may connect."""
+    access: AccessConfig = AccessConfig()
+    """The scopes that decide what connected NodeIds may do."""
+    topics: TopicsConfig = TopicsConfig()
+    """Buffering, retention, backpressure and delivery mode of topics."""
+    store: StoreConfig = StoreConfig()
+    """The storage engine of durable topics, and its size limits."""
+    groups: Annotated[GroupsConfig, renamed("names", to="groups")] = GroupsConfig()
+    """Limits, retries and failure detection of consumer groups."""
+    gossip: GossipConfig = GossipConfig()
+    """Settings for delivery by gossip."""
+    limits: LimitsConfig = LimitsConfig()
+    """Resource limits for connections, NodeIds and the whole hub."""
+    calls: CallsConfig = CallsConfig()
+    """Default and maximum timeout of calls."""
+    metrics: MetricsConfig = MetricsConfig()
+    """Limits on the number of metric label values."""
+    web: WebConfig = WebConfig()
+    """Settings of the WebSocket endpoint, and TLS for the HTTP port."""
+
+    @property
+    def names(self) -> GroupsConfig:
+        """Old name of ``groups``."""
+        return self.groups
+
+    @field_validator("store")
+    @classmethod
+    def _check_store_has_directory(cls, value: StoreConfig, info: ValidationInfo) -> StoreConfig:
+        if value.engine == "sqlite" and info.data.get("data", "") is None:
+            raise ValueError("the engine sqlite needs a data directory: set data, or leave the engine out")
+        return value
+
+    @field_validator("gossip")
+    @classmethod
+    def _check_gossip_is_enabled(cls, value: GossipConfig, info: ValidationInfo) -> GossipConfig:
+        topics = info.data.get("topics")
+        if topics is not None and not value.enabled and "gossip" in (topics.carrier, *topics.carriers.values()):
+            raise ValueError("enabled is false, but [topics] sets gossip as a carrier; change one of the two")
+        return value
+
+
+# Old names of released classes.
+KeepConfig = RetentionConfig
+NamesConfig = GroupsConfig

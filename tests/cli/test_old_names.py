@@ -1,0 +1,64 @@
+"""Renamed commands and flags work under their old and their new names, and the help shows only the new ones."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import typer.main
+
+from broker.cli import main
+from broker.cli.app import app
+from tests.cli.processes import broker, rows
+
+FLAGS = [
+    ("--name", "--group", "group"),
+    ("--at-once", "--concurrency", "concurrency"),
+    ("--patience", "--max-block", "max_block"),
+]
+
+
+def variable(flag):
+    return "BROKER_SUB_" + flag.removeprefix("--").replace("-", "_").upper()
+
+
+def parsed(parameter, *flags):
+    """Return the value that `broker sub` would get for a parameter, as a number."""
+    command = typer.main.get_command(app).commands["sub"]
+    return float(command.make_context("sub", ["TICKET", "topic", *flags]).params[parameter])
+
+
+@pytest.mark.parametrize(("old", "new", "parameter"), FLAGS)
+def test_both_flags_and_variables_work_and_a_flag_wins(monkeypatch, old, new, parameter):
+    for flag in (old, new):  # the new variable is set last, and wins over the old one
+        monkeypatch.setenv(variable(flag), str(len(flag)))
+        assert parsed(parameter) == len(flag)
+        assert parsed(parameter, old, "2") == parsed(parameter, new, "2") == 2
+
+
+def test_the_help_shows_only_new_names(capfd, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "300")
+
+    def help_of(*command):
+        assert main([*command, "--help"]) == 0
+        return capfd.readouterr().out
+
+    text = help_of("sub")
+    for old, new, _ in FLAGS:
+        assert (new in text, variable(new) in text, old in text, variable(old) in text) == (True, True, False, False)
+    commands = re.findall(r"(?m)^\W+(\w+)  ", help_of())
+    assert ("group" in commands, "name" in commands) == (True, False)
+    assert ("groups" in help_of("ls"), "names" in help_of("ls")) == (True, False)
+
+
+@pytest.mark.parametrize(("flag", "listing", "command"), [("--name", "names", "name"), ("--group", "groups", "group")])
+def test_a_consumer_group_is_used_listed_and_deleted(start, tmp_path, flag, listing, command):
+    ticket = start("hub", "--open", "--http", "off", "--data", tmp_path / "data", "--json").row()["ticket"]
+    assert broker("pub", ticket, "jobs", "1").returncode == 0
+    done = broker("sub", ticket, "jobs", flag, "workers", "--since", "start", "--count", "1")
+    assert [row["detail"] for row in rows(done.stdout)] == [1]
+    assert [row["name"] for row in rows(broker("ls", ticket, listing, "--json").stdout)] == ["workers"]
+    forget = {f"BROKER_{command.upper()}_FORGET": "1"}
+    done = broker(command, ticket, "workers", "--key", tmp_path / "data/admin.key", **forget)
+    assert [(row["event"], row["name"]) for row in rows(done.stdout)] == [("name", "workers")], done.stderr
+    assert broker("ls", ticket, listing, "--json").stdout == ""
