@@ -1,5 +1,5 @@
-# One definition of every check: a person, a hook and CI call the same targets. `make help` lists them.
-# Needs: Python >= 3.11, a Rust toolchain, a C compiler. Everything else is installed into .venv from pyproject.toml.
+# Every check is defined once: people, hooks and CI call the same targets. `make help` lists them.
+# Needs Python >= 3.11, a Rust toolchain and a C compiler. Everything else is installed into .venv from pyproject.toml.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -7,24 +7,24 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
 
-# Outside the checkout and shared by all checkouts: the Rust dependencies build once a machine, not once a clone.
+# Shared by all checkouts, so that the Rust dependencies are built once per machine and not once per clone.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/target
 PYTHON ?= python3
 ARGS ?=
 SECONDS ?= 60
-# Tests at a time, on two processors: they wait for processes, networks and time-outs more than they compute. xdist hangs
-# when a worker dies under --dist loadfile or loadscope, unless none may be restarted; worksteal goes on with the rest.
+# Tests run in parallel. Four suit two processors, because tests mostly wait for processes, networks and timeouts. xdist
+# hangs when a worker dies under --dist loadfile or loadscope, unless restarts are disabled; worksteal carries on.
 AT_ONCE ?= 4
 
-# cargo-fuzz and what it builds: other flags than the extension's, so a directory of its own.
+# Fuzz builds use different compiler flags from the extension, so they have their own directory.
 FUZZ_HOME := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/fuzz
 CARGO_FUZZ := $(FUZZ_HOME)/bin/cargo-fuzz
 
 export VIRTUAL_ENV := $(CURDIR)/.venv
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-# What the caller's shell has set must not reach the build: another environment would get the editable install.
+# The caller's settings must not reach the build, or the editable install would go into another environment.
 unexport CONDA_PREFIX PYTHONHOME PYTHONPATH
-# Tests start hundreds of commands, and each would compile the package anew, which is half of its start.
+# Tests start hundreds of commands. Without cached bytecode, compiling would take half of each start.
 unexport PYTHONDONTWRITEBYTECODE
 
 CODE := $(wildcard broker tests benchmarks docs examples grafana scripts)
@@ -51,7 +51,7 @@ FUZZ_STAMP := .venv/.fuzz
 PICTURES_STAMP := .venv/.pictures
 DOCS_STAMP := .venv/.docs
 WHEELS_STAMP := .venv/.wheels
-# A stamp without the thing it stands for (git clean, a copied tree) is no stamp.
+# Ignore the stamp if the extension is missing, as after git clean or in a copied tree.
 ifeq ($(wildcard $(EXTENSION)),)
 .PHONY: $(EXTENSION_STAMP)
 endif
@@ -71,14 +71,14 @@ $(EXTENSION_STAMP): $(TOOLS_STAMP) $(CRATE_SOURCES)
 	@for tool in cargo cc; do command -v $$tool >/dev/null || \
 		{ echo "$$tool is needed to build the extension: a Rust toolchain and a C compiler." >&2; exit 1; }; done
 	@echo "Building the extension into $(CARGO_TARGET_DIR) (minutes the first time, seconds after)"
-	@touch $@.begun  # as old as the build's beginning: a source saved during the build is built next time
+	@touch $@.begun  # dated at the start, so that a source saved during the build is built next time
 	PIP_QUIET=1 .venv/bin/maturin develop --release
 	@mv $@.begun $@
 
 $(FUZZ_STAMP): $(TOOLS_STAMP)
 	@.venv/bin/python -m pip install --quiet --only-binary atheris --group fuzz || { \
-		echo "atheris has no wheel for this machine: x86-64 Linux with Python 3.11 to 3.14 has one. Without it go" >&2; \
-		echo "make test, and .venv/bin/python -m tests.fuzz hypothesis, which is most of it." >&2; exit 1; }
+		echo "atheris has no wheel for this machine: it needs x86-64 Linux and Python 3.11 to 3.14. Without it, run" >&2; \
+		echo "make test and .venv/bin/python -m tests.fuzz hypothesis, which cover most of the same." >&2; exit 1; }
 	@touch $@
 
 $(PICTURES_STAMP): $(TOOLS_STAMP)
@@ -103,22 +103,22 @@ setup: $(EXTENSION_STAMP)  ## Make .venv, install the tools, build the extension
 # --- What a person types -------------------------------------------------------------------------------------------
 
 .PHONY: demo
-demo: setup  ## Hub and spokes on this machine's live data (ARGS="--spokes 5 --seconds 20")
+demo: setup  ## Run a hub and spokes that publish this machine's load (ARGS="--spokes 5 --seconds 20")
 	.venv/bin/broker demo $(ARGS)
 
 .PHONY: test test-rust test-python
-test: test-rust test-python  ## Every test that needs nothing more than the set-up (ARGS="-k name"; ARGS="-n0 --pdb")
+test: test-rust test-python  ## Run every test that needs only the set-up (ARGS="-k name"; ARGS="-n0 --pdb")
 test-rust: setup
 	$(CARGO) test $(CARGO_FLAGS) --test '*' --quiet
 test-python: setup
 	.venv/bin/python -m pytest -n $(AT_ONCE) --dist worksteal $(ARGS)
 
 .PHONY: test-system
-test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## The tests that need Debian packages, Docker, namespaces or a browser
+test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
 	.venv/bin/python -m pytest -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
 
 .PHONY: soak
-soak: setup  ## Minutes of load while one of a hundred subscribers does not read: the hub's memory stays flat (8 min)
+soak: setup  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
 	.venv/bin/python -m pytest -m soak -s $(ARGS)
 
 .PHONY: system-packages
@@ -134,7 +134,7 @@ system-packages:
 	fi
 
 .PHONY: lint lint-style lint-types lint-api lint-rust
-lint: lint-style lint-types lint-api lint-rust  ## ruff, mypy strict, stubtest, griffe, rustfmt, clippy: as CI sees them
+lint: lint-style lint-types lint-api lint-rust  ## Run ruff, mypy, stubtest, the API check, rustfmt and clippy, as CI does
 lint-style: setup
 	.venv/bin/ruff check $(CODE)
 	.venv/bin/ruff format --check $(CODE)
@@ -148,7 +148,7 @@ lint-rust: setup
 	$(CARGO) clippy $(CARGO_FLAGS) --all-targets --quiet -- -D warnings
 
 .PHONY: format
-format: setup  ## Let ruff and rustfmt put the code in order
+format: setup  ## Format the code with ruff and rustfmt
 	.venv/bin/ruff check --fix $(CODE)
 	.venv/bin/ruff format $(CODE)
 	cargo fmt --manifest-path $(CRATE)
@@ -159,23 +159,27 @@ fuzz: setup $(FUZZ_STAMP) $(CARGO_FUZZ)  ## Fuzz each target for SECONDS=60 (ARG
 		.venv/bin/python -m tests.fuzz --seconds $(SECONDS) $(ARGS)
 
 .PHONY: chaos
-chaos: setup system-packages  ## Every scenario of broker/lab/scenarios.toml on a lab of namespaces (ARGS="--seed 7")
+chaos: setup system-packages  ## Run every fault scenario of broker/lab/scenarios.toml in network namespaces (ARGS="--seed 7")
 	.venv/bin/broker lab chaos $(ARGS)
 
 .PHONY: fifty
-fifty: setup system-packages  ## Fifty nodes in containers, 20 events/s each, and nothing lost (Docker, 4 processors, 6 GB)
+fifty: setup system-packages  ## Check that 50 nodes in containers lose nothing at 20 events/s each (Docker, 4 processors, 6 GB)
 	.venv/bin/python -m pytest -m large $(ARGS)
 
 .PHONY: dashboards
 dashboards: setup  ## Write grafana/dashboards/*.json from grafana/boards/
 	.venv/bin/python -m grafana.draw
 
+.PHONY: reference
+reference: setup  ## Regenerate the config, command and metric references in docs/reference/
+	.venv/bin/python -m scripts.reference
+
 .PHONY: docs
-docs: setup $(DOCS_STAMP)  ## Make a site of the README, examples, docs/ and docstrings: build/site/index.html
+docs: setup $(DOCS_STAMP)  ## Build the documentation site: build/site/index.html
 	.venv/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 
 .PHONY: wheels
-wheels: $(WHEELS_STAMP)  ## An sdist and a manylinux wheel for PyPI, checked and run, in dist/ (REPOSITORY=https://...)
+wheels: $(WHEELS_STAMP)  ## Build and check an sdist and a manylinux wheel in dist/ (REPOSITORY=https://...)
 	MAKEFLAGS= .venv/bin/python -m scripts.wheels --repository '$(REPOSITORY)' $(ARGS)
 
 .PHONY: pictures
@@ -184,12 +188,12 @@ pictures: setup system-packages $(PICTURES_STAMP)  ## Draw the console and the d
 	.venv/bin/python -m grafana.pictures $(ARGS)
 
 .PHONY: sim
-sim: setup  ## Hubs and spokes in virtual time (SEEDS=10000; one again: SEED=7 ONLY=0,3-5 TRACE=1)
+sim: setup  ## Simulate hubs and spokes in virtual time (SEEDS=10000; replay one: SEED=7 ONLY=0,3-5 TRACE=1)
 	.venv/bin/python -m tests.sim $(if $(SEED),--seed $(SEED) $(if $(ONLY),--only $(ONLY)) $(if $(TRACE),--trace), \
 		--seeds $(or $(SEEDS),1000)) $(ARGS)
 
 .PHONY: bench
-bench: setup system-packages  ## Measure, with peers in the same run (ARGS=--help)
+bench: setup system-packages  ## Run the benchmarks, with NATS and Redis in the same run (ARGS=--help)
 	.venv/bin/python -m benchmarks $(ARGS)
 
 .PHONY: clean
@@ -199,5 +203,5 @@ clean:  ## Remove what was built in the checkout; the shared Rust target directo
 	@echo "Kept, shared with other checkouts: $(CARGO_TARGET_DIR)"
 
 .PHONY: help
-help:  ## This list
+help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*  ## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*  ## /\1\t/' | expand -t 16

@@ -1,6 +1,6 @@
-"""Sphinx's configuration: `make docs` makes a site of the README, the examples, these pages and the docstrings.
+"""Sphinx configuration: `make docs` builds a site from the README, the examples, these pages and the docstrings.
 
-Its source is the checkout, so that links between files hold in the site too.
+The source directory is the whole checkout, so that relative links between files also work in the site.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ PAGES = """
 
 examples/README
 docs/*
+docs/reference/*
 benchmarks/README
 CONTRIBUTING
 CHANGELOG
@@ -46,8 +47,8 @@ CHANGELOG
 """
 
 
-def add(app: Sphinx, name: str, source: list[str]) -> None:
-    """What a site needs and the files do without: the list of pages, a page for a folder, and the examples' code."""
+def adapt_page(app: Sphinx, name: str, source: list[str]) -> None:
+    """Adapt a page for the site: resolve links to folders, and append the list of pages or the examples' code."""
 
     def page(folder: re.Match[str]) -> str:
         readme = Path(app.srcdir, name).parent / folder[1] / "README.md"
@@ -63,18 +64,18 @@ def add(app: Sphinx, name: str, source: list[str]) -> None:
     source[0] = text
 
 
-def signature(_app: Sphinx, _what: str, _name: str, what: Any, *_: Any) -> tuple[str, str] | None:
-    """A model's keys are listed below it."""
+def hide_model_signature(_app: Sphinx, _what: str, _name: str, what: Any, *_: Any) -> tuple[str, str] | None:
+    """Hide the signature of a pydantic model, because its keys are listed below it."""
     return ("", "") if isinstance(what, type) and issubclass(what, BaseModel) else None
 
 
-def begin(app: Sphinx, error: Exception | None) -> None:
-    """The README is what one sees first."""
+def write_index(app: Sphinx, error: Exception | None) -> None:
+    """Make the README the site's index page."""
     if error is None:
         shutil.copy(Path(app.outdir, "README.html"), Path(app.outdir, "index.html"))
 
 
 def setup(app: Sphinx) -> None:
-    app.connect("source-read", add)
-    app.connect("autodoc-process-signature", signature)
-    app.connect("build-finished", begin)
+    app.connect("source-read", adapt_page)
+    app.connect("autodoc-process-signature", hide_model_signature)
+    app.connect("build-finished", write_index)
