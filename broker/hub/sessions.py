@@ -88,6 +88,10 @@ class Sessions(dict[int, Session]):
             self._metrics.record_protocol_error(code)
         self._transport.close_connection(peer, code, reason)
 
+    def close_slow_consumer(self, peer: int, reason: str) -> None:
+        """Close the connection of a subscriber that does not read fast enough."""
+        self.close(peer, CloseCode.SLOW_CONSUMER, f"slow consumer: {reason}")
+
     # What became of the events that they were to get.
 
     def count_queue_full(self, peer: int) -> None:

@@ -48,7 +48,7 @@ from broker.hub.spokes.registrations import Registrations
 from broker.hub.spokes.shortcuts import ShortcutGrants
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
-from broker.hub.store.topic_store import OpenedStore
+from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.topics.datagrams import DatagramForwarder
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
@@ -109,7 +109,7 @@ class HubRouter(Router):
         sessions = Sessions(
             transport, config.limits, metrics, shed=lambda peer, frames: call_messages.end_slow_streams(peer, frames)
         )
-        agenda = Scheduler(clock, sessions.flush)
+        scheduler = Scheduler(clock, sessions.flush)
         subscriptions = SubscriptionTable()
         calls = self.calls = factories.calls(_call_limits(config), leg_prefix=rng.randbytes(4).hex())
 
@@ -120,10 +120,17 @@ class HubRouter(Router):
             on_change=lambda ended: self.notify(Component.on_access_changed, self.gate.refresh_permissions(ended)),
         )  # fmt: skip
         limits = self.limits = NodeLimits(
-            config.limits, transport, sessions, calls, subscriptions, metrics, agenda, clock
+            config.limits, transport, sessions, calls, subscriptions, metrics, scheduler, clock
         )
         gate = Gate(
-            transport, sessions, admission, limits, metrics, agenda, clock, partial(self.notify, Component.on_connected)
+            transport,
+            sessions,
+            admission,
+            limits,
+            metrics,
+            scheduler,
+            clock,
+            partial(self.notify, Component.on_connected),
         )
 
         # Calls.
@@ -135,27 +142,32 @@ class HubRouter(Router):
             clock,
             on_local_call=lambda type, detail: operations.on_message(type, detail),
         )
-        operations: HubOperations = HubOperations(transport.node_id, call_messages, agenda, clock)
+        operations: HubOperations = HubOperations(transport.node_id, call_messages, scheduler, clock)
         self.call_messages, self.operations = call_messages, operations
 
         # Topics, by stream and by gossip.
-        store = store or open_memory_store(clock)
-        topics = self.topics = Topics(
-            config, transport, sessions, subscriptions, cluster, metrics, agenda, clock, rng,
-            store=store, send=limits.send,
-            on_open=lambda channel: swarms.on_topic_opened(channel), on_close=lambda channel: swarms.on_topic_closed(channel),
-            on_events=lambda channel: swarms.on_events(channel), make_ring=factories.ring, make_watermarks=factories.watermarks,
+        opened = store or open_memory_store(clock)
+        topic_store = TopicStore(
+            opened, config, clock,
+            mark=lambda: topics.watermarks.number,
+            touched=lambda: topics.schedule_flush(),
+            wanted=lambda pattern: topics.on_pattern_required(pattern),
+        )  # fmt: skip
+        topics: Topics = Topics(
+            config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock, rng,
+            store=topic_store, send=limits.send, make_ring=factories.ring, make_watermarks=factories.watermarks,
         )  # fmt: skip
         swarms: SwarmManager = SwarmManager(
-            config, transport, endpoint, sessions, topics, cluster, admission, limits, metrics, agenda, clock, rng,
+            config, transport, endpoint, sessions, topics, cluster, admission, limits, metrics, scheduler, clock, rng,
             make_sequences=factories.sequences,
         )  # fmt: skip
-        self.swarms = swarms
-        topics.restore(store, saved_state)
-        metrics.registry.register(StoreMetrics(topics.store, clock))
+        self.topics, self.swarms = topics, swarms
+        topics.set_listener(swarms)
+        topics.restore(opened, saved_state)
+        metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, factories.open_batch)
-        self.throttle = IngressThrottle(transport, sessions, swarms, metrics, agenda, clock)
+        self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
         topic_messages = TopicMessages(
             sessions, topics, limits, swarm_messages, self.throttle, rng, default_max_block=config.topics.patience,
             on_subscribe=lambda: receipts.on_subscribe(),
@@ -164,8 +176,8 @@ class HubRouter(Router):
 
         # Names, presence and wills.
         author = HubPublisher(transport.node_id, topics, rng, config.topics.most_topics)
-        names = self.groups = GroupManager(config, topics, author, agenda, clock, rng)
-        self.coordinator = CoordinatorProxy(names, sessions, agenda)
+        names = self.groups = GroupManager(config, topics, author, scheduler, clock, rng)
+        self.coordinator = CoordinatorProxy(names, sessions, scheduler)
         if not cluster.shares_store:  # there a lease says which hub deals
             self.coordinator.begin_term()
         metrics.registry.register(GroupMetrics(names.rows))
@@ -190,7 +202,7 @@ class HubRouter(Router):
             operations, listings, sessions, admission, dialling, cluster, disconnect=self.kick, ticket=ticket
         )
         self.introductions = Introductions(
-            transport, sessions, calls, admission, operations, metrics, agenda, clock, rng, sign
+            transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
         name_messages = GroupHandler(
             self.coordinator, transport, sessions, admission, operations, listings,
@@ -198,13 +210,15 @@ class HubRouter(Router):
         )  # fmt: skip
         self.shortcuts = ShortcutGrants(config, sessions, calls, self.introductions, metrics)
         receipts: ReceiptService = ReceiptService(
-            sessions, subscriptions, admission, cluster, operations, listings, metrics, agenda, clock,
+            sessions, subscriptions, admission, cluster, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster,
         )  # fmt: skip
         savings = GossipSavings(sessions, topics, swarms, cluster, metrics, clock)
         metrics.registry.register(savings)
         health = Health(metrics.registry.collect, not_ready)
-        self.watch = ConsoleWatch(config.name or "hub", sessions, topics, listings, operations, health, agenda, clock)
+        self.watch = ConsoleWatch(
+            config.name or "hub", sessions, topics, listings, operations, health, scheduler, clock
+        )
 
         parts = (
             admission,
@@ -219,7 +233,7 @@ class HubRouter(Router):
             names,
             self.coordinator,
             name_messages,
-            PresenceTracker(topics, author, transport, sessions, admission, agenda, clock),
+            PresenceTracker(topics, author, transport, sessions, admission, scheduler, clock),
             self.datagrams,
             ReportHandler(transport, sessions, topics, receipts, metrics, clock),
             savings,
@@ -234,7 +248,7 @@ class HubRouter(Router):
             dialling,
             self.watch,
         )
-        super().__init__(parts, topic_messages, gate, sessions, agenda, metrics)
+        super().__init__(parts, topic_messages, gate, sessions, scheduler, metrics)
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self.dialling.on_dial_failed(token, f"{kind}: {message}")

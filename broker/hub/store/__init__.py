@@ -22,11 +22,12 @@ import struct
 import zlib
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from broker.errors import StoreError
 
 __all__ = [
+    "INCARNATION_RECORD",
     "SequenceRow",
     "StoreEngine",
     "StoreError",
@@ -39,6 +40,9 @@ __all__ = [
     "pack",
     "unpack",
 ]
+
+INCARNATION_RECORD: Final = ("marks", "life")
+"""Kind and key of the stored record that holds the hub's incarnation id and watermark state."""
 
 
 class StoreLost(StoreError):

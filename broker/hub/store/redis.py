@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from broker.hub.store import (
+    INCARNATION_RECORD,
     SequenceRow,
     StoredRun,
     StoreError,
@@ -36,7 +37,6 @@ from broker.hub.store import (
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.timeline import JUMPS_RECORD, Corrections
 from broker.hub.store.topic_store import LOSS_RECORD
-from broker.hub.topics.watermarks import INCARNATION_RECORD
 from broker.redis.server import Command, RedisFails, Server, script
 
 __all__ = ["COORDINATOR_KEY", "GROUP_RECORDS", "HUBS_KEY", "LEASE_KEY", "TERM_RECORD", "History", "RedisStore"]

@@ -7,21 +7,22 @@ import heapq
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
+from broker.hub.store.policies import StoreLimits
 from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.timeline import Timeline
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
-
-if TYPE_CHECKING:
-    from broker.hub.store.topic_store import TopicStore
 
 __all__ = ["Retention"]
 
 log = logging.getLogger("broker.hub")
+
+T = TypeVar("T")
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds for which a topic may be over its bounds."""
@@ -39,12 +40,26 @@ MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
 """Events found too old at a start are logged from this count, or from this share of all stored events."""
 
 
+class _Store(Protocol):
+    """The members of `broker.hub.store.topic_store.TopicStore` that retention uses."""
+
+    topics: dict[str, StoredTopic]
+    limits: StoreLimits
+    now: Timeline
+    size: int
+
+    @property
+    def freeing_bytes(self) -> int: ...
+    def query(self, read: Callable[[StoreReader], T], then: Callable[[T], object], /) -> None: ...
+    def on_trimmed(self, topic: StoredTopic, size: int, /) -> None: ...
+
+
 class Retention:
     """``most``: bytes of all topics. ``stored``: the topics at the start. ``shortened``: those whose policy may be
     stricter than at the last start. ``removed``: events, by why."""
 
     def __init__(
-        self, kept: TopicStore, most: int, stored: Mapping[str, TopicRow], shortened: Iterable[str], clock: Clock
+        self, kept: _Store, most: int, stored: Mapping[str, TopicRow], shortened: Iterable[str], clock: Clock
     ) -> None:
         self._store, self._max_bytes, self._clock = kept, most, clock
         self._shortened = set(shortened)

@@ -27,7 +27,7 @@ MAX_QUEUED_GAPS: Final = 8_192
 
 
 class _Gap(NamedTuple):
-    channel: TopicState
+    state: TopicState
     source: RingSequence
     last: int
 
@@ -58,17 +58,17 @@ class _StoreReads:
 class Backlog(LaggingSubscribers):
     """All readers of a hub."""
 
-    def __init__(self, store: TopicStore, *others: Any, **more: Any) -> None:
-        super().__init__(*others, **more)
+    def __init__(self, store: TopicStore, *args: Any) -> None:
+        super().__init__(*args)
         self._store = store
         self._reads: dict[int, _StoreReads] = {}
 
     def rewind_into_store(
-        self, channel: TopicState, peer: int, since: RingSince, after: int | None, mark: int | None
+        self, state: TopicState, peer: int, since: RingSince, after: int | None, mark: int | None
     ) -> None:
         """A reader was placed in the ring by ``since``, or else at ``after``; it may have to begin before the ring.
         With a ``mark``, ``after`` is only the earliest that it can be."""
-        ring = channel.ring
+        ring = state.ring
         if not ring.durable:
             return
         if since == "start" or (since is None and mark is None):
@@ -78,45 +78,50 @@ class Backlog(LaggingSubscribers):
                 if (first := max(had + 1, source.first)) <= source.removed:
                     ring.move_cursor(peer, 0, back=True)
                 elif first < ring.oldest_seq(source):
-                    numbers, key = self._seek_target(channel, peer).first_seqs, (source.publisher, source.epoch)
+                    numbers, key = self._seek_target(state, peer).first_seqs, (source.publisher, source.epoch)
                     numbers[key] = min(first, numbers.get(key, first))
         elif mark is not None and after is not None and after < ring.first_index:
-            start = self._seek_target(channel, peer)
+            start = self._seek_target(state, peer)
             start.watermark = min((mark, after), start.watermark or (mark, after))
 
     def _reads_of(self, peer: int) -> _StoreReads:
         return self._reads.get(peer) or self._reads.setdefault(peer, _StoreReads())
 
-    def _seek_target(self, channel: TopicState, peer: int) -> _SeekTarget:
-        return self._reads_of(peer).seeks.setdefault(channel, _SeekTarget())
+    def _seek_target(self, state: TopicState, peer: int) -> _SeekTarget:
+        return self._reads_of(peer).seeks.setdefault(state, _SeekTarget())
 
     # -- what readers do
 
-    def feed(self, channel: TopicState, peer: int) -> bool:
-        if channel.stored is None or peer not in channel.lagging:
-            return super().feed(channel, peer)
-        channel.stored.expire(self._store.now())
+    def announce_forgotten_sequences(self, state: TopicState) -> None:
+        if state.stored:
+            self._store.mark_changed(state.stored, state.ring.sequences.evicted)
+        super().announce_forgotten_sequences(state)
+
+    def feed(self, state: TopicState, peer: int) -> bool:
+        if state.stored is None or peer not in state.lagging:
+            return super().feed(state, peer)
+        state.stored.expire(self._store.now())
         errands = self._reads_of(peer)
-        unplaced = channel in errands.seeks or channel is errands.seeking
-        reads = unplaced or super().feed(channel, peer)
-        if unplaced or channel.ring.store_cursor(peer):
-            errands.queue.setdefault(channel, 0)
+        unplaced = state in errands.seeks or state is errands.seeking
+        reads = unplaced or super().feed(state, peer)
+        if unplaced or state.ring.store_cursor(peer):
+            errands.queue.setdefault(state, 0)
         self._start_next_read(peer)
         return reads
 
-    def _repair(self, peer: int, topic: str, author: str, epoch: str, first: int, last: int) -> None:
-        channel = self._fan_out.channels.get(topic)
-        if channel and channel.stored and (source := channel.ring.sequences.get(author, epoch)):
-            channel.stored.expire(self._store.now())
-            if max(first, source.first) <= min(last, channel.ring.oldest_seq(source) - 1):
+    def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
+        state = self._registry.by_name.get(topic)
+        if state and state.stored and (source := state.ring.sequences.get(publisher, epoch)):
+            state.stored.expire(self._store.now())
+            if max(first, source.first) <= min(last, state.ring.oldest_seq(source) - 1):
                 turns = self._reads_of(peer).queue
                 if len(turns) >= MAX_QUEUED_GAPS:
-                    self._fan_out.limited("repairs")
+                    self._metrics.record_limit("repairs")
                     return
-                turns.setdefault(_Gap(channel, source, last), first)  # who asks again while it comes gets it once
+                turns.setdefault(_Gap(state, source, last), first)  # who asks again while it comes gets it once
                 self._start_next_read(peer)
                 return
-        super()._repair(peer, topic, author, epoch, first, last)
+        super()._repair(peer, topic, publisher, epoch, first, last)
 
     def _has_pending_repairs(self, peer: int) -> bool:
         turns = self._reads[peer].queue if peer in self._reads else ()
@@ -128,10 +133,10 @@ class Backlog(LaggingSubscribers):
             errands.queue_full = False
             self._start_next_read(peer)
 
-    def remove(self, channel: TopicState, peer: int) -> None:
-        super().remove(channel, peer)
+    def remove(self, state: TopicState, peer: int) -> None:
+        super().remove(state, peer)
         if (errands := self._reads.get(peer)) is not None:
-            errands.seeks.pop(channel, None)
+            errands.seeks.pop(state, None)
 
     def on_disconnected(self, peer: int) -> None:
         self._reads.pop(peer, None)
@@ -143,22 +148,22 @@ class Backlog(LaggingSubscribers):
         errands = self._reads[peer]
         while errands.queue and not (errands.busy or errands.queue_full or self._has_unsent_batch(errands, peer)):
             turn = next(iter(errands.queue))
-            channel = turn.channel if isinstance(turn, _Gap) else turn
-            topic = self._readable_topic(channel, peer)
+            state = turn.state if isinstance(turn, _Gap) else turn
+            topic = self._readable_topic(state, peer)
             if topic and isinstance(turn, _Gap):
                 self._read_gap(errands, peer, topic, turn)
                 return
             del errands.queue[turn]
-            if topic and channel in errands.seeks:
-                self._seek(errands, peer, topic, channel)
-            elif topic and (cursor := channel.ring.store_cursor(peer)) and channel.lagging[peer] is None:
-                self._read(errands, peer, topic, channel, cursor)
+            if topic and state in errands.seeks:
+                self._seek(errands, peer, topic, state)
+            elif topic and (cursor := state.ring.store_cursor(peer)) and state.lagging[peer] is None:
+                self._read(errands, peer, topic, state, cursor)
         self._answer_sync(peer)
 
-    def _readable_topic(self, channel: TopicState, peer: int) -> StoredTopic | None:
+    def _readable_topic(self, state: TopicState, peer: int) -> StoredTopic | None:
         """None if it has ended, or the peer has paused it: then it asks again when it goes on."""
-        living = self._fan_out.channels.get(channel.topic) is channel
-        return channel.stored if living and peer not in channel.paused else None
+        living = self._registry.by_name.get(state.topic) is state
+        return state.stored if living and peer not in state.paused else None
 
     def _has_unsent_batch(self, errands: _StoreReads, peer: int) -> bool:
         fed = errands.last_read
@@ -174,8 +179,8 @@ class Backlog(LaggingSubscribers):
         errands.busy = True
         return done
 
-    def _seek(self, errands: _StoreReads, peer: int, topic: StoredTopic, channel: TopicState) -> None:
-        start, errands.seeking = errands.seeks.pop(channel), channel
+    def _seek(self, errands: _StoreReads, peer: int, topic: StoredTopic, state: TopicState) -> None:
+        start, errands.seeking = errands.seeks.pop(state), state
         name, end = topic.name, topic.stored
 
         def place(store: StoreReader) -> int:
@@ -189,35 +194,35 @@ class Backlog(LaggingSubscribers):
 
         def found(index: int) -> None:
             errands.seeking = None
-            if peer in channel.lagging and self._fan_out.channels.get(name) is channel:
-                channel.ring.move_cursor(peer, index, back=True)
-                self.feed(channel, peer)
+            if peer in state.lagging and self._registry.by_name.get(name) is state:
+                state.ring.move_cursor(peer, index, back=True)
+                self.feed(state, peer)
             self.on_drained(peer)  # its other topics may have waited for this one
 
         self._store.query(place, self._track_read(errands, peer, found))
 
-    def _read(self, errands: _StoreReads, peer: int, topic: StoredTopic, channel: TopicState, cursor: Cursor) -> None:
-        index, end = cursor.index, channel.ring.first_index
+    def _read(self, errands: _StoreReads, peer: int, topic: StoredTopic, state: TopicState, cursor: Cursor) -> None:
+        index, end = cursor.index, state.ring.first_index
 
         def found(runs: list[StoredRun]) -> None:
-            if not self._readable_topic(channel, peer):
+            if not self._readable_topic(state, peer):
                 return
-            if channel.ring.store_cursor(peer) is cursor and cursor.index == index:
+            if state.ring.store_cursor(peer) is cursor and cursor.index == index:
                 following = runs[-1].end if runs else max(end, topic.first)
-                if (feed := self._batch_from_runs(channel, peer, topic, cursor, runs)).frames:
-                    channel.lagging[peer], errands.last_read = feed, channel
-                channel.ring.move_cursor(peer, following)
+                if (feed := self._batch_from_runs(state, peer, topic, cursor, runs)).frames:
+                    state.lagging[peer], errands.last_read = feed, state
+                state.ring.move_cursor(peer, following)
                 if following - max(index, topic.first) > sum(run.events for run in runs):
-                    self.send_heads(channel, peer)  # the engine has lost some: holes, which it asks for
-            self.feed(channel, peer)
+                    self.send_heads(state, peer)  # the engine has lost some: holes, which it asks for
+            self.feed(state, peer)
 
         self._store.read(topic.name, index, self._track_read(errands, peer, found))
 
     def _batch_from_runs(
-        self, channel: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
+        self, state: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
     ) -> ReadBatch:
         """Of what was removed ahead of it more is named than it missed, in doubt: what a subscriber has, it keeps."""
-        authors, now = channel.ring.sequences, self._store.now()
+        authors, now = state.ring.sequences, self._store.now()
         frames: list[bytes] = []
         events = lost = 0
         if cursor.index < topic.first:
@@ -240,13 +245,13 @@ class Backlog(LaggingSubscribers):
                 some, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
                 frames += some
                 events, lost = events + len(some) - too_large, lost + too_large
-        self._count_lost(channel, peer, lost)
+        self._count_lost(state, peer, lost)
         return ReadBatch(frames, events)
 
     def _read_gap(self, errands: _StoreReads, peer: int, topic: StoredTopic, hole: _Gap) -> None:
-        channel, source, _ = hole
+        state, source, _ = hole
         where, first = (topic.name, source.publisher, source.epoch), errands.queue[hole]
-        begin, last = max(first, source.removed + 1), min(hole.last, channel.ring.oldest_seq(source) - 1)
+        begin, last = max(first, source.removed + 1), min(hole.last, state.ring.oldest_seq(source) - 1)
 
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
@@ -254,12 +259,12 @@ class Backlog(LaggingSubscribers):
             frames, events = _frames_for_range(
                 topic, source, first, until, kept.report_damaged(runs), kept.now(), kept.max_frame_bytes
             )
-            if not self.try_send(peer, [*self._begin_frames(channel, source.publisher, source.epoch, first), *frames]):
+            if not self.try_send(peer, [*self._begin_frames(state, source.publisher, source.epoch, first), *frames]):
                 errands.queue_full = True
                 return
             del errands.queue[hole]
-            self._count_read(channel, events)
-            self._count_lost(channel, peer, until - first + 1 - events)
+            self._count_read(state, events)
+            self._count_lost(state, peer, until - first + 1 - events)
             if until < hole.last:
                 self._repair(peer, *where, until + 1, hole.last)
 
@@ -267,9 +272,9 @@ class Backlog(LaggingSubscribers):
             lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(errands, peer, found)
         )
 
-    def _count_lost(self, channel: TopicState, peer: int, count: int) -> None:
-        channel.counters.lost += count
-        self._dropped(peer, count)
+    def _count_lost(self, state: TopicState, peer: int, count: int) -> None:
+        state.counters.lost += count
+        self._sessions.count_lost(peer, count)
 
 
 def _sendable_frames(

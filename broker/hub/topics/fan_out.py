@@ -1,196 +1,136 @@
-"""Fan-out: a batch's events go to those who keep up, once a topic, and their authors are acknowledged.
+"""Sends a topic's new events to the subscribers that keep up, and acknowledges the events to their publishers.
 
-The work in Python does not depend on the number of subscribers: the extension queues one shared buffer on each member
-of a topic's group. Members whose queue is full come back from that call and are handed to ``on_refused``. Not here:
-those who lag (readers.py), and who belongs to a group (topics.py).
+The work in Python does not depend on the number of subscribers: one call to the extension queues a shared buffer for
+every member of the topic's fan-out set, and returns the members whose queue was full. lagging.py takes over those.
 """
 
 from __future__ import annotations
 
-import logging
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
-from broker.hub.topics.state import IngressHandler, TopicState
-from broker.protocol.topics.ring import AppendOutcome, Demoted, Disconnect
+from broker.hub.component import earliest
+from broker.hub.sessions import Sessions
+from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.state import TopicState
+from broker.protocol.topics.ring import Demoted, Disconnect
 from broker.runtime.clock import Clock
 
-__all__ = ["ACK_DELAY", "FanOut"]
+__all__ = ["FanOut"]
 
-log = logging.getLogger("broker.hub")
+MAX_UNACKED_EVENTS: Final = 256
+"""Number of unacknowledged events on a topic from which acknowledgements are sent without waiting for `ACK_DELAY`."""
 
-MAX_UNACKED_EVENTS = 256
-"""Unacknowledged events of one batch after which the acknowledgement goes out at once."""
-
-ACK_DELAY = 0.003
-"""Seconds an acknowledgement may wait for more events, so that a trickle does not cost a message each."""
+ACK_DELAY: Final = 0.003
+"""Seconds that an acknowledgement waits for more events, so that a slow trickle does not cost one message per event."""
 
 
-class FanOut(IngressHandler):
-    """The channels of a hub, in the order of their last event, and what of them is still to be sent: ``most_pending``
-    events of each at most.
+class FanOut:
+    """Sends pending events to each topic's fan-out set, and sends or withholds the publishers' acknowledgements.
 
-    ``on_refused`` is told of members whose queue was full, and of the ring's entry from which on they got nothing;
-    ``on_begun`` of a topic with sequences that begin above 1, before their first events go. ``on_flush`` says the
-    ``answers``."""
+    Withholding acknowledgements is how a slow subscriber applies backpressure. ``send`` sends one control message to a
+    connection, and may delay it to enforce a rate limit."""
 
     def __init__(
-        self,
-        clock: Clock,
-        *,
-        send: Callable[[int, str, Any], None],
-        disconnect: Callable[[int, str], None],
-        demoted: Callable[[int, str, int], None],
-        limited: Callable[[str], None],
-        on_refused: Callable[[TopicState, Sequence[int], int], None],
-        on_begun: Callable[[TopicState], None],
-        on_flush: Callable[[], None],
-        most_pending: int,
-        most_bytes: int,
+        self, registry: TopicRegistry, sessions: Sessions, clock: Clock, send: Callable[[int, str, Any], None]
     ) -> None:
-        self._on_refused, self._on_begun, self._on_flush = on_refused, on_begun, on_flush
-        self._clock, self.max_pending = clock, most_pending
-        self._send, self.disconnect, self._demoted = send, disconnect, demoted
-        self._most_bytes = most_bytes
-        self.limited = limited
-        """Told the name of a bound that was met."""
-        self.channels: dict[str, TopicState] = {}
-        self.dirty: list[TopicState] = []
-        self.ack_due: dict[str, TopicState] = {}
-        self.answers: dict[int, list[bytes]] = {}
-        """By peer, what has to be said before anything newer."""
-        self.moved: dict[TopicState, None] = {}
-        """Those that had events since the last mark (marks.py)."""
-        self.held: dict[TopicState, None] = {}
-        """Those that a reader holds up, whose patience runs."""
-        self.bytes = 0
-        """Of all rings."""
-        self._buffered: OrderedDict[TopicState, None] = OrderedDict()
-        """The topics that have events in memory, in the order of their last event."""
+        self._registry, self._sessions, self._clock, self._send = registry, sessions, clock, send
+        self._acks_due: dict[str, TopicState] = {}
+        """Topics, by name, whose acknowledgements are sent at the next tick."""
+        self._blocked: dict[TopicState, None] = {}
+        """Topics on which a lagging subscriber is using up its backpressure budget."""
 
-    @property
-    def over(self) -> bool:
-        """The rings hold more than the hub may."""
-        return self.bytes > self._most_bytes
+    def send_pending(self, state: TopicState) -> Sequence[int]:
+        """Send a topic's pending events to its fan-out set, and return the subscribers that fell behind.
 
-    def account(self, channel: TopicState) -> None:
-        ring = channel.ring
-        self.bytes += ring.bytes - channel.accounted_bytes
-        channel.accounted_bytes = ring.bytes
-        if ring.bytes:
-            self._buffered[channel] = None
-        else:
-            self._buffered.pop(channel, None)
-        if ring.sequences.evicted_count != channel.accounted_forgotten:
-            channel.accounted_forgotten = ring.sequences.evicted_count
-            self.limited("authors")
-
-    def remove(self, channel: TopicState) -> None:
-        """Stop counting the events of a topic that was deleted."""
-        self.bytes -= channel.accounted_bytes
-        self._buffered.pop(channel, None)
-
-    def shed(self) -> None:
-        """Evict events until all rings fit the hub's limit, from the topics that have been quiet for longest.
-
-        Topics that have no events in memory, or that need not give any, are not visited."""
-        self.limited("log_bytes")
-        excess, visited = self.bytes - self._most_bytes, []
-        for channel in self._buffered:
-            if excess <= 0:
-                break
-            ring = channel.ring
-            while channel.accounted_bytes - ring.bytes < excess and ring.shed(len(ring) // 4 + 1):
-                pass
-            excess -= channel.accounted_bytes - ring.bytes
-            visited.append(channel)
-        for channel in visited:
-            self.check_lagging(channel)
-
-    def ingest(self, channel: TopicState, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
-        outcome = channel.ring.append(author, epoch, seq, frame)
-        key = (author, epoch)
-        if channel.publishers.get(key) != peer:
-            channel.remember_publisher(key, peer)
-        if outcome is AppendOutcome.ACCEPTED:
-            if not channel.pending:
-                self.dirty.append(channel)
-            channel.pending.append(frame)
-            channel.unacked += 1
-            if len(channel.pending) >= self.max_pending:
-                self.flush(channel)
-        else:
-            channel.counters.duplicates += 1
-
-    def flush(self, channel: TopicState) -> None:
-        if self.answers:
-            self._on_flush()
-        pending, ring, counters = channel.pending, channel.ring, channel.counters
-        if not pending:
-            return
-        if ring.sequences.late_starts:
-            self._on_begun(channel)
-        channel.pending = []
-        self.moved[channel] = None
-        if channel in self._buffered:
-            self._buffered.move_to_end(channel)
-        members = len(channel.fan_out_set)
-        refused = channel.fan_out_set.send(pending) if members else []
+        Those had a full queue and got none of the events. Call this through `LaggingSubscribers.flush_topic`, which
+        first sends the messages that must precede the events."""
+        pending, counters = state.pending, state.counters
+        state.pending = []
+        self._registry.on_fanned_out(state)
+        members = len(state.fan_out_set)
+        fell_behind = state.fan_out_set.send(pending) if members else []
         count, size = len(pending), sum(map(len, pending))
-        channel.published += count
-        channel.published_bytes += size
+        state.published += count
+        state.published_bytes += size
         counters.published += count
-        counters.originated += count - channel.replicated
-        channel.replicated = 0
+        counters.originated += count - state.replicated
+        state.replicated = 0
         counters.totals.events += count
         counters.totals.bytes += size
-        counters.delivered += count * (members - len(refused))
-        if refused:
-            self._on_refused(channel, refused, ring.next_index - len(pending))
+        counters.delivered += count * (members - len(fell_behind))
+        return fell_behind
 
-    def schedule_acks(self, channel: TopicState) -> None:
-        if channel.unacked >= MAX_UNACKED_EVENTS:
-            self.send_acks(channel)
-        elif channel.unacked:
-            self.ack_due[channel.topic] = channel
+    def schedule_acks(self, state: TopicState) -> None:
+        """Acknowledge a topic's new events: immediately if there are many, otherwise after `ACK_DELAY`."""
+        if state.unacked >= MAX_UNACKED_EVENTS:
+            self._send_acks(state)
+        elif state.unacked:
+            self._acks_due[state.topic] = state
 
-    def send_acks(self, channel: TopicState) -> None:
-        self.ack_due.pop(channel.topic, None)
-        if channel.ring.blocked or channel.acks_withheld:
-            return  # withheld: this is what slows publishers down
-        channel.ingress.on_acknowledged(channel.unacked)
-        channel.unacked = 0
-        for head in channel.ring.newly_ackable():
-            self.ack(channel, *head)
+    def cancel_acks(self, state: TopicState) -> None:
+        """Cancel the delayed acknowledgements of a topic."""
+        self._acks_due.pop(state.topic, None)
 
-    def ack(self, channel: TopicState, author: str, epoch: str, seq: int) -> None:
-        peer = channel.publishers.get((author, epoch))
+    def _send_acks(self, state: TopicState) -> None:
+        """Send each publisher of a topic its newest acknowledgement, unless backpressure withholds them."""
+        self._acks_due.pop(state.topic, None)
+        if state.ring.blocked or state.acks_withheld:
+            return
+        state.ingress.on_acknowledged(state.unacked)
+        state.unacked = 0
+        for head in state.ring.newly_ackable():
+            self.ack(state, *head)
+
+    def ack(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
+        """Send ``topic.ack`` up to ``seq`` to the connection that last published in this sequence, if it is known."""
+        peer = state.publishers.get((publisher, epoch))
         if peer is None:
             return
-        detail = {"topic": channel.topic, "epoch": epoch, "seq": seq}
-        if (window := channel.ingress.window((author, epoch), seq)) is not None:
+        detail = {"topic": state.topic, "epoch": epoch, "seq": seq}
+        if (window := state.ingress.window((publisher, epoch), seq)) is not None:
             detail["window"] = window
-        if channel.durable:
+        if state.durable:
             detail["durable"] = True
         self._send(peer, "topic.ack", detail)
 
-    def check_lagging(self, channel: TopicState) -> None:
-        """What the ring has to say about its readers after it changed."""
-        for effect in channel.ring.tick(self._clock.monotonic()):
+    def check_lagging(self, state: TopicState) -> None:
+        """Apply the slow-consumer policies of a topic's lagging subscribers after its ring has changed, and account
+        for the ring's new size."""
+        for effect in state.ring.tick(self._clock.monotonic()):
             match effect:
-                case Demoted(reader):
-                    self._demoted(reader, channel.topic, channel.ring.lag_of(reader))
-                case Disconnect(reader, pending):
-                    self.disconnect(reader, f"{pending} events behind on {channel.topic}")
-        if channel.ring.blocked:
-            self.held[channel] = None
+                case Demoted(peer):
+                    self._sessions.log_demoted(peer, state.topic, state.ring.lag_of(peer))
+                case Disconnect(peer, pending):
+                    self._sessions.close_slow_consumer(peer, f"{pending} events behind on {state.topic}")
+        if state.ring.blocked:
+            self._blocked[state] = None
         else:
-            self.held.pop(channel, None)
-        self.account(channel)
+            self._blocked.pop(state, None)
+        self._registry.account(state)
 
-    def release_acks(self, channel: TopicState) -> None:
-        """A reader moved or left: what it held up may go on."""
-        if channel.unacked:
-            self.check_lagging(channel)
-            self.send_acks(channel)
+    def release_acks(self, state: TopicState) -> None:
+        """Send a topic's withheld acknowledgements if nothing blocks them any more, for example because a lagging
+        subscriber has read on or left."""
+        if state.unacked:
+            self.check_lagging(state)
+            self._send_acks(state)
+
+    def on_topic_evicted(self, state: TopicState) -> None:
+        """Stop watching the backpressure budgets of a topic that was evicted."""
+        self._blocked.pop(state, None)
+
+    def next_deadline(self, now: float, idle_deadline: Callable[[], float | None]) -> float | None:
+        """Return when `tick` is next due. If no acknowledgement is waiting, ``idle_deadline()`` counts too."""
+        due = now + ACK_DELAY if self._acks_due else idle_deadline()
+        for state in self._blocked:
+            due = earliest(due, state.ring.next_deadline())
+        return due
+
+    def tick(self, lagging_topics: dict[TopicState, None]) -> None:
+        """Enforce the backpressure budgets that have run out, and send the delayed acknowledgements."""
+        for state in lagging_topics | self._blocked:
+            self.check_lagging(state)
+            self.release_acks(state)
+        for state in list(self._acks_due.values()):
+            self._send_acks(state)

@@ -34,7 +34,7 @@ from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
 __all__ = ["TopicMessages"]
 
 MAX_ASSIGNED_SEQUENCES = 1_000
-"""Topics of one author for which the hub counts; who comes back to a forgotten one begins a new epoch."""
+"""Topics of one publisher for which the hub counts; who comes back to a forgotten one begins a new epoch."""
 POLICIES = ("block", "drop_oldest", "disconnect")
 
 
@@ -43,7 +43,7 @@ class GossipListener(Protocol):
 
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None: ...
     def unsubscribed(self, peer: int) -> None: ...
-    def reported(self, session: Session, topic: str, author: str, epoch: str, seq: int) -> None: ...
+    def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None: ...
     def relayed(self, session: Session, message: Message, frame: bytes) -> None: ...
 
 
@@ -112,10 +112,10 @@ class TopicMessages(Component):
             ):
                 return
             if meta is not None and meta.get("author") == session.node_id and _has_sequence_number(meta):
-                channel = self.topics.by_name.get(topic) or self.topics.open(topic)
-                channel.credit -= len(frame)
-                intake = channel.ingress if channel.credit >= 0 else self._throttle
-                intake.ingest(channel, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
+                state = self.topics.by_name.get(topic) or self.topics.open(topic)
+                state.credit -= len(frame)
+                intake = state.ingress if state.credit >= 0 else self._throttle
+                intake.ingest(state, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
             else:
                 self._publish_unsequenced(session, message)
         except TopicError as error:
@@ -123,8 +123,8 @@ class TopicMessages(Component):
 
     def _admit_to_store(self, session: Session, topic: str, meta: dict[str, Any] | None) -> bool:
         """An event with a time to live, for which its topic has to be kept; or any while the store is far behind."""
-        channel, expires = self.topics.get_or_open(topic), ttl_of(meta or {}) is not None
-        if self.topics.ensure_stored(channel, required=expires):
+        state, expires = self.topics.get_or_open(topic), ttl_of(meta or {}) is not None
+        if self.topics.ensure_stored(state, required=expires):
             if self._store.full:
                 why = "the hub's store is behind by more than store.waiting_bytes; send again later"
                 self._sessions.close(session.peer, CloseCode.LIMIT, why)
@@ -139,12 +139,12 @@ class TopicMessages(Component):
         self._warned_about_ttl.discard(session.peer)
 
     def charge_rate_limit(self, session: Session) -> None:
-        """The events of one batch count towards their author's rate."""
+        """The events of one batch count towards their publisher's rate."""
         count, session.batch_events = session.batch_events, 0
         self._limits.on_published(session, count)
 
     def _publish_unsequenced(self, session: Session, message: Message) -> None:
-        """An author that sends no place in a sequence gets one in the order of arrival; a false author is
+        """An publisher that sends no place in a sequence gets one in the order of arrival; a false publisher is
         overwritten."""
         topic = message.type
         known = session.assigned_sequences.pop(topic) if topic in session.assigned_sequences else None
@@ -253,7 +253,7 @@ class TopicMessages(Component):
 
 
 def _has_sequence_number(meta: dict[str, Any]) -> bool:
-    """Whether an event's meta has a place in its author's sequence. It runs once an event, so it calls nothing."""
+    """Whether an event's meta has a place in its publisher's sequence. It runs once an event, so it calls nothing."""
     seq, epoch = meta.get("seq"), meta.get("epoch")
     if type(seq) is not int or not 0 < seq < 2**53:
         return False

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from broker.hub.sessions import Sessions
-from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import Resend, TopicState, begin_frame, lost_frame
 from broker.protocol.messages import PendingMessage, ProgressMessage
 from broker.protocol.topics.positions import SequenceStart
@@ -27,23 +27,23 @@ RESEND_TIMEOUT: Final = 3_600.0
 class Resends:
     """Records what publishers announce, and answers repair requests for it."""
 
-    def __init__(self, fan_out: FanOut, readers: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
-        self._fan_out, self._lagging, self._sessions, self._clock = fan_out, readers, sessions, clock
+    def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
+        self._registry, self._lagging, self._sessions, self._clock = registry, lagging, sessions, clock
 
     def record(
-        self, channel: TopicState, peer: int, author: str, head: ProgressMessage, acked: int, *, only_source: bool
+        self, state: TopicState, peer: int, publisher: str, head: ProgressMessage, acked: int, *, only_source: bool
     ) -> None:
         """Record a publisher's ``topic.head``, which the hub has answered with ``acked``.
 
         ``only_source``: no other hub or store has what the ring lacks."""
-        key = author, head.epoch
-        channel.resends.pop(key, None)
-        if head.seq <= (received := channel.ring.newest(*key)):
+        key = publisher, head.epoch
+        state.resends.pop(key, None)
+        if head.seq <= (received := state.ring.newest(*key)):
             return
-        if len(channel.resends) >= channel.ring.sequences.limits.current:
-            del channel.resends[next(iter(channel.resends))]
+        if len(state.resends) >= state.ring.sequences.limits.current:
+            del state.resends[next(iter(state.resends))]
         first = min(head.first, head.seq + 1)
-        channel.resends[key] = Resend(
+        state.resends[key] = Resend(
             peer=peer,
             first=first,
             last=head.seq if head.last is None else min(head.last, head.seq),
@@ -56,34 +56,34 @@ class Resends:
 
     def answer(self, peer: int, gap: Repair) -> None:
         """Answer the part of a repair request that lies beyond the hub's newest event of that publisher."""
-        topic, author, epoch, first, last = gap
-        channel, key = self._fan_out.channels.get(topic), (author, epoch)
-        if channel is None or key not in channel.announced or (resend := channel.resends.get(key)) is None:
+        topic, publisher, epoch, first, last = gap
+        state, key = self._registry.by_name.get(topic), (publisher, epoch)
+        if state is None or key not in state.announced or (resend := state.resends.get(key)) is None:
             return
-        if (received := channel.ring.newest(*key)) > resend.received:
+        if (received := state.ring.newest(*key)) > resend.received:
             resend.received, resend.deadline = received, self._clock.monotonic() + RESEND_TIMEOUT
         first = max(first, received + 1)
         if first <= (end := min(last, resend.first - 1)):
-            if resend.only_source and channel.ingress is self._fan_out:  # the members of a swarm may have them
-                self._report_lost(channel, peer, gap._replace(first=first, last=end), resend)
+            if resend.only_source and state.ingress.is_direct:  # the members of a swarm may have them
+                self._report_lost(state, peer, gap._replace(first=first, last=end), resend)
             first = end + 1
-        if channel.ingress is not self._fan_out and key not in channel.ingress.heads_beyond_ring():
+        if not state.ingress.is_direct and key not in state.ingress.heads_beyond_ring():
             # A publisher that goes over to the swarm sends acknowledged events again only if the hub asks for them.
-            _, acked, _ = channel.announced[key]
+            _, acked, _ = state.announced[key]
             first = max(first, acked + 1)
         first, last = max(first, resend.acked + 1), min(last, resend.last)
         if first <= last and peer in self._lagging.supports_pending and self._is_sending(topic, resend):
-            self._lagging.send_now(peer, [PendingMessage(topic, author, epoch, first, last).frame()])
+            self._lagging.send_now(peer, [PendingMessage(topic, publisher, epoch, first, last).frame()])
 
     def _is_sending(self, topic: str, resend: Resend) -> bool:
         session = self._sessions.get(resend.peer)
         return session is not None and session.grant.may("publish", topic) and self._clock.monotonic() < resend.deadline
 
-    def _report_lost(self, channel: TopicState, peer: int, gap: Repair, resend: Resend) -> None:
+    def _report_lost(self, state: TopicState, peer: int, gap: Repair, resend: Resend) -> None:
         frames = [lost_frame(*gap)]
         if not resend.received:  # a subscriber that only assumed the sequence to begin earlier has lost nothing
             start = SequenceStart(gap.publisher, gap.epoch, resend.first, resend.first - 1)
             frames.insert(0, begin_frame(gap.topic, [start], asked=True))
         if self._lagging.try_send(peer, frames):  # otherwise it asks again
-            channel.counters.lost += gap.last - gap.first + 1
+            state.counters.lost += gap.last - gap.first + 1
             self._sessions.count_lost(peer, gap.last - gap.first + 1)

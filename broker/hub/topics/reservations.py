@@ -11,8 +11,10 @@ from itertools import count
 from typing import NamedTuple
 
 from broker.hub.component import Component, Scheduler
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable
 from broker.runtime.clock import Clock
@@ -38,15 +40,18 @@ class Reservations(Component):
 
     def __init__(
         self,
+        registry: TopicRegistry,
         fan_out: FanOut,
-        readers: LaggingSubscribers,
+        lagging: LaggingSubscribers,
         subscriptions: SubscriptionTable,
-        agenda: Scheduler,
+        metrics: HubMetrics,
+        scheduler: Scheduler,
         clock: Clock,
         topics: Component,
     ) -> None:
-        self._scheduler, self._clock, self._topics = agenda, clock, topics
-        self._fan_out, self._lagging, self._subscriptions = fan_out, readers, subscriptions
+        self._scheduler, self._clock, self._topics = scheduler, clock, topics
+        self._fan_out, self._lagging, self._subscriptions = fan_out, lagging, subscriptions
+        self._registry, self._metrics = registry, metrics
         self._reservations: dict[int, _Reservation] = {}
         self._ids = count(-1, -1)
         """Below every peer's id."""
@@ -60,46 +65,45 @@ class Reservations(Component):
         rings do not overwrite what authors refill."""
         self._expected_until = self._clock.monotonic() + seconds
 
-    def on_topic_opened(self, channel: TopicState, now: float) -> None:
+    def on_topic_opened(self, state: TopicState, now: float) -> None:
         """A topic's first event."""
         if now < self._expected_until:
-            self._add(_Reservation("", self._expected_until, {channel.topic: self._expected_until - now}), now)
+            self._add(_Reservation("", self._expected_until, {state.topic: self._expected_until - now}), now)
 
     def reserve(self, peer: int, node_id: str) -> None:
         """A connection broke. Who had used up its patience before has no more of it for having gone."""
         topics: dict[str, float] = {}
-        for channel in self._fan_out.channels.values() if self._subscriptions.patterns(peer) else ():
-            options = self._subscriptions.match(channel.topic).get(peer)
-            if peer in channel.gossip_subscribers:
+        for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
+            options = self._subscriptions.match(state.topic).get(peer)
+            if peer in state.gossip_subscribers:
                 continue  # it goes on hearing the others
             if options is not None and options.policy == "block":
-                left = channel.ring.budget_left(peer, options.max_block)
+                left = state.ring.budget_left(peer, options.max_block)
                 if left:
-                    topics[channel.topic] = left
+                    topics[state.topic] = left
         if topics:
             now = self._clock.monotonic()
             self._add(_Reservation(node_id, now + max(topics.values()), topics), now)
 
     def _add(self, reservation: _Reservation, now: float) -> None:
         if len(self._reservations) >= MAX_RESERVATIONS:
-            self._fan_out.limited("places")
+            self._metrics.record_limit("places")
             self._release(next(iter(self._reservations)))
         self._scheduler.schedule_flush(self)
         id = next(self._ids)
         self._reservations[id] = reservation
         for topic, patience in reservation.topics.items():
-            ring, options = self._fan_out.channels[topic].ring, SubscribeOptions(max_block=patience)
-            ring.start_lagging(
-                id, ring.first_index, options, now
-            )  # what was on its way to it is lost with the connection
+            ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=patience)
+            # Reserve from the ring's oldest event: whatever was in flight was lost with the connection.
+            ring.start_lagging(id, ring.first_index, options, now)
             ring.pause(id)
-            self._lagging.topics[self._fan_out.channels[topic]] = None
+            self._lagging.topics[self._registry.by_name[topic]] = None
 
     def _release(self, id: int) -> None:
         for topic in self._reservations.pop(id).topics:
-            if (channel := self._fan_out.channels.get(topic)) is not None:
-                self._lagging.remove(channel, id)
-                self._fan_out.release_acks(channel)
+            if (state := self._registry.by_name.get(topic)) is not None:
+                self._lagging.remove(state, id)
+                self._fan_out.release_acks(state)
 
     def on_resubscribed(self, node_id: str) -> None:
         """It has subscribed again; its connection stands for it now."""

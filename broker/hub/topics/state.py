@@ -63,13 +63,16 @@ class IngressHandler:
 
     name = "stream"
     """The carrier, as metrics and listings call it."""
+    is_direct = False
+    """Whether events go straight to the ring, with no swarm in between."""
 
-    def ingest(self, channel: TopicState, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
-        """An event that came over its author's connection. TopicError refuses it."""
+    def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
+        """An event that came over its publisher's connection. TopicError refuses it."""
         raise NotImplementedError
 
-    def on_publisher_announced(self, peer: int, author: str, epoch: str, first: int, gossiped: int) -> None:
-        """An author that (re)connects holds its events from ``first`` on. Gossip has had those up to ``gossiped``."""
+    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
+        """Handle a (re)connected publisher that holds its events from ``first`` on, and has sent those up to
+        ``gossiped`` to a swarm."""
 
     def on_events_expected(self, key: tuple[str, str], seq: int) -> None:
         """A sequence goes further than the ring has it."""
@@ -78,7 +81,7 @@ class IngressHandler:
         """The newest numbers of sequences of which it knows more than the ring."""
         return {}
 
-    def read_beyond_ring(self, author: str, epoch: str, first: int, last: int) -> RangeResult:
+    def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
         """What it has of a range that has not come to the ring."""
         return [], [], first
 
@@ -86,7 +89,7 @@ class IngressHandler:
         """So many are about to be."""
 
     def window(self, key: tuple[str, str], seq: int) -> int | None:
-        """How far an author may go beyond what it is acknowledged; None: as far as it can."""
+        """How far an publisher may go beyond what it is acknowledged; None: as far as it can."""
         return None
 
     def on_repair_requested(self) -> None:
@@ -152,12 +155,12 @@ class TopicState:
         """Readers, and what was read for each that its queue did not take."""
         self.paused: set[int] = set()
         self.publishers: dict[tuple[str, str], int] = {}
-        """(author, epoch) -> the peer that last published under it: where acknowledgements go."""
+        """(publisher, epoch) -> the peer that last published under it: where acknowledgements go."""
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
-        """(author, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
+        """(publisher, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
         what subscribers that were here may be taken to have had."""
         self.resends: dict[tuple[str, str], Resend] = {}
-        """By (author, epoch). An entry counts only while its key is in ``announced``."""
+        """By (publisher, epoch). An entry counts only while its key is in ``announced``."""
         self.ingress = ingress
         self.stored: StoredTopic | None = None
         self.durable = False
@@ -175,7 +178,8 @@ class TopicState:
         """Gossip is full: no acknowledgements until it has room."""
 
     def remember_publisher(self, key: tuple[str, str], peer: int) -> None:
-        """Where this author's acknowledgements go. Each that is connected has room: it would wait for them in vain."""
+        """Record the connection to which a sequence's acknowledgements go. The table has an entry for every connection
+        that a hub allows, because a publisher without one would wait in vain."""
         if len(self.publishers) >= MAX_LAGGING and key not in self.publishers:
             self.publishers.pop(next(iter(self.publishers)))
         self.publishers[key] = peer
@@ -258,11 +262,11 @@ def head_frames(
     """The same for spokes that know heads alone: where they begin if they do not know a sequence (``begins``), and how
     far it is, so that what they do not have is a hole (``comes``)."""
     frames: list[bytes] = []
-    for author, epoch, first, newest in rows:
+    for publisher, epoch, first, newest in rows:
         for seq, baseline in [(first - 1, True)] * with_baseline + [(newest, False)] * (
             with_newest and newest >= first * with_baseline
         ):
-            frames.append(HeadMessage(topic, author, epoch, seq, baseline, tag).frame())
+            frames.append(HeadMessage(topic, publisher, epoch, seq, baseline, tag).frame())
     return frames
 
 

@@ -15,10 +15,11 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from broker.hub.store import INCARNATION_RECORD
 from broker.hub.store.topic_store import TopicStore
-from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.inherited import InheritedHistory, UnknownHistory
 from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
 from broker.keys import HubState
 from broker.protocol.chunks import MORE, split_message
@@ -30,7 +31,7 @@ from broker.protocol.topics.retention import all_durable
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
 
-__all__ = ["INCARNATION_RECORD", "Watermarks"]
+__all__ = ["Watermarks"]
 
 log = logging.getLogger("broker.hub")
 
@@ -43,7 +44,6 @@ MAX_SWARM_ROWS: Final = 1_000
 """Sequences that members are told of at a time; when more have spoken, they keep the mark that they have."""
 MAX_EVICTED_TOPICS: Final = 4_096
 """Topics ended for room that are remembered by name; of those beyond it everybody is taken to have missed something."""
-INCARNATION_RECORD: Final = ("marks", "life")
 EVICTED_RECORDS: Final = "ended"
 """In the store: one record, and a kind of them."""
 RESTART_INCREMENT: Final = 2**32
@@ -64,10 +64,10 @@ class StartPosition(NamedTuple):
     push: bool = True
     watermark: int | None = None
 
-    def beginnings(self, channel: TopicState, *, changed_only: bool = False) -> list[SequenceStart]:
+    def beginnings(self, state: TopicState, *, changed_only: bool = False) -> list[SequenceStart]:
         if self.after is not None and self.watermark is None:
-            return channel.beginnings_from_last()
-        return channel.beginnings(self.since, self.after, changed_only=changed_only)
+            return state.beginnings_from_last()
+        return state.beginnings(self.since, self.after, changed_only=changed_only)
 
 
 class Watermarks:
@@ -76,7 +76,7 @@ class Watermarks:
     def __init__(
         self,
         node_id: str,
-        fan_out: FanOut,
+        registry: TopicRegistry,
         lagging: LaggingSubscribers,
         subscriptions: SubscriptionTable,
         store: TopicStore,
@@ -85,7 +85,7 @@ class Watermarks:
         rng: Random,
     ) -> None:
         self._node_id, self._max_frame_bytes, self._clock = node_id, max_frame_bytes, clock
-        self._fan_out, self._lagging, self._subscriptions = fan_out, lagging, subscriptions
+        self._registry, self._lagging, self._subscriptions = registry, lagging, subscriptions
         self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
         self._store = store
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
@@ -158,7 +158,7 @@ class Watermarks:
     def unknown_history(self) -> UnknownHistory:
         """Return the topics of which this hub itself may have forgotten or lost events."""
         crowded = [
-            topic for topic, one in self._fan_out.channels.items() if one.ring.sequences.newest_evicted_index >= 0
+            topic for topic, one in self._registry.by_name.items() if one.ring.sequences.newest_evicted_index >= 0
         ]
         return UnknownHistory(
             all=self._forgotten_through >= 0,
@@ -181,21 +181,18 @@ class Watermarks:
 
     def advance(self) -> int:
         """The mark of this moment. What has not been fanned out yet comes after it."""
-        moved = self._fan_out.moved
-        if moved:
+        if self._registry.changed:
             self._number += 1
-            for channel in moved:
-                channel.ring.add_watermark(self._number)
-            moved.clear()
+            self._registry.add_watermark(self._number)
         return self._number
 
-    def on_topic_evicted(self, channel: TopicState) -> None:
+    def on_topic_evicted(self, state: TopicState) -> None:
         """A topic is ended for room; maybe once more, and with nothing new in it."""
         self.advance()
-        self._forget(channel.topic, channel.ring.last_watermark - 1)
-        if channel.stored:
-            self._evicting[channel] = channel.beginnings(None)
-            self._store.when_stored(lambda: self._evicting.pop(channel, None))
+        self._forget(state.topic, state.ring.last_watermark - 1)
+        if state.stored:
+            self._evicting[state] = state.beginnings(None)
+            self._store.when_stored(lambda: self._evicting.pop(state, None))
 
     def record_missed(self, topic: str) -> None:
         """Another hub had events of it that this one will never know."""
@@ -230,24 +227,24 @@ class Watermarks:
 
     # -- answers
 
-    def start_position(self, channel: TopicState, since: Any) -> StartPosition:
+    def start_position(self, state: TopicState, since: Any) -> StartPosition:
         """Where a subscriber with this ``since`` goes on."""
         if since == "last":
-            there = channel.stored.has_last(self._store.now()) if channel.stored else channel.ring.next_index > 0
-            return StartPosition(None, channel.ring.next_index - 1 if there else None)
+            there = state.stored.has_last(self._store.now()) if state.stored else state.ring.next_index > 0
+            return StartPosition(None, state.ring.next_index - 1 if there else None)
         if not isinstance(since, Mapping):
             return StartPosition(since)
         if WATERMARKS_KEY not in since:
-            return StartPosition(since.get(channel.topic, {}))
+            return StartPosition(since.get(state.topic, {}))
         known = self.watermark_of(since)
         return StartPosition(
-            since.get(channel.topic), channel.ring.index_after_watermark(known or 0), known is not None, known or 0
+            since.get(state.topic), state.ring.index_after_watermark(known or 0), known is not None, known or 0
         )
 
     def queue_subscribe_reply(
         self,
         peer: int,
-        channels: Sequence[TopicState],
+        states: Sequence[TopicState],
         since: Any,
         tag: str | None,
         *,
@@ -260,17 +257,17 @@ class Watermarks:
         number, known = self.advance(), self.watermark_of(since)
         marked = self._lagging.last_watermarks.setdefault(peer, number)
         rows: list[list[Any]] = []
-        for channel in channels:
-            starts = self.start_position(channel, since).beginnings(channel, changed_only=resubscribe)
-            rows += [[channel.topic, *one] for one in self._lagging.rows_for(channel, peer, starts)]
-        for channel, ends in self._evicting.items() if since is None else ():
-            if peer in self._subscriptions.match(channel.topic):
-                rows += [[channel.topic, *one] for one in ends]
+        for state in states:
+            starts = self.start_position(state, since).beginnings(state, changed_only=resubscribe)
+            rows += [[state.topic, *one] for one in self._lagging.rows_for(state, peer, starts)]
+        for state, ends in self._evicting.items() if since is None else ():
+            if peer in self._subscriptions.match(state.topic):
+                rows += [[state.topic, *one] for one in ends]
         # Who asks about some topics again hears others by gossip, and keeps the mark that it has.
         detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, marked if resubscribe else number]}
         if tag is not None:
             detail["tag"] = tag
-        whole = () if since == "last" else channels  # of a last value it does not matter who spoke before
+        whole = () if since == "last" else states  # of a last value it does not matter who spoke before
         if refused:  # the complaint takes another lane, and may come later
             detail["gap"] = "refused"
         elif since is not None and (known is None or self._has_forgotten_since(peer, patterns, whole, known)):
@@ -278,26 +275,18 @@ class Watermarks:
         elif since is not None and known == 0 and (gap := self.inherited.unknown_history_reason(patterns)):
             detail["gap"] = gap
         self.notify_when_caught_up(peer)
-        self._fan_out.answers.setdefault(peer, []).extend(
-            split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
+        self._lagging.queue_reply(
+            peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
         )
 
-    def send_replies(self) -> None:
-        """Sends the answers of this batch. Nothing that came after a question may overtake its answer."""
-        answers, self._fan_out.answers = self._fan_out.answers, {}
-        for peer, frames in answers.items():
-            self._lagging.send_now(peer, frames)
-
-    def _has_forgotten_since(
-        self, peer: int, patterns: Sequence[str], channels: Sequence[TopicState], mark: int
-    ) -> bool:
+    def _has_forgotten_since(self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], mark: int) -> bool:
         """Whether something may have come after this mark that nobody knows of any more."""
         return (
             self._forgotten_through >= mark
             or any(
                 not all_durable(rules, one) for rules, forgot in self._rule_sets if forgot >= mark for one in patterns
             )
-            or any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(mark) for one in channels)
+            or any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(mark) for one in states)
             or any(at >= mark and peer in self._subscriptions.match(topic) for topic, at in self._evicted.items())
         )
 
@@ -323,27 +312,27 @@ class Watermarks:
     # -- time
 
     def next_deadline(self) -> float | None:
-        return self._sent_at + WATERMARK_INTERVAL if self._fan_out.moved or self._any_stale else None
+        return self._sent_at + WATERMARK_INTERVAL if self._registry.changed or self._any_stale else None
 
     def tick(self, now: float) -> None:
         """Everybody who has nothing left to read gets a mark, members of swarms in some turns."""
-        if (self._fan_out.moved or self._any_stale) and now >= self._sent_at + WATERMARK_INTERVAL:
+        if (self._registry.changed or self._any_stale) and now >= self._sent_at + WATERMARK_INTERVAL:
             self._intervals += 1
             self.broadcast(swarms=self._intervals % INTERVALS_PER_SWARM_WATERMARK == 0)
             self._sent_at = now
 
     def broadcast(self, *, swarms: bool) -> tuple[str, int]:
         """The same at once. Returns the mark."""
-        in_swarms = [channel for channel in self._fan_out.channels.values() if channel.gossip_subscribers]
+        in_swarms = [state for state in self._registry.by_name.values() if state.gossip_subscribers]
         number, left_out, marked = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
-        for channel in in_swarms:
-            members = [peer for peer in channel.gossip_subscribers if peer in marked and peer not in left_out]
-            after = channel.ring.index_after_watermark(min((marked[peer] for peer in members), default=number))
-            rows = channel.beginnings(None, after, changed_only=True) if swarms else []
+        for state in in_swarms:
+            members = [peer for peer in state.gossip_subscribers if peer in marked and peer not in left_out]
+            after = state.ring.index_after_watermark(min((marked[peer] for peer in members), default=number))
+            rows = state.beginnings(None, after, changed_only=True) if swarms else []
             if not swarms or len(rows) > MAX_SWARM_ROWS:
                 left_out.update(members)
             elif rows:
-                self._lagging.send_ranges(channel, members, rows)
+                self._lagging.send_ranges(state, members, rows)
         frame = encode("topic.begin", {"mark": [self.incarnation, number]})
         for peer in marked:
             if peer not in left_out and self._lagging.try_send(peer, [frame]):
@@ -357,4 +346,3 @@ class Watermarks:
 
     def on_disconnected(self, peer: int) -> None:
         self.awaiting_catch_up.pop(peer, None)
-        self._fan_out.answers.pop(peer, None)

@@ -6,14 +6,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, cast
+from unittest.mock import Mock
 
 import orjson
 import pytest
 
-from broker.hub.metrics.metrics import TopicCounters
+from broker.hub.metrics.metrics import HubMetrics, TopicCounters
+from broker.hub.sessions import Sessions
 from broker.hub.topics import lagging as readers_module
 from broker.hub.topics.fan_out import FanOut
+from broker.hub.topics.ingress import RingIngress
 from broker.hub.topics.lagging import MAX_READ_EVENTS, LaggingSubscribers
+from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable
 from broker.protocol.topics.positions import SequenceStart
@@ -49,27 +53,17 @@ class Table:
     """Readers with one topic."""
 
     def __init__(self, ring: Ring, **options: Any) -> None:
-        def nothing(*_: Any) -> None: ...
-
         endpoint = self.endpoint = Endpoint()
-        fan_out = self.fan_out = FanOut(
-            ManualClock(),
-            on_refused=lambda *args: self.readers.on_fell_behind(*args),
-            on_begun=nothing,
-            on_flush=nothing,
-            most_pending=MAX_READ_EVENTS,
-            send=nothing,
-            disconnect=nothing,
-            demoted=nothing,
-            limited=nothing,
-            most_bytes=1 << 30,
-        )
-        subscriptions = SubscriptionTable()
+        sessions = self.sessions = Mock(spec=Sessions)
+        clock, subscriptions = ManualClock(), SubscriptionTable()
+        registry = TopicRegistry(max_topics=1, max_bytes=1 << 30, is_required=bool, record_limit=Mock())
+        self.fan_out = FanOut(registry, sessions, clock, send=Mock())
         self.readers = LaggingSubscribers(
-            cast(Any, endpoint), fan_out, subscriptions, ManualClock(), dropped=nothing, slow=nothing, queue=nothing
+            cast(Any, endpoint), registry, self.fan_out, subscriptions, sessions, Mock(spec=HubMetrics), clock
         )
-        self.channel = TopicState("a", ring, cast(Any, endpoint.group()), TopicCounters(), fan_out)
-        fan_out.channels["a"] = self.channel
+        ingress = RingIngress(self.readers, EVENTS)
+        self.channel = TopicState("a", ring, cast(Any, endpoint.group()), TopicCounters(), ingress)
+        registry.add(self.channel)
         for peer in PEERS:
             endpoint.opened(peer, f"{peer:064x}")
             subscriptions.add(peer, "a", SubscribeOptions(**options))
@@ -82,7 +76,7 @@ class Table:
             frame = orjson.dumps({"type": "a", "detail": self.published})
             self.channel.ring.append("author", "epoch", self.published, frame)
             self.channel.pending.append(frame)
-        self.fan_out.flush(self.channel)
+        self.readers.flush_topic(self.channel)
 
     def drain(self, peer: int) -> None:
         """The connection takes something again."""
@@ -206,7 +200,7 @@ def test_words_about_a_sequence_come_after_what_was_sent_and_before_what_is_read
 def test_words_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers_module, "MAX_QUEUED_NOTICES", 4)
     table, gone = Table(Ring()), list[int]()
-    monkeypatch.setattr(table.fan_out, "disconnect", lambda peer, _why: gone.append(peer))
+    monkeypatch.setattr(table.sessions, "close_slow_consumer", lambda peer, _why: gone.append(peer))
     table.endpoint.full.add(1)
     for newest in range(1, 5):
         assert gone == []

@@ -1,0 +1,69 @@
+"""The default handler of a topic's incoming events, which appends them straight to its ring."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import IngressHandler, TopicState
+from broker.protocol.topics.ring import AppendOutcome
+
+__all__ = ["RingIngress"]
+
+MAX_PENDING_EVENTS: Final = 512
+"""Number of pending events at which a topic is fanned out before the batch ends, well before its ring could overwrite
+them."""
+
+
+class RingIngress(IngressHandler):
+    """Appends events to their topic's ring, drops duplicates, and tracks which topics need a fan-out after the batch.
+
+    ``ring_events`` is the capacity of each ring, in events."""
+
+    is_direct = True
+
+    def __init__(self, lagging: LaggingSubscribers, ring_events: int) -> None:
+        self._lagging = lagging
+        self._max_pending = min(MAX_PENDING_EVENTS, max(1, ring_events // 2))
+        self.dirty: list[TopicState] = []
+        """Topics that have received events in this batch. A topic may appear twice, or may have been evicted since."""
+
+    def take_dirty(self) -> list[TopicState]:
+        """Return the topics that have received events in this batch, and start a new list."""
+        dirty, self.dirty = self.dirty, []
+        return dirty
+
+    def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
+        outcome = state.ring.append(publisher, epoch, seq, frame)
+        key = (publisher, epoch)
+        if state.publishers.get(key) != peer:
+            state.remember_publisher(key, peer)
+        if outcome is AppendOutcome.ACCEPTED:
+            if not state.pending:
+                self.dirty.append(state)
+            state.pending.append(frame)
+            state.unacked += 1
+            if len(state.pending) >= self._max_pending:
+                self._lagging.flush_topic(state)
+        else:
+            state.counters.duplicates += 1
+
+    def extend(
+        self, state: TopicState, publisher: str, epoch: str, first_seq: int, frames: list[bytes], *, replicated: bool
+    ) -> None:
+        """Append consecutive events of one sequence. ``replicated`` means that they were published at another hub."""
+        done = 0
+        while chunk := frames[done : done + self._max_pending - len(state.pending)]:
+            new = state.ring.extend(publisher, epoch, first_seq + done, chunk)
+            done += len(chunk)
+            state.counters.duplicates += len(chunk) - new
+            if not new:
+                continue
+            if not state.pending:
+                self.dirty.append(state)
+            state.pending += chunk[-new:]
+            state.unacked += new
+            if replicated:
+                state.replicated += new
+            if len(state.pending) >= self._max_pending:
+                self._lagging.flush_topic(state)
