@@ -79,7 +79,7 @@ class Contract:
         others = run(0, 1, 1, topic="u"), run(0, 1, 1, topic="v")
         store.write(batch_of(*RUNS, *others, sequences=sequences, records={("a", "b"): b"1"}))
         anew = run(0, 50, 1)
-        store.write(batch_of(anew, ended={"t", "v", "none"}, sequences={keys[1]: None}, records={("a", "b"): None}))
+        store.write(batch_of(anew, deleted={"t", "v", "none"}, sequences={keys[1]: None}, records={("a", "b"): None}))
         store.close()
         again = opened()
         assert again.load() == StoreState({"t": TopicRow(next=1), "u": TopicRow(next=1)}, {keys[2]: sequences[keys[2]]})

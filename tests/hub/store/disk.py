@@ -16,7 +16,7 @@ BATCHES = [
     batch_of(run(3, 4, 2, size=3_000), records={("name", "w"): b"1"}),
     batch_of(run(0, 1, 1, topic="hub.dead.w"), records={("name", "w"): b"2"}),
     batch_of(run(5, 6, 1), cuts={"t": 5}),
-    batch_of(ended={"hub.dead.w"}),
+    batch_of(deleted={"hub.dead.w"}),
 ]
 """Events, an outcome, a dead letter with the outcome that it settles, a removal, a topic's end."""
 
