@@ -154,7 +154,7 @@ async def test_of_too_many_topics_the_least_goes_and_that_is_remembered(tmp_path
 
 
 async def test_events_of_forgotten_authors_are_delivered_and_not_taken_twice(tmp_path, monkeypatch):
-    for bound in ("MAX_AUTHORS", "MAX_SILENT", "AT_ONCE"):
+    for bound in ("MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "EVICTION_BATCH"):
         monkeypatch.setattr(authors, bound, 2)
     async with a_hub(data=tmp_path, topics=SMALL) as hub, a_peer(hub.ticket) as peer:
         for number in range(40):

@@ -112,7 +112,7 @@ def test_what_many_are_behind_by_is_framed_once_however_they_take_turns() -> Non
 def test_what_readers_held_up_is_looked_at_once_a_batch_however_many_of_them_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    table = Table(Ring(capacity_events=50), patience=60.0)
+    table = Table(Ring(capacity_events=50), max_block=60.0)
     table.endpoint.full.update(PEERS)
     table.publish(40)
     table.publish(40)

@@ -406,7 +406,7 @@ async def test_who_falls_behind_with_the_last_events_of_a_topic_that_is_ended_is
             def send(self, _frames: object) -> list[int]:
                 return [conn_of(hub, "sub")]
 
-        cast("Any", channel).group = Full()
+        cast("Any", channel).fan_out_set = Full()
         hub.router.topics.accept(channel, *key, 1, [encode("a", 1, {"author": key[0], "epoch": key[1], "seq": 1})])
         hub.router.topics.get_or_open("b")
         await until(lambda: [verdict.missing for verdict in events.verdicts] == [((1, 1),)])
