@@ -1,20 +1,22 @@
-"""A message hub for Python: JSON events over iroh, calls and topics, one honest word on every message. It exports::
+"""A message hub for Python: RPC, broadcast, durable topics and consumer groups, with JSON events over iroh.
 
-    Hub, HubConfig         run a hub (or the command ``broker hub``)
-    Spoke, SpokeOptions    offer operations, listen to topics
-    connect                a connected spoke for the time of a block
-    Event, Verdict         what a subscriber is handed, and the truth about what is missing
-    Retry, Will            when an event of a name comes again; what the hub says of a spoke that has died
-    run                    an event loop that shares its thread with the network (asyncio.run works too)
+The main names are::
 
-Errors are in ``broker.errors``. This is a broker of events between programs that trust one hub; it is not a database.
+    Hub, HubConfig         run a hub in this process (or use the command ``broker hub``)
+    Spoke, SpokeOptions    a client: serves and makes calls, publishes and subscribes
+    connect                a connected spoke for the duration of an ``async with`` block
+    Event, Verdict         what a subscriber receives, and whether it missed anything
+    Retry, Will            retry a consumer group's event later; an event for when a spoke dies
+    run                    like asyncio.run, but runs the network on the same thread
+
+Exceptions are in ``broker.errors``.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from broker import moved as _moved  # noqa: F401 - older names of modules
+from broker import moved as _moved  # noqa: F401 - installs the old module paths
 from broker.errors import Retry
 from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
@@ -41,15 +43,16 @@ __all__ = [
     "run",
 ]
 
-_OF_HUBS = {"Hub": "broker.hub", "HubConfig": "broker.config"}
-"""Loaded when somebody asks for it: spokes do without a hub's modules, and start in half the time."""
+_LAZY_NAMES = {"Hub": "broker.hub", "HubConfig": "broker.config"}
+"""Names that are imported on first use, with their modules. Without the hub's modules a spoke starts in
+half the time."""
 
 
 def __getattr__(name: str) -> Any:
     from importlib import import_module
 
-    if name in _OF_HUBS:
-        return getattr(import_module(_OF_HUBS[name]), name)
-    if f"broker.{name}" in _OF_HUBS.values():
+    if name in _LAZY_NAMES:
+        return getattr(import_module(_LAZY_NAMES[name]), name)
+    if f"broker.{name}" in _LAZY_NAMES.values():
         return import_module(f"broker.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""``python -m broker``: the same as the command ``broker``."""
+"""Entry point for ``python -m broker``, which is the same as the command ``broker``."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The version of the installed distribution, in one place: pyproject.toml."""
+"""The version of the installed package, as set in pyproject.toml."""
 
 from importlib.metadata import PackageNotFoundError, version
 

@@ -1,9 +1,7 @@
-"""Where peers were last, kept in one file: who knows a NodeId finds it again after a restart, without a relay or a
-lookup service.
+"""A file of peers' last known addresses, to reach a NodeId after a restart without a relay or lookup service.
 
-An entry is a NodeId with addresses (the newest first), relays, and the secret of the peer's own ticket if there was
-one, so the file is readable by its owner alone. The newest entries stay. A file that cannot be read costs what it
-knew, with a warning, and nothing else. Not here: who is dialled (hub/spokes/dialling.py, spoke/link/hubs.py).
+An entry has a NodeId, its addresses (newest first), its relays, and the secret of its ticket if it had one. The file is
+therefore readable only by its owner. An unreadable file is logged and treated as empty.
 """
 
 from __future__ import annotations
@@ -28,24 +26,24 @@ __all__ = ["MOST_ADDRS", "MOST_PEERS", "AddressBook"]
 log = logging.getLogger("broker.addresses")
 
 MOST_PEERS: Final = 1_000
-"""Entries; beyond them the one that was learnt first goes."""
+"""Maximum number of address book entries. Beyond it, the least recently updated one is evicted."""
 MOST_ADDRS: Final = 8
-"""Of one peer: its interfaces, and where it was before."""
-MOST_BYTES: Final = 4 * 1024 * 1024
-"""Of the file. A full book has less."""
+"""Maximum number of addresses stored for one peer, current and former ones together."""
+MAX_FILE_BYTES: Final = 4 * 1024 * 1024
+"""Largest address book file that is read. A full address book is smaller."""
 SAVE_DELAY: Final = 1.0
-"""Seconds in which changes are gathered: spokes that come together are written together."""
+"""Seconds to wait before saving a change, so that spokes that connect together cause one write."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
     place: Ticket
     kept: bool = False
-    """An administrator has decided that it is dialled."""
+    """Whether an administrator has pinned this peer, so that the hub dials it after a restart too."""
 
 
 class AddressBook:
-    """``path`` None: nothing outlasts the process. Call :meth:`save` at the end."""
+    """The last known addresses of peers, by NodeId. Call `save` at shutdown. Without a ``path`` nothing is saved."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -63,38 +61,38 @@ class AddressBook:
         return len(self._entries)
 
     def find(self, node_id: str) -> Ticket | None:
-        """Where it was last."""
+        """Return the peer's last known addresses, or None if it is unknown."""
         entry = self._entries.get(node_id)
         return None if entry is None else entry.place
 
     def learn(self, place: Ticket) -> Ticket:
-        """It is there now. Returns all that is known of it."""
+        """Record a peer's current addresses, and return them merged with the ones known before."""
         before = self._entries.pop(place.node_id, None)
         if before is None:
             while len(self._entries) >= MOST_PEERS:
-                del self._entries[self._first()]
+                del self._entries[self._eviction_candidate()]
             entry = _Entry(_merged(place, Ticket(place.node_id)))
         else:
             entry = replace(before, place=_merged(place, before.place))
         self._entries[place.node_id] = entry
         if entry != before:
-            self._touch()
+            self._schedule_save()
         return entry.place
 
     def keep(self, node_id: str, kept: bool) -> bool:
-        """Whether it is dialled after a restart too. Returns whether that is new."""
+        """Set whether the hub dials this peer after a restart too. Returns whether that changed anything."""
         entry = self._entries.get(node_id)
         if entry is None or entry.kept is kept:
             return False
         self._entries[node_id] = replace(entry, kept=kept)
-        self._touch()
+        self._schedule_save()
         return True
 
     def kept(self) -> list[Ticket]:
         return [entry.place for entry in self._entries.values() if entry.kept]
 
     def save(self) -> None:
-        """Writes what has changed, now."""
+        """Write unsaved changes to the file now. A failure is logged."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -108,13 +106,11 @@ class AddressBook:
             return
         self._changed = False
 
-    # Inside.
-
-    def _first(self) -> str:
-        """The one to go: of those that nobody has decided about, if there are any."""
+    def _eviction_candidate(self) -> str:
+        """Return the NodeId of the oldest entry that is not pinned, or the oldest of all if every entry is pinned."""
         return next((one for one, entry in self._entries.items() if not entry.kept), next(iter(self._entries)))
 
-    def _touch(self) -> None:
+    def _schedule_save(self) -> None:
         self._changed = True
         if self._path is not None and self._timer is None:
             with contextlib.suppress(RuntimeError):  # no loop: the caller saves
@@ -123,20 +119,20 @@ class AddressBook:
     def _read(self, path: Path) -> None:
         try:
             with path.open("rb") as file:
-                content, mode = file.read(MOST_BYTES + 1), stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            if len(content) > MOST_BYTES:
-                raise ValueError(f"it is longer than {MOST_BYTES} bytes")
+                content, mode = file.read(MAX_FILE_BYTES + 1), stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            if len(content) > MAX_FILE_BYTES:
+                raise ValueError(f"it is longer than {MAX_FILE_BYTES} bytes")
             for row in _rows(orjson.loads(content)):
                 place = replace(Ticket.at(row), secret=_secret(row))
                 self._entries[place.node_id] = _Entry(place, kept=row.get("kept") is True)
             if mode & 0o077:
                 log.warning("others could read the address book %s (mode %04o), and the secrets in it", path, mode)
-                self._touch()  # what is written is the owner's alone
+                self._schedule_save()  # saving again restricts the file to its owner
         except FileNotFoundError:
             return
         except (OSError, ValueError, TicketError) as error:
             self._entries.clear()
-            log.warning("the address book %s cannot be read and begins anew: %s", path, str(error).splitlines()[0])
+            log.warning("the address book %s cannot be read and starts empty: %s", path, str(error).splitlines()[0])
 
 
 def _merged(new: Ticket, old: Ticket) -> Ticket:
@@ -160,7 +156,7 @@ def _rows(content: Any) -> list[dict[str, Any]]:
         case {"version": 1, "peers": list(rows)} if len(rows) <= MOST_PEERS and all(type(row) is dict for row in rows):
             return rows
         case {"version": int(version)} if version != 1:
-            raise ValueError(f"it is of version {version}, this program reads version 1")
+            raise ValueError(f"it has format version {version}, but this program reads only version 1")
         case _:
             raise ValueError(f"it is not an object with at most {MOST_PEERS} peers")
 

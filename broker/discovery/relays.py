@@ -1,7 +1,4 @@
-"""Relays as hubs and spokes use them: which ones, and whose certificates are believed.
-
-Not here: being a relay (relay.py), and what the extension does with one (docs/decisions/0008).
-"""
+"""Client-side relay settings: which relays to use, which addresses to bind, and which certificates to trust."""
 
 from __future__ import annotations
 
@@ -18,7 +15,11 @@ __all__ = ["on_this_machine", "read_authorities", "way"]
 
 
 def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes | None:
-    """The PEM file of those who sign the relays' certificates; None: whoever a browser believes. Raises ConfigError."""
+    """Read the PEM file of certificate authorities for relays. Returns None, for the public roots, if there is no path.
+
+    Raises:
+        ConfigError: The file cannot be read or contains no certificate.
+    """
     if path is None:
         return None
     try:
@@ -29,13 +30,15 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
             f"the file of certificate authorities cannot be read: {error.strerror}: {path}", key=key
         ) from None
     if b"-----BEGIN CERTIFICATE-----" not in content:
-        raise ConfigError(f"{path} has no PEM certificate in it", key=key)
+        raise ConfigError(f"{path} has no PEM certificate in it: it must contain a BEGIN CERTIFICATE block", key=key)
     return content
 
 
 def way(ticket: Ticket | None, own: Iterable[str]) -> tuple[list[str], list[str]]:
-    """How to go to the hubs of a ticket, with relays of one's own: the addresses to bind, and the relays, each once.
-    IPv6 is there if a hub is, so that whoever goes to IPv4 alone needs one socket."""
+    """Return the local addresses to bind and the relays to use in order to reach the hubs of a ticket.
+
+    ``own_relays`` are the spoke's own relays. An IPv6 socket is bound only if a hub has an IPv6 address.
+    """
     hubs = (ticket, *ticket.others) if ticket is not None else ()
     addrs = [address for hub in hubs for address in hub.addrs]
     relays = list(dict.fromkeys([*own, *(url for hub in hubs for url in hub.relays)]))
@@ -44,7 +47,7 @@ def way(ticket: Ticket | None, own: Iterable[str]) -> tuple[list[str], list[str]
 
 
 def on_this_machine(addrs: Iterable[str], relays: Iterable[str]) -> bool:
-    """Whether all of these are, so that whoever goes there needs no other interface than loopback."""
+    """Return whether all these addresses and relays are on loopback, so that no other interface is needed."""
     hosts = [
         *(address.rpartition(":")[0].strip("[]") for address in addrs),
         *(urlsplit(url).hostname for url in relays),

@@ -1,7 +1,4 @@
-"""``@FILE`` in place of a ticket: the file in which a hub writes it, which may come later, and later have another.
-
-Not here: what a ticket says (protocol/ticket.py).
-"""
+"""Reads a ticket given as ``@FILE``. A hub may write that file later, and another hub may overwrite it."""
 
 from __future__ import annotations
 
@@ -21,25 +18,25 @@ __all__ = ["LOOK_INTERVAL", "NotYet", "TicketFile", "is_awaited", "read_ticket"]
 
 log = logging.getLogger("broker.spoke")
 
-MOST_BYTES: Final = 65_536
-"""A wrong path to something large is seen without reading it."""
+MAX_FILE_BYTES: Final = 65_536
+"""Largest ticket file, so that a wrong path to a large file is detected without reading all of it."""
 LOOK_INTERVAL: Final = 0.25
-"""Seconds between looks for a file that is not there yet."""
+"""Seconds between checks for a ticket file that does not exist yet."""
 
 
 class NotYet(TicketError):
-    """There is no ticket in the file, and there may be one at any moment."""
+    """The ticket file is missing or empty. A hub may still write it."""
 
 
 def read_ticket(argument: str) -> str:
-    """A ticket argument's text; of ``@FILE``, the file's."""
+    """Return the text of a ticket argument, reading it from the file if the argument is ``@FILE``."""
     if not argument.startswith("@"):
         _check_not_a_path(argument)
         return argument
     path = argument[1:]
     try:
         with open(path, "rb") as file:
-            content = file.read(MOST_BYTES + 1)
+            content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         kind = NotYet if isinstance(error, FileNotFoundError) else TicketError
         raise kind(
@@ -48,7 +45,7 @@ def read_ticket(argument: str) -> str:
         ) from None
     if not content.strip():
         raise NotYet(f"{path} is not a ticket file: it is empty")
-    if len(content) > MOST_BYTES:
+    if len(content) > MAX_FILE_BYTES:
         raise TicketError(f"{path} is not a ticket file: too long")
     return as_utf8(content).decode("utf-8", "replace").strip()
 
@@ -65,7 +62,7 @@ def _check_not_a_path(argument: str) -> None:
 
 
 def is_awaited(argument: str) -> bool:
-    """Whether this is a ``@FILE`` without a ticket yet."""
+    """Return whether the argument is a ``@FILE`` that is still missing or empty."""
     try:
         read_ticket(argument)
     except NotYet:
@@ -75,24 +72,27 @@ def is_awaited(argument: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class TicketFile:
-    """``argument`` is ``@FILE``."""
+    """A ticket that is read from a file whenever it is needed. ``argument`` is ``@FILE``."""
 
     argument: str
 
     @staticmethod
     def named(ticket: str | Ticket) -> TicketFile | None:
-        """None for a ticket itself."""
+        """Return a TicketFile if ``ticket`` is ``@FILE``, otherwise None."""
         return TicketFile(ticket) if isinstance(ticket, str) and ticket.startswith("@") else None
 
     def read(self) -> Ticket:
-        """Raises TicketError."""
+        """Read and parse the file's current ticket. Raises TicketError if there is none."""
         return Ticket.read(read_ticket(self.argument))
 
     async def wait(self, timeout: float | None, over: asyncio.Event | None = None) -> None:
-        """Returns as soon as there is a ticket, or it is ``over``. Raises TicketError for a file with something else in
-        it, and for none at the deadline."""
+        """Wait until the file contains a ticket or the event ``stop`` is set.
+
+        Raises:
+            TicketError: The file contains something else, or has no ticket after ``timeout`` seconds.
+        """
         over = over or asyncio.Event()
-        waits = False
+        warned = False
         try:
             async with asyncio.timeout(timeout):
                 while not over.is_set():
@@ -100,9 +100,9 @@ class TicketFile:
                         self.read()
                         return
                     except NotYet as error:
-                        if not waits:
+                        if not warned:
                             log.warning("waiting for a ticket: %s", str(error).partition("\n")[0])
-                        waits = True
+                        warned = True
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(over.wait(), LOOK_INTERVAL)
         except TimeoutError:

@@ -1,6 +1,7 @@
-"""Time and timers as hub and spoke are given them, so that a simulation can give its own.
+"""The clock and timers that are injected into hub and spoke, so that a simulation can supply its own.
 
-Chance is given the same way, as a ``random.Random``: the system's is ``random.SystemRandom()``, fit for secrets.
+Randomness is injected in the same way, as a ``random.Random``. The default is ``random.SystemRandom()``, which is
+suitable for secrets.
 """
 
 from __future__ import annotations
@@ -21,17 +22,19 @@ def _suspended() -> float:
 
 
 class Timer(Protocol):
+    """A scheduled callback that can be cancelled."""
+
     def cancel(self) -> None: ...
 
 
 class Clock(Protocol):
-    """All times are seconds."""
+    """A source of time and timers. All times are in seconds."""
 
     def monotonic(self) -> float:
-        """For deadlines."""
+        """Return a time that never goes backwards, for deadlines."""
 
     def time(self) -> float:
-        """Since 1970, for what is told or stored. It may jump."""
+        """Return the Unix time, for timestamps that are sent or stored. It may jump."""
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer: ...
 
@@ -39,7 +42,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's time, and the timers of whichever loop runs when one is set."""
+    """The real clock. Its timers run on the event loop that is running when they are set."""
 
     monotonic = staticmethod(time.monotonic)
     time = staticmethod(time.time)
@@ -53,20 +56,22 @@ class SystemClock:
 
 
 class Alarm:
-    """One timer for the earliest of many deadlines. ``ring`` is called once, and sets it for the next."""
+    """A single timer for the earliest of many deadlines. ``callback`` is called once, and must set the next
+    deadline."""
 
-    __slots__ = ("_clock", "_ring", "_timer", "due")
+    __slots__ = ("_callback", "_clock", "_timer", "due")
 
-    def __init__(self, clock: Clock, ring: Callable[[], object]) -> None:
-        self._clock, self._ring = clock, ring
+    def __init__(self, clock: Clock, callback: Callable[[], object]) -> None:
+        self._clock, self._callback = clock, callback
         self._timer: Timer | None = None
         self.due = math.inf
 
     def set(self, due: float | None) -> None:
-        """It rings at ``due``, unless it is set for earlier. None changes nothing."""
+        """Schedule the callback for the monotonic time ``due``, unless it is scheduled earlier. None
+        changes nothing."""
         if due is not None and due < self.due:
             self.cancel()
-            self._timer = self._clock.call_later(max(due - self._clock.monotonic(), 0.0), self._rings)
+            self._timer = self._clock.call_later(max(due - self._clock.monotonic(), 0.0), self._on_timer)
             self.due = due
 
     def cancel(self) -> None:
@@ -74,6 +79,6 @@ class Alarm:
             self._timer.cancel()
         self._timer, self.due = None, math.inf
 
-    def _rings(self) -> None:
+    def _on_timer(self) -> None:
         self._timer, self.due = None, math.inf
-        self._ring()
+        self._callback()

@@ -1,7 +1,7 @@
-"""The Python side of the border: one wake-up of the loop hands on everything that the extension has collected.
+"""The Python side of the FFI boundary: passes the items that the Rust extension has queued to their handlers.
 
-Each endpoint has one handler. Its methods are plain calls, made in the order of arrival per connection;
-``batch_done`` follows each batch, which is where a handler sends what it has gathered. Not here: any decision.
+Each endpoint has one handler. Its methods are called synchronously, in order of arrival for each connection.
+``batch_done`` follows each batch, which is when a handler sends the output that it has collected.
 """
 
 from __future__ import annotations
@@ -21,62 +21,74 @@ log = logging.getLogger("broker.border")
 
 
 class Handler(Protocol):
-    """Who is told what arrived at an endpoint."""
+    """Receives the connection events and messages of one endpoint."""
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
-        """A connection has its stream. ``token`` is that of the dial; 0 for an incoming one."""
+        """Handle a connection whose stream is now open. ``token`` identifies the dial; it is 0 for an incoming
+        connection."""
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
-        """Payloads of one connection, in order."""
+        """Handle frame payloads received on one connection, in order."""
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        """The last word of a connection. ``code`` is None when its path died."""
+        """Handle the end of a connection; nothing follows it. ``code`` is None if the network path failed."""
 
     def drained(self, conn: int) -> None:
-        """A lane that refused a send has room again."""
+        """Resume sending on a connection whose full send queue has capacity again."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        """A dial came to nothing: ``unreachable``, ``refused`` or ``closed``."""
+        """Handle a failed connection attempt. ``kind`` is ``unreachable``, ``refused`` or ``closed``."""
 
     def datagram(self, conn: int, payload: bytes) -> None:
-        """One datagram."""
+        """Handle one received datagram."""
 
     def batch_done(self, size: int) -> None:
-        """``size`` items have been handed on."""
+        """Finish a batch, after ``size`` items have been passed to the other methods."""
 
 
 class SwarmHandler(Protocol):
-    """Who is told what arrived in the swarms of an endpoint. ``swarm`` is ``ext.Swarm.id``."""
+    """Receives the gossip events of one endpoint's swarms. ``swarm`` is ``ext.Swarm.id``."""
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
-        """A neighbour has come or gone."""
+        """Handle a gossip neighbour that has connected (``up``) or disconnected."""
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None:
-        """A checked batch of consecutive events: frames, or parts or their number where the swarm was joined for it."""
+        """Handle a verified batch of consecutive events.
+
+        ``events`` holds their frames, or their parts or only their count if the swarm was joined with that option.
+        """
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
-        """The newest number of a sequence, signed."""
+        """Handle a signed announcement of a publisher's newest sequence number."""
 
     def lagged(self, swarm: int) -> None:
-        """Gossip overran this program: nobody knows what is gone."""
+        """Handle a receive queue overflow, in which an unknown set of gossip messages was dropped."""
 
     def swarm_drained(self, swarm: int) -> None:
-        """A swarm that refused a publish has room again."""
+        """Resume publishing to a swarm whose full send queue has capacity again."""
 
 
 def explain(message: str) -> str:
-    """Why a dial failed, in words of this protocol where TLS has only its own. A NodeId is the certificate here."""
+    """Return a dial error in the user's terms: a TLS certificate error means that the peer has a different NodeId."""
     if "invalid peer certificate" not in message:
         return message
     return (
         f"{message.partition(': ')[0]} is another NodeId than the ticket's: a new hub, or one whose data directory was "
-        "replaced\ntake its present ticket, or give it back its data"
+        "replaced\nuse the hub's current ticket, or restore its data directory"
     )
 
 
 def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None = None) -> Callable[[], None]:
-    """Hands ``endpoint``'s inbox to ``handler``, and what its swarms bring to ``swarms``, on the running loop. Returns
-    what stops it."""
+    """Start passing an endpoint's incoming items to handlers on the running event loop.
+
+    Args:
+        endpoint: The endpoint whose inbox is read.
+        handler: Receives connection events, frames and datagrams.
+        swarms: Receives gossip events. Required if the endpoint joins swarms.
+
+    Returns:
+        A function that detaches the handlers.
+    """
     methods: dict[int, Callable[..., None]] = {
         ext.OPENED: handler.opened,
         ext.FRAMES: handler.frames,
@@ -85,31 +97,31 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
         ext.DIAL_FAILED: handler.dial_failed,
         ext.DATAGRAM: handler.datagram,
     }
-    of_swarms: dict[int, Callable[..., None]] = {}
+    swarm_methods: dict[int, Callable[..., None]] = {}
     if swarms is not None:
-        of_swarms = {
+        swarm_methods = {
             ext.NEIGHBOUR: swarms.neighbour,
             ext.BATCH: swarms.gossiped,
             ext.HEAD: swarms.headed,
             ext.LAGGED: swarms.lagged,
             ext.SWARM_DRAINED: swarms.swarm_drained,
         }
-        methods |= of_swarms
+        methods |= swarm_methods
 
     def wake() -> None:
         items: list[tuple[Any, ...]] = endpoint.drain()
-        for kind, *rest in items:
+        for kind, *args in items:
             try:
-                methods[kind](*rest)
+                methods[kind](*args)
             except Exception:
-                # A bug of ours. The rest of this item is lost, so its connection must not go on as if nothing were;
-                # the other connections do.
+                # This is a bug in a handler. The rest of the item is lost, so its connection must be closed rather than
+                # continue with a silent gap. Other connections are not affected.
                 log.exception("handling an item from the network failed; its connection, if it has one, is closed")
-                if kind != ext.DIAL_FAILED and kind not in of_swarms:  # what a swarm lost is missed and repaired
-                    endpoint.close_connection(rest[0], CloseCode.INTERNAL, "internal error")
+                if kind != ext.DIAL_FAILED and kind not in swarm_methods:  # events lost from a swarm are repaired
+                    endpoint.close_connection(args[0], CloseCode.INTERNAL, "internal error")
         try:
             handler.batch_done(len(items))
         except Exception:
-            log.exception("what follows a batch from the network failed; the next batch tries again")
+            log.exception("finishing a batch of network items failed; the next batch tries again")
 
     return watch(asyncio.get_running_loop(), endpoint, wake)

@@ -1,9 +1,8 @@
-"""Which event loop a program of ours runs on, and how the extension's network work gets its turns.
+"""An asyncio event loop that also runs the Rust extension's network runtime.
 
-The extension needs somebody to run its runtime. In a loop made here, the loop's own thread does: the selector waits for
-sockets of asyncio and of the extension in one call, so that a frame reaches Python without a hand-over between threads
-(measured in docs/decisions/0002). In anybody else's loop a thread of the extension does it; nothing has to be
-set up for that. Not here: what is done with what arrives (border.py).
+In a loop created here, the selector waits for asyncio's sockets and the extension's in one call, so a frame reaches
+Python without a switch between threads (measured in docs/decisions/0002). With any other loop, the extension
+automatically runs its runtime on a thread of its own.
 """
 
 from __future__ import annotations
@@ -28,30 +27,34 @@ __all__ = ["new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
-DEFAULT_GC, GC_OBJECTS = 700, 50_000
-"""A drain of the inbox makes some ten thousand objects that all live until they are read. At Python's own threshold the
-collector walks them again and again: measured, 4.1 us an event in batches of 512 beside 1.5 us."""
+DEFAULT_GC_THRESHOLD = 700
+GC_OBJECTS = 50_000
+"""The garbage collector threshold that `run` sets. One batch from the inbox creates about ten thousand objects that
+live until they are read, and at Python's default the collector scans them repeatedly: measured in batches of 512, 4.1
+us per event instead of 1.5 us."""
 
 WAKE_SECONDS = 0.001
-"""Inboxes are emptied for so long before their readers get a turn: with many spokes in a process, what was decoded for
-the first has left the processor's cache when the last is done."""
+"""Longest time spent emptying inboxes before consumers get a turn. With many spokes in a process, the events decoded
+for the first would otherwise have left the processor's cache by the time the last is done."""
 
-_driving = threading.Lock()
-"""Held for as long as there is a `DrivingSelector`."""
+_driver_lock = threading.Lock()
+"""Held by the one `DrivingSelector` that runs the extension's runtime, until it is closed."""
 
 
 class DrivingSelector(selectors.BaseSelector):
-    """An epoll selector that runs the extension's runtime while it waits, and looks at the inboxes itself: so an
-    arrival costs no eventfd, which is three system calls."""
+    """An epoll selector that runs the extension's runtime while it waits.
+
+    It also polls the endpoints' inboxes directly, which saves the three system calls of an eventfd for each arrival.
+    """
 
     def __init__(self) -> None:
         self._inner = selectors.EpollSelector()
-        self.drives = _driving.acquire(blocking=False)
-        """Whether no other one is there."""
+        self.drives = _driver_lock.acquire(blocking=False)
+        """Whether this selector runs the extension's runtime. Only one selector in a process can."""
         self.inboxes: dict[ext.Endpoint, Callable[[], None]] = {}
         self.call_soon: Callable[..., object]
         self._arrived: OrderedDict[ext.Endpoint, None] = OrderedDict()
-        """Inboxes that wait for their turn."""
+        """Endpoints whose inboxes have items that are not dispatched yet, oldest first."""
         self._woke = False
 
     def register(self, fileobj: FileDescriptorLike, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -68,43 +71,46 @@ class DrivingSelector(selectors.BaseSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if self._woke and timeout is not None and timeout <= 0:
-            self._woke = False  # whoever was woken by what has just come reads it before the network has another turn
+            self._woke = False  # let the tasks that were just woken run before the network does again
             return []
         return self._inner.select(0) if self.drive(timeout) else []
 
     def drive(self, timeout: float | None) -> bool:
-        """The network's turn. True: a descriptor may be ready, which the next turn says again if nobody reads it."""
+        """Run the network for up to ``timeout`` seconds, and return whether a file descriptor may be ready.
+
+        A ready descriptor that nobody reads is reported again by the next call.
+        """
         readable = ext.drive(self._inner.fileno(), timeout, True)
         arrived = ext.arrived(self.inboxes)
         if arrived and not self._arrived:
-            self.call_soon(self._wake)  # from `select` it runs in this turn, like a descriptor's callback
+            self.call_soon(self._dispatch_inboxes)  # from `select` it runs in this turn, like a descriptor's callback
         for endpoint in arrived:
             self._arrived[endpoint] = None
         self._woke = bool(arrived)
         return readable
 
-    def _wake(self) -> None:
+    def _dispatch_inboxes(self) -> None:
         arrived, until = self._arrived, monotonic() + WAKE_SECONDS
         try:
             while arrived:
                 endpoint, _ = arrived.popitem(last=False)
-                if (wake := self.inboxes.get(endpoint)) is not None:  # else it was left alone meanwhile
+                if (wake := self.inboxes.get(endpoint)) is not None:  # None if it was detached meanwhile
                     wake()
                 if arrived and monotonic() > until:
                     break
         finally:
             if arrived:
-                self.call_soon(self._wake)
+                self.call_soon(self._dispatch_inboxes)
 
     def close(self) -> None:
         ext.forget(self._inner.fileno())
         self._inner.close()
         if self.drives:
-            _driving.release()
+            _driver_lock.release()
 
 
 class DrivingLoop(asyncio.SelectorEventLoop):
-    """asyncio's own loop on a :class:`DrivingSelector`."""
+    """An asyncio selector event loop that runs the extension's network runtime on the loop's thread."""
 
     def __init__(self) -> None:
         self.driving = DrivingSelector()
@@ -113,8 +119,11 @@ class DrivingLoop(asyncio.SelectorEventLoop):
 
 
 def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callable[[], None]) -> Callable[[], None]:
-    """Calls ``wake`` on ``loop`` whenever the endpoint's inbox has items, and makes sure that the runtime gets its
-    turns: from the loop itself, or from the extension's thread. Returns what ends the calls."""
+    """Call ``wake`` on ``loop`` whenever the endpoint's inbox has items, and make sure that the network runtime runs.
+
+    Returns:
+        A function that stops the calls.
+    """
     run_network(loop)
     if isinstance(loop, DrivingLoop):
         loop.driving.inboxes[endpoint] = wake
@@ -124,14 +133,16 @@ def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callabl
 
 
 def run_network(loop: asyncio.AbstractEventLoop) -> None:
-    """Makes sure that the extension's runtime gets its turns while ``loop`` runs."""
+    """Make sure that the extension's network runtime runs: on ``loop`` if it can drive it, otherwise on a thread."""
     if not isinstance(loop, DrivingLoop):
         ext.start_thread()
 
 
 def push() -> None:
-    """Sends what is queued now, and not when the running loop has done all that is ready. The extension's own thread
-    needs no such word."""
+    """Send queued frames now, instead of after the running loop's ready callbacks.
+
+    Does nothing if the network runs on the extension's own thread, which sends without being asked.
+    """
     if isinstance(loop := asyncio.get_running_loop(), DrivingLoop):
         loop.driving.drive(0)
 
@@ -144,8 +155,10 @@ def _unwatch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint) -> None:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """The loop that our commands run on. The extension's runtime has one driver at a time: beside a loop that is not
-    closed yet this is asyncio's own."""
+    """Create an event loop that runs the network on its own thread.
+
+    Only one loop can do that at a time. While another such loop is open, this returns a plain asyncio loop.
+    """
     loop = DrivingLoop()
     if loop.driving.drives:
         return loop
@@ -154,37 +167,48 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
-    """``asyncio.run`` on :func:`new_event_loop`, with the garbage collector set to look for cycles less often.
+    """Run a coroutine like ``asyncio.run``, with the network on the same thread.
 
-    SIGTERM is taken as control-C is: it cancels ``main``, whose blocks end as they do otherwise; another one cancels
-    that end too. Uncaught, both end the program without a traceback."""
-    if gc.get_threshold()[0] == DEFAULT_GC:  # else the program has its own mind
+    SIGTERM and Ctrl-C cancel ``main``, so that its ``async with`` blocks can flush and close; a second signal cancels
+    that cleanup too. The garbage collector is set to run less often, unless the program has changed its threshold.
+
+    Args:
+        main: The coroutine to run.
+        debug: asyncio's debug mode. None takes it from the environment.
+
+    Returns:
+        The result of ``main``.
+
+    Raises:
+        SystemExit: A signal ended the program. The status is 143 for SIGTERM and 130 for Ctrl-C, and no traceback is
+            printed. For Ctrl-C the exception is also a KeyboardInterrupt.
+    """
+    if gc.get_threshold()[0] == DEFAULT_GC_THRESHOLD:  # otherwise the program has set its own
         gc.set_threshold(GC_OBJECTS, *gc.get_threshold()[1:])
-    heard = hear()
+    handled = hear()
     try:
         with asyncio.Runner(debug=debug, loop_factory=new_event_loop) as runner:
-            return runner.run(_stoppable(main))
+            return runner.run(_run_until_signal(main))
     finally:
-        unhear(heard)
+        unhear(handled)
 
 
-async def _stoppable(main: Coroutine[Any, Any, T]) -> T:
+async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     first: Signals | None = None
-    waits = False
-    """Whether the loop has had no turn since the last signal."""
+    cancel_pending = False  # true until the loop has had a turn after a signal
 
     def stop(number: Signals) -> None:
-        nonlocal first, waits
-        if waits:
-            raise ended_by(number)  # into whatever holds it up
-        first, waits = first or number, True
+        nonlocal first, cancel_pending
+        if cancel_pending:
+            raise ended_by(number)  # interrupt the code that blocks the loop
+        first, cancel_pending = first or number, True
         loop.call_soon_threadsafe(cancel)
 
     def cancel() -> None:
-        nonlocal waits
-        waits = False
+        nonlocal cancel_pending
+        cancel_pending = False
         task.cancel()
 
     with told(stop):

@@ -59,7 +59,7 @@ class OwnerLoop:
         self._callers: dict[Caller, Caller] = {}
         """The origin of each task that runs a handed-over call."""
         self._substitute: asyncio.Task[Any] | None = None
-        """The task that runs a call in place of an owner that has ended. It holds ``_substitute_lock``."""
+        """The task that is running a call because the owning loop has ended. It holds ``_substitute_lock``."""
         self._substitute_lock = threading.Lock()
 
     def claim(self) -> Self:
@@ -190,7 +190,7 @@ class OwnerLoop:
                 _post(loop, self._start, partial(_close, items), None)
 
     def _has_ended(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """A stopped loop counts if this is the thread that would have to run it again."""
+        """Return whether the owning loop is closed, or is stopped and only the current thread could restart it."""
         return loop.is_closed() or (not loop.is_running() and get_ident() == self._thread)
 
     def _start(self, function: Callable[[], Awaitable[T]], caller: Caller) -> asyncio.Task[T]:
@@ -204,7 +204,7 @@ class OwnerLoop:
 
 
 class _Handover:
-    """One call on its way to the owner, and its outcome on the way back."""
+    """One call that another thread has handed to the owning event loop, and the future for its result."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, subject: str) -> None:
         self.outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
@@ -243,7 +243,7 @@ class _Handover:
     # On the owner.
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        """Take the outcome from a task."""
+        """Complete the call with the result of ``task`` when that ends."""
         self._task = task
         task.add_done_callback(self._on_task_done)
 

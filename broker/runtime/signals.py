@@ -1,8 +1,7 @@
-"""What SIGINT and SIGTERM do while a program of ours runs: whoever asked last is told. Not here: what is done then
-(loop.py, cli/running.py).
+"""Delivers SIGINT and SIGTERM to the most recently registered listener.
 
-The handlers are Python's own and not a loop's: they come through where a program computes or blocks and its loop has no
-turn.
+The handlers are installed with `signal.signal`, not on an event loop, so they also run while the program computes or
+blocks.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from typing import Any, Final
 __all__ = ["Interrupted", "Stopped", "ended_by", "hear", "told", "unhear"]
 
 ECHO: Final = 0.1
-"""Seconds within which the same signal again is the same word: `timeout` and other wrappers tell the program, and then
-its group."""
-UNHEARD: Final[dict[signal.Signals, Any]] = {
+"""Seconds within which a repeated signal counts as one. `timeout` and other wrappers signal the program and then its
+process group."""
+DEFAULT_HANDLERS: Final[dict[signal.Signals, Any]] = {
     signal.SIGINT: signal.default_int_handler,
     signal.SIGTERM: signal.SIG_DFL,
 }
@@ -34,46 +33,51 @@ _last = (0, 0.0)
 
 
 class Stopped(SystemExit):
-    """A signal has ended the program. Its status is the one that shells have for that."""
+    """Raised when a signal ends the program. The exit status is 128 plus the signal number, as in shells."""
 
     def __init__(self, number: signal.Signals) -> None:
         SystemExit.__init__(self, 128 + number)
 
 
 class Interrupted(KeyboardInterrupt, Stopped):
-    """Control-C, for whoever catches KeyboardInterrupt. If nobody does, the program ends without a traceback."""
+    """Raised for Ctrl-C. It can be caught as KeyboardInterrupt; if uncaught, the program ends without a traceback."""
 
     __init__ = Stopped.__init__
 
 
 def ended_by(number: signal.Signals) -> BaseException:
-    """What to raise."""
+    """Return the exception that ends the program for this signal."""
     if number != signal.SIGINT:
         return Stopped(number)
-    typed = hasattr(sys, "ps1")  # the program's next line is still to come
-    return KeyboardInterrupt() if typed else Interrupted(number)
+    interactive = hasattr(sys, "ps1")  # an interactive interpreter must not exit
+    return KeyboardInterrupt() if interactive else Interrupted(number)
 
 
 def hear(*, anyway: bool = False) -> list[signal.Signals]:
-    """From now on listeners are told of those signals that nobody else has seen to: the program, or who started it.
-    ``anyway``: of both. Returns which."""
+    """Install handlers for SIGINT and SIGTERM, and return the signals that are now handled.
+
+    A signal that the program or its parent has already set a handler for, or ignores, is left alone unless ``anyway``
+    is set.
+    """
     if threading.current_thread() is not threading.main_thread():
         return []
-    free = [number for number, default in UNHEARD.items() if anyway or signal.getsignal(number) == default]
+    free = [number for number, default in DEFAULT_HANDLERS.items() if anyway or signal.getsignal(number) == default]
     for number in free:
-        signal.signal(number, _heard)
+        signal.signal(number, _on_signal)
     return free
 
 
 def unhear(numbers: list[signal.Signals]) -> None:
+    """Restore the default handlers of these signals, unless the program has replaced ours."""
     for number in numbers:
-        if signal.getsignal(number) == _heard:
-            signal.signal(number, UNHEARD[number])
+        if signal.getsignal(number) == _on_signal:
+            signal.signal(number, DEFAULT_HANDLERS[number])
 
 
 @contextmanager
 def told(listener: Listener) -> Iterator[None]:
-    """Inside, this one is told. It is called wherever the main thread is just then, and may raise there."""
+    """Send signals to ``listener`` within the block. It interrupts the main thread at any point, and may
+    raise there."""
     _listeners.append(listener)
     try:
         yield
@@ -81,14 +85,14 @@ def told(listener: Listener) -> Iterator[None]:
         _listeners.remove(listener)
 
 
-def _heard(number: int, _frame: FrameType | None) -> None:
+def _on_signal(number: int, _frame: FrameType | None) -> None:
     global _last
     (before, at), _last = _last, (number, time.monotonic())
     if number == before and _last[1] - at < ECHO:
         return
-    if not _listeners:  # not yet, or all is over
+    if not _listeners:  # during start-up or shutdown
         raise ended_by(signal.Signals(number))
     _listeners[-1](signal.Signals(number))
 
 
-os.register_at_fork(after_in_child=lambda: unhear(list(UNHEARD)))  # whoever ends a child by SIGTERM means it
+os.register_at_fork(after_in_child=lambda: unhear(list(DEFAULT_HANDLERS)))  # SIGTERM must end a forked child

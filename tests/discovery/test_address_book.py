@@ -84,7 +84,7 @@ def row(node_id: object) -> dict[str, object]:
         (orjson.dumps({"version": 1, "peers": [row("x")]}), "NodeId"),
         (orjson.dumps({"version": 1, "peers": [7]}), "not an object"),
         (orjson.dumps({"version": 1, "peers": [row("0" * 64)] * (MOST_PEERS + 1)}), "at most"),
-        (b" " * (address_book.MOST_BYTES + 1), "longer than"),
+        (b" " * (address_book.MAX_FILE_BYTES + 1), "longer than"),
         (b"\xff\xfe", "cannot be read"),
     ],
 )
@@ -112,7 +112,7 @@ def test_a_file_that_cannot_be_read_or_written_costs_no_more_than_itself(
     book = AddressBook(path)
     book.learn(Ticket("0" * 64, ("127.0.0.1:1",)))
     book.save()
-    assert "begins anew" in caplog.text
+    assert "starts empty" in caplog.text
     assert "cannot be written" in caplog.text
     assert book.find("0" * 64) is not None
 
