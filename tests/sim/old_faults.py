@@ -1,7 +1,7 @@
-"""Faults that the core once had, each put back as changed methods: false verdicts, and events lost in silence.
+"""Past bugs that gave a false verdict or lost events silently, each reintroduced by patching a method.
 
-The simulator must find them by itself (test_old_faults.py). Not here: those of commands, of the extension and of
-closing times, which it does not run. Each function takes pytest's MonkeyPatch.
+The simulator must find every one by itself (test_old_faults.py). Bugs in commands, the extension and shutdown timing
+are not included, because the simulator does not run those. Each function takes pytest's MonkeyPatch.
 """
 
 from __future__ import annotations
@@ -14,58 +14,59 @@ import pytest
 from broker.hub.gossip.forwarding import HeadTimers, Key
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.watermarks import Watermarks
+from broker.protocol.topics.handshake import Handshake
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.sequence_table import SequenceTable
 from broker.protocol.topics.tracker import Tracker
-from broker.spoke.topics.subscription import Subscription, combined_status
+from broker.protocol.topics.verdict import combined_status
+from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["FOUND"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
-def a_sequence_begins_where_its_swarm_is_first_heard(patch: pytest.MonkeyPatch) -> None:
+def a_sequence_starts_at_its_first_gossiped_event(patch: pytest.MonkeyPatch) -> None:
     def first(self: Sequences[Any], key: Any, seq: int, now: float, *, new: bool = False) -> Tracker:
         return self._track(key, seq, now, heard=seq)
 
     patch.setattr(Sequences, "_track_first_seen", first)
 
 
-def the_word_forgets_what_was_put_away(patch: pytest.MonkeyPatch) -> None:
-    def verdict(self: Subscription) -> str:
-        open = not self._owner.connected or bool(self.questions) or not self.placed or self._paused
-        return combined_status(self.verdicts, Sequences[Any]().parked_summary, open=open, unsure=bool(self.why))
+def the_verdict_ignores_parked_sequences(patch: pytest.MonkeyPatch) -> None:
+    def status(self: Handshake[Any], *, connected: bool, paused: bool) -> str:
+        pending, nothing = self.is_pending(connected=connected, paused=paused), Sequences[Any]().parked_summary
+        return combined_status(self.verdicts(), nothing, pending=pending, unsure=bool(self.unknown_reason))
 
-    patch.setattr(Subscription, "verdict", property(verdict))
+    patch.setattr(Handshake, "status", status)
 
 
 def who_was_away_is_told_of_the_newest_authors_alone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SequenceTable, "all", lambda self: list(self.current.values()))
 
 
-def complete_before_the_hub_has_said_a_word(patch: pytest.MonkeyPatch) -> None:
-    def verdict(self: Subscription) -> str:
-        open = not self._owner.connected or not self.placed or self._paused
-        return combined_status(self.verdicts, self._sequences.parked_summary, open=open, unsure=bool(self.why))
+def the_verdict_is_complete_before_the_hub_has_replied(patch: pytest.MonkeyPatch) -> None:
+    def is_pending(self: Handshake[Any], *, connected: bool, paused: bool) -> bool:
+        return not connected or not self.has_start or paused
 
-    patch.setattr(Subscription, "verdict", property(verdict))
+    patch.setattr(Handshake, "is_pending", is_pending)
 
 
-def an_author_lets_go_of_what_its_swarm_was_not_given(patch: pytest.MonkeyPatch) -> None:
-    def at_once(what: Callable[[Publication], Any]) -> Callable[[Publication], Any]:
+def a_publisher_evicts_events_that_it_has_not_gossiped(patch: pytest.MonkeyPatch) -> None:
+    def as_if_all_gossiped(method: Callable[[Publication], Any]) -> Callable[[Publication], Any]:
         def early(self: Publication) -> Any:
             given = self.gossiped_offline
             self.gossiped_offline = None if given is None else self.next_seq - 1
-            found = what(self)
+            found = method(self)
             self.gossiped_offline = given
             return found
 
         return early
 
-    patch.setattr(Publication, "_evict_gossiped", at_once(Publication._evict_gossiped))
-    patch.setattr(Publication, "full", property(at_once(Publication.full.fget)))  # type: ignore[attr-defined]
+    patch.setattr(Publication, "_evict_gossiped", as_if_all_gossiped(Publication._evict_gossiped))
+    patch.setattr(Publication, "full", property(as_if_all_gossiped(Publication.full.fget)))  # type: ignore[attr-defined]
 
 
 def acknowledgements_have_a_smaller_table(patch: pytest.MonkeyPatch) -> None:
@@ -79,37 +80,37 @@ def acknowledgements_have_a_smaller_table(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TopicState, "remember_publisher", few)
 
 
-def a_number_is_for_authors_that_begin_later_too(patch: pytest.MonkeyPatch) -> None:
-    told = Sequences.expect_starts
+def a_numeric_since_also_applies_to_later_publishers(patch: pytest.MonkeyPatch) -> None:
+    original = Sequences.expect_starts
 
-    def keeps(self: Sequences[Any]) -> None:
+    def expect_starts(self: Sequences[Any]) -> None:
         base = self._base
-        told(self)
+        original(self)
         self._base = base or 0
 
-    patch.setattr(Sequences, "expect_starts", keeps)
+    patch.setattr(Sequences, "expect_starts", expect_starts)
 
 
-def what_comes_before_the_answer_is_taken(patch: pytest.MonkeyPatch) -> None:
-    """One from the start begins beside one from now on."""
-    patch.setattr(Subscription, "takes", lambda _subscription, _topic: True)
+def events_are_accepted_before_the_hub_has_replied(patch: pytest.MonkeyPatch) -> None:
+    """A subscription from now on takes the history that was sent for a second subscription with ``since="start"``."""
+    patch.setattr(Handshake, "accepts", lambda _handshake, _topic: True)
 
 
-def a_first_answer_that_was_cut_off_counts(patch: pytest.MonkeyPatch) -> None:
-    """The connection breaks before the hub's first word: the subscription is taken for one that comes back."""
-    asks, asked = Subscription.asks, set[int]()
+def an_unanswered_first_subscribe_counts_as_confirmed(patch: pytest.MonkeyPatch) -> None:
+    """The connection breaks before the hub's first reply, and the subscription then asks for the whole history."""
+    original, subscribed = Handshake.subscribe_position, set[Handshake[Any]]()
 
-    def again(self: Subscription, *, exact: bool = False) -> tuple[Any, bool]:
-        if id(self) in asked and not self.placed:
+    def subscribe_position(self: Handshake[Any], *, exact: bool = False) -> tuple[Any, bool]:
+        if self in subscribed and not self.has_start:
             return "start", False
-        asked.add(id(self))
-        return asks(self, exact=exact)
+        subscribed.add(self)
+        return original(self, exact=exact)
 
-    patch.setattr(Subscription, "asks", again)
+    patch.setattr(Handshake, "subscribe_position", subscribe_position)
 
 
-def an_unknown_author_is_taken_to_have_begun_since(patch: pytest.MonkeyPatch) -> None:
-    """A subscription from now on, opened beside another one, gets all there ever was."""
+def an_unlisted_publisher_is_assumed_to_be_new(patch: pytest.MonkeyPatch) -> None:
+    """A subscription from now on that is opened beside another one receives the whole history."""
     beginnings = TopicState.beginnings
 
     def silent(self: TopicState, since: Any, after: int | None = None, *, moved: bool = False) -> list[SequenceStart]:
@@ -118,17 +119,17 @@ def an_unknown_author_is_taken_to_have_begun_since(patch: pytest.MonkeyPatch) ->
     patch.setattr(TopicState, "beginnings", silent)
 
 
-def a_topic_that_made_room_was_never_there(patch: pytest.MonkeyPatch) -> None:
+def an_evicted_topic_leaves_no_trace(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Watermarks, "on_topic_evicted", lambda self, channel: None)
 
 
-def a_subscription_that_has_ended_goes_on_after_its_pause(patch: pytest.MonkeyPatch) -> None:
+def an_ended_subscription_resumes_after_its_pause(patch: pytest.MonkeyPatch) -> None:
     def resume(self: Subscription) -> None:
         if len(self._unread) <= self._bound // 2:
             self._paused = False
             self._owner.resume(self, again=False)
 
-    patch.setattr(Subscription, "_resume", resume)
+    patch.setattr(Subscription, "_resume_if_drained", resume)
 
 
 def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> None:
@@ -147,18 +148,18 @@ def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> N
 FOUND: dict[str, Patch] = {
     one.__name__: one
     for one in (
-        a_sequence_begins_where_its_swarm_is_first_heard,
-        the_word_forgets_what_was_put_away,
+        a_sequence_starts_at_its_first_gossiped_event,
+        the_verdict_ignores_parked_sequences,
         who_was_away_is_told_of_the_newest_authors_alone,
-        complete_before_the_hub_has_said_a_word,
-        an_author_lets_go_of_what_its_swarm_was_not_given,
+        the_verdict_is_complete_before_the_hub_has_replied,
+        a_publisher_evicts_events_that_it_has_not_gossiped,
         acknowledgements_have_a_smaller_table,
-        a_number_is_for_authors_that_begin_later_too,
-        what_comes_before_the_answer_is_taken,
-        a_first_answer_that_was_cut_off_counts,
-        an_unknown_author_is_taken_to_have_begun_since,
-        a_topic_that_made_room_was_never_there,
-        a_subscription_that_has_ended_goes_on_after_its_pause,
+        a_numeric_since_also_applies_to_later_publishers,
+        events_are_accepted_before_the_hub_has_replied,
+        an_unanswered_first_subscribe_counts_as_confirmed,
+        an_unlisted_publisher_is_assumed_to_be_new,
+        an_evicted_topic_leaves_no_trace,
+        an_ended_subscription_resumes_after_its_pause,
         the_end_of_a_sequence_is_told_of_few_authors,
     )
 }

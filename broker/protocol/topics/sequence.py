@@ -54,6 +54,8 @@ from broker.protocol.topics.verdict import Repair, Summary, Verdict
 __all__ = [
     "MAX_REPAIR_REQUESTS",
     "MAX_SEQ",
+    "MAX_TRACKERS",
+    "Key",
     "Origin",
     "Positions",
     "Repair",
@@ -210,7 +212,7 @@ class Sequences(Generic[T]):
         newest: int,
         now: float,
         *,
-        coming: bool = False,
+        in_transit: bool = False,
         new: bool = False,
         missed: bool = False,
         asked: bool = False,
@@ -235,7 +237,7 @@ class Sequences(Generic[T]):
             tracker.unsure |= missed and tracker.start > 1
         tracker.doubted = False
         patience = self._repair_delays.get(topic, 0.0)
-        due = IN_TRANSIT if coming and not patience else now + (patience or ANNOUNCED_REPAIR_DELAY)
+        due = IN_TRANSIT if in_transit and not patience else now + (patience or ANNOUNCED_REPAIR_DELAY)
         tracker.announce(newest, now, due, early=patience > 0)
         self._mark_changed(key, tracker)
         return out

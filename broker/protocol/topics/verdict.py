@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.protocol.topics.tracker import Range
 
-__all__ = ["Repair", "Summary", "Verdict"]
+__all__ = ["Repair", "Summary", "Verdict", "combined_status"]
 
 _MAX_LISTED_RANGES: Final = 8
 """The most lost ranges that `Verdict.status` spells out. All of them are in `Verdict.lost`."""
@@ -117,3 +117,25 @@ class Summary(NamedTuple):
     def word(self) -> str:
         """An alias of `status`."""
         return self.status
+
+
+def combined_status(verdicts: list[Verdict], parked: Summary, *, pending: bool = False, unsure: bool = False) -> str:
+    """Return the worst status of several sequences: lost, then pending, unknown, repaired and complete.
+
+    Args:
+        verdicts: The verdicts of the tracked sequences.
+        parked: The totals of the sequences that are no longer tracked.
+        pending: The hub may have events that it has not announced yet.
+        unsure: The hub cannot tell whether events were missed.
+    """
+    lost = [str([first, last]) for verdict in verdicts for first, last in verdict.lost]
+    if parked.lost:
+        lost.append(f"{parked.lost} more")
+    if lost:
+        return f"lost({', '.join(lost)})"
+    if pending or any(verdict.missing for verdict in verdicts):
+        return "pending"
+    if unsure or parked.forgotten or any(verdict.unsure for verdict in verdicts):
+        return "unknown"
+    repaired = parked.repaired + sum(verdict.repaired for verdict in verdicts)
+    return f"repaired({repaired})" if repaired else "complete"

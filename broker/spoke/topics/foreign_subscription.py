@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 from broker.events import Event
 from broker.protocol.topics.sequence import Summary, Verdict
 from broker.runtime.owner_loop import OwnerLoop
-from broker.spoke.topics.subscription import Subscription
+from broker.spoke.topics.subscription import ONE_READER, Subscription
 
 __all__ = ["ForeignSubscription"]
 
@@ -61,7 +61,7 @@ class ForeignSubscription(Subscription):
         self._without_waiting(partial(super().__aexit__, kind, error, trace))
 
     async def __anext__(self) -> Event:
-        if not await self._owner_loop.run(self._something):
+        if not await self._owner_loop.run(self._wait_readable):
             raise StopAsyncIteration
         return self._without_waiting(super().__anext__)
 
@@ -75,7 +75,7 @@ class ForeignSubscription(Subscription):
         return self._read(super().runs())
 
     async def _read(self, items: AsyncIterator[T]) -> AsyncIterator[T]:
-        while await self._owner_loop.run(self._something):
+        while await self._owner_loop.run(self._wait_readable):
             yield self._without_waiting(items.__anext__)
 
     def _without_waiting(self, function: Callable[[], Awaitable[T]]) -> T:
@@ -86,7 +86,7 @@ class ForeignSubscription(Subscription):
                 function().__await__().send(None)
             except StopIteration as done:
                 return done.value
-            raise RuntimeError("one subscription has one reader; subscribe twice for two")
+            raise RuntimeError(ONE_READER)
 
         result: T = self._owner_loop.call(step)
         return result

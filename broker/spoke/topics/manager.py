@@ -19,6 +19,7 @@ from broker.events import Event
 from broker.protocol.codec import decode_parts
 from broker.protocol.messages import BeginMessage, HeadMessage, LostMessage, PendingMessage, SyncMessage
 from broker.protocol.reports.sizes import parts_bytes
+from broker.protocol.topics.handshake import CONFIRMED, HubWatermark
 from broker.protocol.topics.patterns import PatternRefCounts, matches
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, Repair
@@ -27,7 +28,7 @@ from broker.protocol.wire import BEGIN, GROUPS_CAPABILITY, PENDING, SYNC, CloseC
 from broker.runtime.clock import Alarm, Clock, SystemClock
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.subscription import HubWatermark, Policy, Subscription
+from broker.spoke.topics.subscription import Policy, Subscription
 
 __all__ = ["SubscriptionManager"]
 
@@ -143,7 +144,7 @@ class SubscriptionManager(Component):
                 self._references.remove(pattern)
             raise
         self._count += 1
-        subscription.tag, subscription.observer = str(self._count), self.observer
+        subscription.attach(str(self._count), self.observer)
         self._all[subscription] = None
         for pattern in subscription.patterns:
             if pattern not in self._by_pattern:
@@ -160,9 +161,8 @@ class SubscriptionManager(Component):
             return
         self.observer.on_end((one.topic, one.author, one.epoch) for one in subscription.verdicts)
         del self._all[subscription]
-        for tag in subscription.questions:
+        for tag in subscription.handshake.cancel_requests():
             del self._requests[tag]
-        subscription.questions.clear()
         self._with_gaps.pop(subscription, None)
         self._to_wake.pop(subscription, None)
         self._clear_routes()
@@ -253,9 +253,8 @@ class SubscriptionManager(Component):
         self._listed_so_far.clear()
         now = self.clock.monotonic()
         for subscription in list(self._all):
-            subscription.questions.clear()
-            subscription.unanswered.clear()
-            if subscription.placed:
+            subscription.handshake.on_connected()
+            if subscription.handshake.has_start:
                 subscription.resumed(now, anew=True)
             self._subscribe_from_position(subscription)
         self._update_pauses([pattern for one in self._all if one.paused for pattern in one.patterns])
@@ -336,7 +335,7 @@ class SubscriptionManager(Component):
         self.received += len(events)
         self.observer.on_events((topic, author, epoch), events, size, now, gossip=True)
         for subscription in (route := self._route(topic)):
-            if subscription.begun or subscription.takes(topic):
+            if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
                 subscription.receive(
                     topic, author, epoch, seq, events if subscription is route[0] else _copy_events(events), now, size
                 )
@@ -358,7 +357,7 @@ class SubscriptionManager(Component):
         now = self.clock.monotonic()
         for subscription in self._route(topic):
             patterns = [pattern for pattern in subscription.patterns if matches(pattern, topic)]
-            if subscription.placed:
+            if subscription.handshake.has_start:
                 subscription.resumed(now, anew=False)
             self._subscribe_from_position(subscription, patterns, exact=True)
             self._with_gaps[subscription] = None
@@ -378,7 +377,7 @@ class SubscriptionManager(Component):
         if said.gap:
             affected = self._all if said.topics is None else [one for of in said.topics for one in self._matching(of)]
             for subscription in affected if asker is None else [asker]:
-                subscription.doubts(said.gap)
+                subscription.handshake.on_unknown_history(said.gap)
         for row in rows:
             topic, beginning = row[0], SequenceStart(*row[1:])
             for subscription in self._route(topic):
@@ -402,8 +401,7 @@ class SubscriptionManager(Component):
         if mark is None:
             raise FrameError("topic.begin: an answer has a mark", close_code=CloseCode.BAD_MESSAGE)
         del self._requests[tag]
-        asker.questions.discard(tag)
-        asker.unanswered = {pattern: of for pattern, of in asker.unanswered.items() if of != tag}
+        asker.handshake.close_request(tag)
         asker.answered(mark, self._listed_so_far.pop(tag), now, gap=gap)
         self._to_wake[asker] = None
 
@@ -448,17 +446,17 @@ class SubscriptionManager(Component):
         if (
             subscription.since == "last"
             and not self._hub_has_last_values
-            and not (self._hub_reports_starts and subscription.placed)
+            and not (self._hub_reports_starts and subscription.handshake.has_start)
         ):
             self.end(subscription)
             subscription.finish(TopicError("this hub knows no last values; it takes a newer one", code="NOT_KEPT"))
             return
         if self._hub_reports_starts:
-            since, again = subscription.asks(exact=exact)
+            since, again = subscription.handshake.subscribe_position(exact=exact)
             self._subscribe(subscription, {"since": since, "again": again}, some)
             return
-        begun = subscription.placed
-        subscription.without_marks()
+        begun = subscription.handshake.has_start
+        subscription.handshake.on_legacy_hub()
         # Who had heard of nobody from now on is due all that anybody sent meanwhile.
         positions = subscription.known(self.frame_bytes // 2) if begun else {}
         self._subscribe(subscription, {"since": positions or subscription.since if begun else subscription.since}, some)
@@ -469,10 +467,8 @@ class SubscriptionManager(Component):
         if self._hub_reports_starts:
             self._request_count += 1
             tag = f"{tag}:{self._request_count}"
-            subscription.questions.add(tag)
             self._requests[tag] = subscription
-            if not subscription.placed:
-                subscription.unanswered = dict.fromkeys(detail["topics"], tag) | subscription.unanswered
+            subscription.handshake.open_request(tag, detail["topics"])
         self._send(type, {**detail, "tag": tag})
 
     def _subscribe(self, subscription: Subscription, more: dict[str, Any], some: Iterable[str] | None) -> None:

@@ -1,126 +1,117 @@
-"""A subscription: patterns, a bounded queue, and the truth about what is missing from it.
+"""`Subscription`: the handle from which a program reads events, and the bounded queue behind it.
 
-Arriving events pass the sequence tracker (protocol/topics/sequence.py), which drops duplicates and knows holes, and
-wait in the queue until the program reads them. The queue is bounded in events and in bytes. When it reaches either
-bound, the subscription's policy applies:
+Arriving events pass the sequence trackers (protocol/topics/sequence.py), which order them, drop duplicates and detect
+gaps. They then wait in the queue until the program reads them. The handshake with the hub, which decides where the
+subscription starts and what its verdict is, is a separate state machine (protocol/topics/handshake.py).
 
-* ``block``: the hub is asked to pause; it holds publishers back for as long as ``patience`` allows. What is still
-under way is
-  taken up to a hard bound; beyond it events are left out, which the tracker sees as a hole and asks for again.
-* ``drop_oldest``: the oldest unread event makes room and is named lost.
-* ``disconnect``: the subscription ends with SlowConsumer once what it holds has been read.
+The queue is bounded in events and in bytes. When it reaches either bound, the subscription's policy applies:
 
-Datagrams have no sequence and wait in a queue of their own, which is read when the other one is empty: they hold up
-nothing. The oldest of too many goes, counted.
+* ``block``: The hub is asked to pause, and delays publishers for up to ``max_block`` seconds. Events in transit are
+  still queued up to a hard bound. Beyond that they are discarded, which leaves a gap that is repaired later.
+* ``drop_oldest``: The oldest unread event is discarded and reported as lost.
+* ``disconnect``: The subscription ends, and raises SlowConsumer once the queued events have been read.
 
-It guesses nothing: the hub says where it begins (`placed`), and until then nothing is taken and the verdict is pending.
-With each answer comes a mark: the hub's number for all that it knew. Who comes back names it and is told of what has
-spoken since, or that nobody can say (`Subscription.why`).
-
-Not here: the wire (link.py) and other subscriptions.
+Datagrams have no sequence numbers. They wait in a second queue, which is read when the first is empty, so they never
+delay other events. When that queue is full, its oldest datagram is discarded and counted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
 from itertools import groupby
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
+from typing import Any, Literal, Protocol, Self, get_args
 
 from broker.errors import BrokerError, SlowConsumer
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.reports.positions import SequenceKey
-from broker.protocol.topics.patterns import matches
-from broker.protocol.topics.positions import WATERMARKS_KEY, Positions, SequenceStart, without_extra_epochs
-from broker.protocol.topics.sequence import MAX_TRACKERS, Repair, Sequences, Summary, Verdict
-from broker.runtime.clock import Clock, Timer
+from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark
+from broker.protocol.topics.positions import WATERMARKS_KEY, Positions, SequenceStart
+from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
+from broker.runtime.clock import Clock
+from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.unread import UnreadQueue, estimate_size
 
-__all__ = ["Policy", "Since", "Subscription"]
-
-log = logging.getLogger("broker.spoke")
+__all__ = ["ONE_READER", "Policy", "Since", "Subscription"]
 
 Policy = Literal["block", "drop_oldest", "disconnect"]
 Since = Literal["start", "last"] | int | Positions | None
 
 MAX_IN_TRANSIT_EVENTS = 65_536
-"""Events that a full queue still takes after the hub was asked to pause: more small ones than the hub's lane, QUIC's
-windows and the inbox hold, so that only a hub that does not know the request ever sends so many."""
+"""The number of events that a full queue still accepts after it has asked the hub to pause.
 
-DEFAULT_QUEUE_BYTES, DEFAULT_BYTES_PER_EVENT = 64 * 1024 * 1024, 16 * 1024
-"""The default byte limit of a queue is the first, or the second for each event that it may hold if that is more."""
+This is more small events than the hub's send queue, QUIC's windows and the inbox hold together, so only a hub that
+ignores the request exceeds it."""
+
+DEFAULT_QUEUE_BYTES = 64 * 1024 * 1024
+"""The lowest default for the byte limit of a subscription's queue."""
+
+DEFAULT_BYTES_PER_EVENT = 16 * 1024
+"""The default byte limit of a queue allows at least this many bytes for each event that the queue may hold."""
 
 MIN_SPARE_BYTES = 16 * 1024 * 1024
-"""A paused queue takes as many bytes again as its limit, and as many may wait behind gaps; but at least these, which
-exceed what is in transit when the hub is asked to pause."""
+"""The minimum for the extra bytes that a paused queue accepts, and for the bytes that may wait behind gaps.
+
+Both normally equal the queue's byte limit. This minimum exceeds what is in transit when the hub is asked to pause."""
 
 MAX_UNREAD_DATAGRAMS = 1_024
-"""Unread datagrams of one subscription: a second's worth at a rate at which nobody minds one more or less."""
+"""The number of unread datagrams that a subscription holds: about one second of a fast feed."""
 
 MAX_UNSEQUENCED_TOPICS = 16_384
-"""Topics without places that one subscription counts on; beyond it it counts anew, in a new epoch."""
-
-
-FIRST_LOSS_LOG_DELAY, LOSS_LOG_INTERVAL = 1.0, 60.0
-"""Seconds in which losses are collected before the log hears of them: the first ones, and further ones."""
+"""The number of topics for which a subscription numbers events itself. Beyond it, numbering restarts in a new epoch."""
 
 MAX_PENDING_WATERMARKS = 64
-"""Marks that came while the program had yet to read what came before them; the newest takes the place of the last."""
+"""The number of watermarks that wait for the program to read earlier events. A further one replaces the newest."""
 
-
-UNKNOWN_HISTORY_REASONS = {
-    "life": "the hub was killed, or is another one than before: an author that spoke only then cannot be ruled out",
-    "forgot": "the hub has forgotten some of what came: it was restarted, or had too many authors or topics",
-    "refused": "the hub has refused a pattern",
-    "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
-    "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
-    "not_copied": "events at another hub do not reach this hub: it does not copy a subscribed topic from Redis",
-    "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
-    "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
-    "old": "this hub does not say where sequences begin",
-}
-"""Why nobody can say whether something was missed, by the hub's word for it."""
-
-
-class HubWatermark(NamedTuple):
-    """A hub's number: who knows it knew all that had come there."""
-
-    hub: str
-    incarnation: str
-    number: int
+ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
 
 
 class SubscriptionOwner(Protocol):
-    """What a subscription asks of the spoke that it belongs to."""
+    """The services that a subscription needs from its spoke. `SubscriptionManager` implements them."""
 
     clock: Clock
     swarm: Callable[[str], Awaitable[None]]
-    """Returns when the swarm of a topic is heard."""
+    """Joins the gossip swarm of a topic, and returns once this spoke receives from it."""
 
     @property
-    def connected(self) -> bool: ...
+    def connected(self) -> bool:
+        """Whether the spoke is connected to a hub."""
+
     def begin(self, subscription: Subscription) -> None:
-        """From now on it is told what arrives; the hub hears of its patterns."""
+        """Start routing events to a subscription, and send its patterns to the hub."""
 
-    def end(self, subscription: Subscription) -> None: ...
+    def end(self, subscription: Subscription) -> None:
+        """Stop routing events to a subscription, and unsubscribe from the patterns that no other one uses."""
+
     def resubscribe(self, subscription: Subscription) -> None:
-        """The hub is to say once more what there is; if it is away, when it is back."""
+        """Ask the hub again which events exist. If the hub is disconnected, the reconnect will ask."""
 
-    def pause(self, subscription: Subscription) -> None: ...
+    def pause(self, subscription: Subscription) -> None:
+        """Ask the hub to stop sending, because the subscription's queue is full."""
+
     def resume(self, subscription: Subscription, *, again: bool) -> None:
-        """``again``: events were left out, so the hub is to start from the subscription's positions."""
+        """Ask the hub to continue. With ``again``, events were discarded, so it restarts from the last positions."""
 
 
 class Subscription:
-    """``async with spoke.subscribe(...) as events: async for event in events: ...``"""
+    """A stream of the events whose topics match a set of patterns. Create one with :meth:`Spoke.subscribe`.
+
+    Enter it with ``async with``, then iterate over it::
+
+        async with spoke.subscribe("orders.*") as events:
+            async for event in events:
+                ...
+
+    The events of one publisher on one topic arrive in order and without duplicates. :attr:`verdict` reports whether
+    any were missed. Iteration raises SlowConsumer under the policy ``disconnect``, and AccessDenied or TopicError if
+    the hub refuses a pattern.
+    """
 
     def __init__(
         self,
@@ -138,113 +129,140 @@ class Subscription:
         under_way: int | None = None,
         max_bytes: int | None = None,
     ) -> None:
-        """``gap_patience``: seconds, by topic, before a gap there is asked for. ``gossip``: it begins when the swarms
-        of its topics are heard. ``only_datagrams``: events of sequences are nothing to it. ``bound`` and ``max_bytes``
-        limit the queue in events and in bytes. ``patience`` None: the hub's default."""
-        if policy not in get_args(Policy) or not (since in (None, "start", "last") or isinstance(since, int | Mapping)):
-            allowed = f"a policy of {', '.join(get_args(Policy))}; since a seq, 'start', 'last', positions or None"
-            raise ValueError(f"policy {policy!r} since {since!r}: a subscription has {allowed}")
+        """Create a subscription that has not started yet. Programs call :meth:`Spoke.subscribe` instead.
+
+        Args:
+            patterns: The topic patterns.
+            since: Where to start.
+            policy: What happens when the queue is full.
+            patience: The ``max_block`` option in seconds; None uses the hub's default.
+            bound: The queue's limit in events.
+            owner: The spoke's subscription manager.
+            gap_patience: For each topic that arrives by gossip, the seconds to wait before a repair is requested.
+            gossip: Join the swarm of each topic before the subscription starts.
+            only_datagrams: Ignore all events that have a sequence number.
+            sequences: The factory for the sequence trackers; the simulator replaces it.
+            under_way: Overrides `MAX_IN_TRANSIT_EVENTS`.
+            max_bytes: The queue's limit in bytes; None derives it from ``bound``.
+        Raises:
+            ValueError: ``policy`` or ``since`` is invalid.
+        """
+        if policy not in get_args(Policy):
+            raise ValueError(f"policy must be one of {', '.join(get_args(Policy))}, not {policy!r}")
+        if not (since in (None, "start", "last") or isinstance(since, int | Mapping)):
+            raise ValueError(f"since must be a sequence number, 'start', 'last', positions or None, not {since!r}")
         self.patterns = tuple(dict.fromkeys(patterns))
-        self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
         self.policy, self.patience = policy, patience
-        self._owner = owner
+        self.only_datagrams = only_datagrams
+        self.dropped = 0
+        """The number of events discarded because the queue was full. Under ``block`` they are requested again."""
+        self.datagrams = 0
+        """The number of datagrams received."""
+        self.datagrams_dropped = 0
+        """The number of datagrams discarded because the program did not read them in time."""
+        self.tag = ""
+        """The id of this subscription in messages to the hub."""
+        self.observer = Observer()
+        """The object that is notified of changes in this subscription's sequences."""
+        self._owner, self._gossip = owner, gossip
+
         self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
         spare_bytes = max(self._max_bytes, MIN_SPARE_BYTES)
         self._hard_max_bytes = self._max_bytes + spare_bytes
         self._unread = UnreadQueue()
         self._datagrams: deque[Event] = deque()
-        self.only_datagrams = only_datagrams
-        self.datagrams = self.datagrams_dropped = 0
-        """Datagrams that came, and those of them that this reader was too slow for."""
+        self._paused = False
+        self._overflowed = False
+        """Whether events were discarded during the current pause."""
+
         self._sequences = sequences(
             since, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
         )
-        self._gossip, self._by_gossip = gossip, gap_patience
+        self.handshake = Handshake(self.patterns, since, self._sequences, gap_patience)
+        """The state machine that tracks what the hub has confirmed. It is internal to the spoke."""
+        self.since = self.handshake.since
+        self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
+        self._unsequenced: dict[str, int] = {}
+        """The last sequence number assigned locally in each topic whose events the hub does not number."""
+        self._unsequenced_epoch = 0
+
+        self._queued_total = 0
+        """The number of events that were ever put into the queue."""
+        self._checkpoints: deque[tuple[int, HubWatermark, float]] = deque()
+        """Watermarks that the program has not read up to: (events queued before it, watermark, arrival time)."""
+        self._consumed_watermarks = dict(self.handshake.watermarks)
+        """For each hub, the latest watermark whose events the program has all read."""
+        self._consumed_at = -math.inf
+        """The arrival time of the latest watermark in ``_consumed_watermarks``."""
+
         self._waiter: asyncio.Future[None] | None = None
-        self._paused = False
-        self._gaps = False
         self._settling: list[asyncio.Future[None]] = []
-        """Who waits until nothing more is to come."""
+        """The futures of the :meth:`settle` calls in progress."""
         self._error: BrokerError | None = None
         self._entered = self._ended = False
         self._last_verdict = "complete"
-        self.tag = ""
-        """What the hub is told to call it; set by the owner."""
-        self.observer = Observer()
-        """Notified of changes in its sequences; set by the owner."""
-        self._history: dict[SequenceKey, int] = {}
-        """The newest number that sequences had when a subscription with ``since`` began."""
-        self._unplaced: dict[str, int] = {}
-        self._unplaced_epoch = 0
-        self.placed = False
-        """A hub has said where it begins."""
-        self.begun = False
-        """It has said so of all patterns: of those that share one with other subscriptions it is asked apart."""
-        self.unanswered: dict[str, str] = {}
-        """Until then the other patterns, each with the tag of its first question; kept by the owner."""
-        self.questions: set[str] = set()
-        """What the hub has still to answer on this connection; kept by the owner."""
-        self._early: dict[tuple[str, str, str], int] = {}
-        """The newest numbers that a swarm brought before it was placed."""
-        self.marks: dict[str, tuple[str, int]] = (
-            dict(since.get(WATERMARKS_KEY, {})) if isinstance(since, Mapping) else {}
-        )
-        """The last one of each hub: what it knew then."""
-        self._admitted = 0
-        """Events that were ever given to the queue."""
-        self._passing: deque[tuple[int, HubWatermark, float]] = deque()
-        """Marks: how many events had come before each that the program has to take first, and when it came."""
-        self._answer: HubWatermark | None = None
-        """The first answer of those that have come since all were answered."""
-        self._passed, self._passed_at = dict(self.marks), -math.inf
-        """The marks whose events it has taken, and when the last of them came."""
-        self._telling: Timer | None = None
-        self._told = 0
-        """Lost events that the log has heard of."""
-        self._fell_behind = False
-        """Since then."""
-        self._too_large = 0
-        """Events skipped since then because they exceed the spoke's frame limit."""
-        self._removed_for = ""
-        """The hub's word for the last loss, if it had one."""
-        self.why = ""
-        """Why the verdict is ``unknown`` for good, in words; empty if it is not."""
-        self.dropped = 0
 
-    # What the program uses.
+    # The interface for programs.
 
     @property
     def verdicts(self) -> list[Verdict]:
-        """One per topic, author and epoch heard so far. What a hub without sequences sent is ``unknown``: it cannot be
-        told what is missing from it."""
-        return [verdict if verdict.author else replace(verdict, unsure=True) for verdict in self._sequences.verdicts()]
+        """One delivery report for each topic, publisher and epoch seen so far.
+
+        Events from a hub that does not number them are reported as ``unknown``, because gaps cannot be detected.
+        """
+        return self.handshake.verdicts()
 
     @property
     def summary(self) -> Summary:
-        """Sums over all sequences, also over those that :attr:`verdicts` have no room for any more."""
+        """Event counts over all sequences, including those that :attr:`verdicts` no longer has room to list."""
         return self._sequences.summary()
 
     @property
     def verdict(self) -> str:
-        """One word for all of it: the worst of the authors' verdicts, ``pending`` while the hub is away, has not said
-        yet what there is, or holds back what the program has no room for, and ``unknown`` when nobody can say whether
-        something was missed (:attr:`why`). After the end, the last one. Of datagrams it says nothing; ``unknown`` where
-        it has nothing else to speak of."""
+        """The delivery status of the whole subscription. The first of these that applies is returned:
+
+        * ``lost([a, b], ...)``: These sequence numbers will never be delivered.
+        * ``pending``: Events are missing but may still arrive, or the hub is disconnected, has not yet reported which
+          events exist, or is paused because the queue is full.
+        * ``unknown``: Nobody can tell whether events were missed. :attr:`why` has the hub's reason.
+        * ``repaired(n)``: Everything arrived, n events of it after they had been noticed as missing.
+        * ``complete``: Everything arrived.
+
+        The value no longer changes once the subscription has ended. Datagrams are not covered, so a subscription to
+        datagrams only is always ``unknown``.
+        """
         if self.only_datagrams:
             return "unknown"
         if self._ended:
             return self._last_verdict
-        return combined_status(self.verdicts, self._sequences.parked_summary, open=self._open, unsure=bool(self.why))
+        return self.handshake.status(connected=self._owner.connected, paused=self._paused)
 
     @property
-    def _open(self) -> bool:
-        """There may be more than is known here."""
-        return not self._owner.connected or bool(self.questions) or not self.placed or self._paused
+    def why(self) -> str:
+        """The reason why the verdict can never be ``complete`` again, as a sentence; empty if there is none."""
+        return self.handshake.unknown_reason
+
+    @property
+    def queued(self) -> int:
+        """The number of events and datagrams that can be read without waiting."""
+        return len(self._unread) + len(self._datagrams)
+
+    @property
+    def paused(self) -> bool:
+        """Whether the queue has filled up under the policy ``block``, and has not yet been read down to half."""
+        return self._paused
 
     async def settle(self, timeout: float = 5.0) -> str:
-        """Asks the hub once more what there is, and returns the verdict when all of that has come or is known to be
-        lost, or when the time is up. What comes meanwhile is read as always: a queue that is full takes nothing."""
+        """Ask the hub which events exist, and wait until each has arrived or is known to be lost.
+
+        This does not read events. If more are due than the queue holds, another task must read them meanwhile.
+
+        Args:
+            timeout: The longest time to wait, in seconds.
+        Returns:
+            The :attr:`verdict`. A timeout raises nothing; the verdict is then usually ``pending``.
+        """
         if self._ended or self.only_datagrams:
             return self.verdict
         self._owner.resubscribe(self)
@@ -255,9 +273,17 @@ class Subscription:
                 await settled
         return self.verdict
 
-    @property
-    def queued(self) -> int:
-        return len(self._unread) + len(self._datagrams)
+    def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
+        """Return the offsets up to which the program has read. Events that are still queued are not included.
+
+        Save them once the events read so far are processed.
+
+        Returns:
+            A value that can be stored as JSON and passed as ``since=`` to resume, also in another process.
+        """
+        self._consume_checkpoints()
+        found = self._sequences.consumed_positions(self._first_unread(), self._consumed_at)
+        return {**found, WATERMARKS_KEY: dict(self._consumed_watermarks)} if self._consumed_watermarks else found
 
     async def __aenter__(self) -> Self:
         self._owner.begin(self)
@@ -285,131 +311,177 @@ class Subscription:
         while not unread.next and not unread.refill():
             if self._datagrams:
                 return self._datagrams.popleft()
-            await self._arrival()
+            await self._wait_for_arrival()
         event = unread.next.popleft()
         if self._paused:
-            self._resume()
+            self._resume_if_drained()
         return event
 
     async def batches(self) -> AsyncIterator[list[Event]]:
-        """All that is there, each time something is: for programs that write in bulk."""
-        while await self._something():
+        """Read events in bulk.
+
+        Yields:
+            A list of all queued events, whenever there is at least one.
+        """
+        while await self._wait_readable():
             batch = [*self._unread.pop_all_events(), *self._datagrams]
             self._datagrams.clear()
             if self._paused:
-                self._resume()
+                self._resume_if_drained()
             yield batch
 
     async def details(self) -> AsyncIterator[list[Any]]:
-        """The same without who said it and when: the details alone, which are not to be changed. By gossip that takes
-        half the time of events that are read one by one."""
-        while await self._something():
+        """Read payloads in bulk, without topics and metadata. Over gossip this takes half the time of ``async for``.
+
+        Yields:
+            A list of the payloads of all queued events, whenever there is at least one. Do not modify them.
+        """
+        while await self._wait_readable():
             batch = [detail for run in self._unread.pop_all_runs() for detail in _details(run)]
             batch += [event.detail for event in self._datagrams]
             self._datagrams.clear()
             if self._paused:
-                self._resume()
+                self._resume_if_drained()
             yield batch
 
     async def runs(self) -> AsyncIterator[Sequence[Event]]:
-        """The same in the runs in which it came: events of one author that follow each other on one topic, each a
-        sequence that is not to be changed; a datagram is one by itself. For programs that write in bulk by author, and
-        for those that count (``SpokeOptions.counts_gossip``): there an event is only made when it is looked at."""
-        while await self._something():
+        """Read events in runs: consecutive events of one publisher on one topic, grouped as they arrived.
+
+        An `Event` object is only built when it is accessed, so this also suits programs that merely count events
+        (``SpokeOptions.counts_gossip``).
+
+        Yields:
+            One run at a time. Do not modify it. A datagram is a run of its own.
+        """
+        while await self._wait_readable():
             run = self._unread.pop_run() if len(self._unread) else [self._datagrams.popleft()]
             if self._paused:
-                self._resume()
+                self._resume_if_drained()
             yield run
 
-    async def _something(self) -> bool:
-        """Waits for something to read. False at the end."""
+    async def _wait_readable(self) -> bool:
+        """Wait until an event is queued. Return False if the subscription has ended and the queue is empty."""
         while not len(self._unread) and not self._datagrams:
             try:
-                await self._arrival()
+                await self._wait_for_arrival()
             except StopAsyncIteration:
                 return False
         return True
 
-    async def _arrival(self) -> None:
+    async def _wait_for_arrival(self) -> None:
+        """Wait for the next :meth:`wake`. If the subscription has ended, raise its error or StopAsyncIteration."""
         if self._ended:
             if self._error is not None:
                 raise self._error
             raise StopAsyncIteration
         if not self._entered:
             raise RuntimeError(
-                "this subscription has not begun: `async with spoke.subscribe(...) as events:`, and then "
+                "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
                 "`async for event in events:`"
             )
         if self._waiter is not None:
-            raise RuntimeError("one subscription has one reader; subscribe twice for two")
+            raise RuntimeError(ONE_READER)
         self._waiter = asyncio.get_running_loop().create_future()
         try:
             await self._waiter
         finally:
             self._waiter = None
 
-    # What the link tells it.
+    # Everything below is for the spoke, not for programs. First, the lifecycle.
+
+    def attach(self, tag: str, observer: Observer) -> None:
+        """Give the subscription its id and its observer when it starts."""
+        self.tag, self.observer = tag, observer
+
+    def wake(self) -> None:
+        """Wake the reading task if there is something to read, and :meth:`settle` if nothing is outstanding."""
+        waiter = self._waiter
+        if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
+            waiter.set_result(None)
+        if self._settling and (self._ended or self._is_settled()):
+            settling, self._settling = self._settling, []
+            for settled in settling:
+                if not settled.done():
+                    settled.set_result(None)
+
+    def _is_settled(self) -> bool:
+        pending = self.handshake.is_pending(connected=self._owner.connected, paused=self._paused)
+        return not pending and self._sequences.is_gapless
+
+    def finish(self, error: BrokerError | None) -> None:
+        """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
+        if not self._ended:
+            self._last_verdict = self.verdict
+            self._ended, self._error = True, error
+            self.wake()
+            self._loss_log.flush()
+
+    # Arriving events and the queue.
 
     def receive(
-        self, topic: str, author: str, epoch: str, first: int, events: Sequence[Event], now: float, size: int = 0
+        self, topic: str, publisher: str, epoch: str, first: int, events: Sequence[Event], now: float, size: int = 0
     ) -> None:
         """Take consecutive events of one sequence, of ``size`` bytes in all. Call :meth:`wake` after a batch."""
-        if self._ended or not (self.begun or self.takes(topic)):
+        if self._ended or not (self.handshake.phase is CONFIRMED or self.handshake.accepts(topic)):
             return
         blocks = self.policy == "block"
         max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
         if len(self._unread) + len(events) < max_events and self._unread.bytes + size < max_bytes:
-            if ready := self._sequences.on_run(topic, author, epoch, first, events, now):
-                self._admit(ready, size if ready is events else None)
+            if ready := self._sequences.on_run(topic, publisher, epoch, first, events, now):
+                self._enqueue(ready, size if ready is events else None)
             return
         for seq, event in enumerate(events, first):
-            self._receive_one(topic, author, epoch, seq, event, now, size // len(events))
+            self._receive_one(topic, publisher, epoch, seq, event, now, size // len(events))
 
-    def _receive_one(self, topic: str, author: str, epoch: str, seq: int, event: Event, now: float, size: int) -> None:
-        """One for which there may be no room."""
+    def _receive_one(
+        self, topic: str, publisher: str, epoch: str, seq: int, event: Event, now: float, size: int
+    ) -> None:
+        """Take a single event when the queue is close to its limit."""
         if self._ended:
             return
-        if self._paused and self._full():
-            # It is known to exist from here on, so it cannot be forgotten: a hole until the hub sends it again.
-            self._sequences.on_overflow(topic, author, epoch, seq, now)
+        if self._paused and self._count_overflow():
+            # The event is known to exist now, so it is recorded as a gap until the hub sends it again.
+            self._sequences.on_overflow(topic, publisher, epoch, seq, now)
             return
-        ready = self._sequences.on_event(topic, author, epoch, seq, event, now)
+        ready = self._sequences.on_event(topic, publisher, epoch, seq, event, now)
         if ready:
-            self._admit(ready, size if len(ready) == 1 else None)
+            self._enqueue(ready, size if len(ready) == 1 else None)
 
     def receive_unplaced(self, topic: str, detail: Any, now: float) -> None:
-        """One event of a hub that gives events no place (upstream's): its place is its turn of arrival, counted here
-        from where this subscription begins, so that what such a hub never sent is no hole."""
+        """Take an event without a sequence number, as an upstream hub sends it.
+
+        Such events are numbered locally in order of arrival, so what that hub never sent does not appear as a gap.
+        """
         if self._ended:
             return
-        epoch, seq = self._number_unplaced(topic)
-        if self._paused and self._full():
-            self._release(self._sequences.on_lost(topic, "", epoch, seq, seq, now))  # nobody can be asked for it
+        epoch, seq = self._next_local_seq(topic)
+        if self._paused and self._count_overflow():
+            self._deliver(self._sequences.on_lost(topic, "", epoch, seq, seq, now))  # it cannot be requested again
             return
         event = Event(topic, detail, {"author": "", "epoch": epoch, "seq": seq})
         if ready := self._sequences.on_event(topic, "", epoch, seq, event, now):
-            self._admit(ready)
+            self._enqueue(ready)
 
-    def _number_unplaced(self, topic: str) -> tuple[str, int]:
+    def _next_local_seq(self, topic: str) -> tuple[str, int]:
         """Return the epoch and sequence number for the next event of a topic that the hub does not number."""
-        if len(self._unplaced) >= MAX_UNSEQUENCED_TOPICS and topic not in self._unplaced:
-            self._unplaced.clear()
-            self._unplaced_epoch += 1
-        begins = max(self.since, 1) if isinstance(self.since, int) else 1
-        seq = self._unplaced[topic] = self._unplaced.get(topic, begins - 1) + 1
-        return f"{self._unplaced_epoch:016x}", seq
+        if len(self._unsequenced) >= MAX_UNSEQUENCED_TOPICS and topic not in self._unsequenced:
+            self._unsequenced.clear()
+            self._unsequenced_epoch += 1
+        first = max(self.since, 1) if isinstance(self.since, int) else 1
+        seq = self._unsequenced[topic] = self._unsequenced.get(topic, first - 1) + 1
+        return f"{self._unsequenced_epoch:016x}", seq
 
-    def skip_too_large(self, topic: str, author: str, epoch: str, seq: int, now: float) -> None:
+    def skip_too_large(self, topic: str, publisher: str, epoch: str, seq: int, now: float) -> None:
         """Report an event above the spoke's frame limit as lost. ``seq`` is 0 if the hub did not number it."""
-        if self._ended or not self.takes(topic):
+        if self._ended or not self.handshake.accepts(topic):
             return
         if not seq:
-            epoch, seq = self._number_unplaced(topic)
-        self._too_large += 1
-        self.lost(topic, author, epoch, seq, seq, now)
+            epoch, seq = self._next_local_seq(topic)
+        self._loss_log.on_too_large()
+        self.lost(topic, publisher, epoch, seq, seq, now)
 
     def receive_datagram(self, event: Event) -> None:
-        """One event without a number."""
+        """Queue an event that arrived as a datagram, discarding the oldest unread one if there are too many."""
         if self._ended:
             return
         self.datagrams += 1
@@ -418,28 +490,29 @@ class Subscription:
             self.datagrams_dropped += 1
         self._datagrams.append(event)
 
-    def _full(self) -> bool:
-        """Whether a paused queue has no room left."""
+    def _count_overflow(self) -> bool:
+        """Return whether a paused queue has reached its hard bound, and if so count one discarded event."""
         if len(self._unread) < self._hard_bound and self._unread.bytes < self._hard_max_bytes:
             return False
         self.dropped += 1
-        self._gaps = True
+        self._overflowed = True
         return True
 
     def _exceeds_bytes(self) -> bool:
         """Return whether the queue is over its byte limit. A single event never is, so any event can be delivered."""
         return self._unread.bytes > self._max_bytes and len(self._unread) > 1
 
-    def _admit(self, events: Sequence[Event], size: int | None = None) -> None:
-        """Queue events and apply the policy. ``size``: their bytes on the wire, if known."""
+    def _enqueue(self, events: Sequence[Event], size: int | None = None) -> None:
+        """Queue events and apply the policy. ``size`` is their total size on the wire, if known."""
         unread = self._unread
         unread.add(events, sum(map(estimate_size, events)) if size is None else size)
-        self._admitted += len(events)
+        self._queued_total += len(events)
         if self._paused or (len(unread) < self._bound and not self._exceeds_bytes()):
             return
         match self.policy:
             case "block":
-                self._paused = self._fell_behind = True
+                self._paused = True
+                self._loss_log.on_paused()
                 self._owner.pause(self)
             case "drop_oldest":
                 while (len(unread) > self._bound or self._exceeds_bytes()) and unread.refill():
@@ -449,188 +522,139 @@ class Subscription:
                 self._owner.end(self)
                 self.finish(
                     SlowConsumer(
-                        f"the program fell {pending} events behind on {', '.join(self.patterns)} "
-                        f"({unread.bytes} bytes) and its policy is to end then; read faster, "
+                        f"the subscription to {', '.join(self.patterns)} has ended because the program fell {pending} "
+                        f"events behind ({unread.bytes} bytes) and its policy is 'disconnect'; read faster, "
                         "or subscribe with policy 'block' or 'drop_oldest'",
                         pending=pending,
                     )
                 )
 
+    def _deliver(self, events: list[Event]) -> None:
+        """Queue the events that were waiting behind a gap, if any, and wake the reading task."""
+        if events:
+            self._enqueue(events)
+            self.wake()
+
     def _drop(self, event: Event) -> None:
+        """Report an event that was removed from the queue unread as lost."""
         self.dropped += 1
         meta = event.meta
         self._sequences.on_dropped(event.type, meta["author"], meta["epoch"], meta["seq"])
         self.observer.on_drop((event.type, meta["author"], meta["epoch"]), self.tag)
 
-    def _resume(self) -> None:
-        """Half empty again: the hub goes on where it paused, or, after events were left out, from what is known
-        here."""
+    def _resume_if_drained(self) -> None:
+        """Ask the hub to continue once a paused queue is at most half full."""
         if len(self._unread) > self._bound // 2 or self._unread.bytes > self._max_bytes // 2:
             return
         self._paused = False
         if self._ended:
             return
-        again, self._gaps = self._gaps, False
-        self._owner.resume(self, again=again)
+        overflowed, self._overflowed = self._overflowed, False
+        self._owner.resume(self, again=overflowed)
 
-    # What the hub says of where it is.
-
-    def asks(self, *, exact: bool = False) -> tuple[Any, bool]:
-        """The ``since`` for a hub that says where sequences begin, and whether of those that were silent since then it
-        need not hear. Besides its marks it says how far it is in topics that come by gossip, since the hub does not
-        see what was heard there; ``exact``: in all."""
-        if self.placed:
-            marks = self.marks
-            if (first := self._answer) is not None:  # the other answers come too, and before the one to this
-                marks = {first.hub: (first.incarnation, first.number), **marks}
-            return {**self._sequences.positions(topics=None if exact else self._by_gossip), WATERMARKS_KEY: marks}, True
-        return ({WATERMARKS_KEY: self.marks} if self.marks else self.since), False
-
-    def takes(self, topic: str) -> bool:
-        """Whether it knows where it begins in a topic. Before that, what comes of it is for other subscriptions."""
-        if not (self.placed and self.unanswered):
-            return self.placed
-        return any(matches(pattern, topic) for pattern in self.patterns if pattern not in self.unanswered)
+    # Control messages. The handshake and the trackers decide; these methods carry out the effects.
 
     def listed(self, topic: str, row: SequenceStart, now: float, *, answer: bool, asked: bool) -> None:
-        """Where a sequence begins, and how far it is. ``answer``: to this subscription, not to all; ``asked``: for what
-        comes before."""
-        if answer or self.takes(topic):
-            # Ahead of an answer nobody knows whether that tells of a gap.
-            ahead = self.begun and not answer and bool(self.questions)
-            new, missed = not (answer and self.begun), self.placed and (ahead or bool(self.why))
-            coming = (
-                answer and self.why != UNKNOWN_HISTORY_REASONS["life"]
-            )  # who has no memory of this one sends nothing by itself
-            self._release(
-                self._sequences.on_start(topic, *row, now, coming=coming, new=new, missed=missed, asked=asked)
-            )
-            key = topic, row.publisher, row.epoch
-            if answer and not self.begun and row.first <= row.newest and len(self._history) < MAX_TRACKERS:
-                self._history[key] = row.newest
-            self.observer.on_change(key)
-
-    def doubts(self, gap: str) -> None:
-        """The hub answers, and does not know all that there was."""
-        self.why = self.why or UNKNOWN_HISTORY_REASONS.get(gap, UNKNOWN_HISTORY_REASONS["forgot"])
+        """Apply the hub's statement of where a sequence starts, and queue the events that were waiting for it."""
+        if (ready := self.handshake.on_start(topic, row, now, is_reply=answer, asked=asked)) is not None:
+            self._deliver(ready)
+            self.observer.on_change((topic, row.publisher, row.epoch))
 
     def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
-        """The hub has said all that answers a question. ``named``: what it spoke of; ``gap``: there may be more."""
-        if gap:
-            self._sequences.doubt_all(named)
-        if not self.placed:
-            self.placed = True
-            self._sequences.expect_starts()
-        early, self._early = self._early, {}
-        for key, seq in early.items():
-            self.announced(*key, seq, now=now)
-        # Of several answers the first counts: what came between them may still be on its way.
-        self._answer = min(self._answer or mark, mark)
-        if not self.questions:
-            self.begun = True
-            mark, self._answer = self._answer, None
-            self._marked(mark, now)
+        """Handle the end of the hub's reply to a request, which listed the sequences in ``named``.
 
-    def known(self, max_bytes: int) -> dict[str, dict[str, tuple[str, int]]]:
-        """How far it is, for a hub without marks."""
-        return self._sequences.positions(max_bytes)
-
-    def without_marks(self) -> None:
-        """This hub says nothing of where sequences begin: they begin where they are first seen, and nobody knows."""
-        self.placed, self.why = True, self.why or UNKNOWN_HISTORY_REASONS["old"]
+        ``gap`` means that the hub cannot tell whether other sequences have changed.
+        """
+        changed, checkpoint = self.handshake.on_reply(mark, named, now, unknown_history=gap)
+        for key in changed:
+            self.observer.on_change(key)
+        if checkpoint is not None:
+            self._add_checkpoint(checkpoint, now)
 
     def sent(self, mark: HubWatermark, now: float) -> None:
-        """The hub has sent all that it had."""
-        if self.placed and not self.questions:
-            self._sequences.on_hub_caught_up(now)
-            self._marked(mark, now)
-
-    def _marked(self, mark: HubWatermark, now: float) -> None:
-        """All that the hub knew has come, or is known to be missing."""
-        life, number = self.marks.get(mark.hub, ("", 0))
-        if mark.incarnation == life and mark.number < number:
-            return
-        self.marks[mark.hub] = mark.incarnation, mark.number
-        if not self._sequences.is_gapless:
-            return  # of what is missing, positions do not say that it ever was
-        if len(self._passing) >= MAX_PENDING_WATERMARKS:
-            self._passing.pop()
-        self._passing.append((self._admitted, mark, now))
-        self._pass()
-
-    def _pass(self) -> None:
-        taken = self._admitted - len(self._unread)
-        while self._passing and self._passing[0][0] <= taken:
-            _, mark, self._passed_at = self._passing.popleft()
-            self._passed[mark.hub] = mark.incarnation, mark.number
+        """Handle the hub's notice that it has sent everything up to the watermark ``mark``."""
+        if (checkpoint := self.handshake.on_watermark(mark, now)) is not None:
+            self._add_checkpoint(checkpoint, now)
 
     def head(self, topic: str, author: str, epoch: str, seq: int, *, baseline: bool, now: float) -> None:
-        """The newest seq that a hub knows which does not say where sequences begin."""
+        """Record the newest number of a sequence, as told by a hub that does not report where sequences start."""
         self._sequences.on_head(topic, author, epoch, seq, now, baseline=baseline)
 
-    def announced(self, topic: str, author: str, epoch: str, seq: int, *, now: float) -> None:
-        """The newest seq that the swarm knows, or has brought."""
-        if self.takes(topic):
-            self._sequences.on_swarm_head(topic, author, epoch, seq, now)
-            self.observer.on_change((topic, author, epoch))
-        elif len(self._early) < MAX_TRACKERS or (topic, author, epoch) in self._early:
-            key = topic, author, epoch
-            self._early[key] = max(seq, self._early.get(key, 0))
+    def announced(self, topic: str, publisher: str, epoch: str, seq: int, *, now: float) -> None:
+        """Record the newest number of a sequence that the gossip swarm has announced or delivered."""
+        if self.handshake.on_swarm_head(key := (topic, publisher, epoch), seq, now):
+            self.observer.on_change(key)
 
     def lost(self, topic: str, author: str, epoch: str, first: int, last: int, now: float, why: str = "") -> None:
-        """Nobody has this range any more."""
-        if self.takes(topic):
-            self._removed_for = why
-            self._release(self._sequences.on_lost(topic, author, epoch, first, last, now))
-            self._mind_losses()
+        """Report the events ``first`` to ``last`` of a sequence as lost. ``why`` is the hub's reason code, if any."""
+        if self.handshake.accepts(topic):
+            self._loss_log.on_lost(why)
+            self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
+            self._loss_log.schedule(self._owner.clock)
             self.observer.on_change((topic, author, epoch))
 
     def resumed(self, now: float, *, anew: bool) -> None:
-        """The hub is back, or (not ``anew``) is asked once more to go on from here; what it says next is about what was
-        missed."""
-        self._gaps = False
-        if anew:
-            self._answer = None
-        self._sequences.on_resubscribe(now, reconnected=anew)
+        """Prepare for the hub to send what was missed, on a new connection (``anew``) or on the same one."""
+        self._overflowed = False
+        self.handshake.on_resubscribe(now, reconnected=anew)
+
+    # Repairs.
 
     def wanted(self, now: float) -> list[Repair]:
-        """Holes to ask for. Those that a hub was asked for in vain are lost now; while there is none, nothing is."""
+        """Return the repair requests that are due, after reporting as lost the gaps that the hub failed to fill.
+
+        While the hub is disconnected, no gap is given up.
+        """
         if self._paused or self._ended:
             return []
         if not self._owner.connected:
             return self._sequences.due_repairs(now, unlimited=True)
-        for _, run in groupby(self._sequences.expire(now), _sequence):
-            self._release(list(run))
-        self._mind_losses()
+        for _, run in groupby(self._sequences.expire(now), _sequence_key):
+            self._deliver(list(run))
+        self._loss_log.schedule(self._owner.clock)
         return self._sequences.due_repairs(now)
 
-    def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
-        """Asks for an event that is arriving in chunks no sooner than ``due``."""
-        self._sequences.postpone(topic, author, epoch, seq, due)
+    def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
+        """Delay the repair request for an event until ``due``, because its chunks are still arriving."""
+        self._sequences.postpone(topic, publisher, epoch, seq, due)
 
     def on_pending(self, gap: Repair) -> None:
         """Keep waiting for events that the hub still expects from their publisher."""
         self._sequences.expect(*gap)
 
     def next_due(self) -> float | None:
-        """When :meth:`wanted` has something to say."""
+        """Return the time at which a repair request or the expiry of a gap is next due, or None."""
         return None if self._paused or self._ended else self._sequences.next_due()
 
-    def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
-        """How far the program is: what it has taken, to be kept when it is done with that. ``since=`` goes on from
-        there, in another process too; as JSON it may be stored."""
-        self._pass()
-        found = self._sequences.consumed_positions(self._first_unread(), self._passed_at)
-        return {**found, WATERMARKS_KEY: dict(self._passed)} if self._passed else found
+    # Positions.
+
+    def _add_checkpoint(self, watermark: HubWatermark, now: float) -> None:
+        """Remember a watermark for :meth:`positions`, which may use it once all events queued so far are read."""
+        if len(self._checkpoints) >= MAX_PENDING_WATERMARKS:
+            self._checkpoints.pop()
+        self._checkpoints.append((self._queued_total, watermark, now))
+        self._consume_checkpoints()
+
+    def _consume_checkpoints(self) -> None:
+        """Move the watermarks that the program has read past into ``_consumed_watermarks``."""
+        consumed = self._queued_total - len(self._unread)
+        while self._checkpoints and self._checkpoints[0][0] <= consumed:
+            _, watermark, self._consumed_at = self._checkpoints.popleft()
+            self._consumed_watermarks[watermark.hub] = watermark.incarnation, watermark.number
 
     def _first_unread(self) -> dict[SequenceKey, int]:
+        """Return the number of the first queued event of each sequence."""
         unread: dict[SequenceKey, int] = {}
         for run in self._unread.peek_runs():
             if (first := run[0]).meta["author"]:
-                unread.setdefault(_sequence(first), first.meta["seq"])
+                unread.setdefault(_sequence_key(first), first.meta["seq"])
         return unread
 
-    # For reports to the hub.
+    def known(self, max_bytes: int) -> dict[str, dict[str, tuple[str, int]]]:
+        """Return the received positions, cut to about ``max_bytes``, for a hub that does not issue watermarks."""
+        return self._sequences.positions(max_bytes)
+
+    # Delivery reports to the hub.
 
     def verdict_of(self, key: SequenceKey) -> Verdict | None:
         """Return the verdict of one sequence; None if it is not tracked or its events have no publisher."""
@@ -642,82 +666,60 @@ class Subscription:
 
     def optional_to(self, key: SequenceKey) -> int:
         """Return the last sequence number that ``since="start"`` asked for only if the hub still had it."""
-        return self._history.get(key, 0) if self.since == "start" else 0
+        return self.handshake.replayed_up_to.get(key, 0) if self.since == "start" else 0
 
     def replays(self, event: Event) -> bool:
         """Return whether an event was published before this subscription began, and comes because of ``since``."""
-        return bool(self._history) and event.seq <= self._history.get(_sequence(event), 0)
+        replayed = self.handshake.replayed_up_to
+        return bool(replayed) and event.seq <= replayed.get(_sequence_key(event), 0)
 
-    def _release(self, events: list[Event]) -> None:
-        if events:
-            self._admit(events)
-            self.wake()
+    # Released names that forward to the handshake.
 
     @property
-    def paused(self) -> bool:
-        return self._paused
+    def placed(self) -> bool:
+        """Whether the subscription knows, for at least one pattern, where it starts."""
+        return self.handshake.has_start
 
-    def wake(self) -> None:
-        """Wakes the reader if there is something to read."""
-        waiter = self._waiter
-        if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
-            waiter.set_result(None)
-        if self._settling and (self._ended or (not self._open and self._sequences.is_gapless)):
-            settling, self._settling = self._settling, []
-            for settled in settling:
-                if not settled.done():
-                    settled.set_result(None)
+    @property
+    def begun(self) -> bool:
+        """Whether the hub has confirmed where the subscription starts for all its patterns."""
+        return self.handshake.phase is CONFIRMED
 
-    def finish(self, error: BrokerError | None) -> None:
-        """No more events; what is queued can still be read."""
-        if not self._ended:
-            self._last_verdict = self.verdict
-            self._ended, self._error = True, error
-            self.wake()
-            if self._telling is not None:
-                self._telling.cancel()
-                self._tell_losses()
+    @property
+    def questions(self) -> set[str]:
+        """The tags of the requests that the hub has not answered on the current connection."""
+        return self.handshake.open_requests
 
-    def _mind_losses(self) -> None:
-        """Something may be lost. Not every program looks at the verdict, and a listener has none: the log tells it."""
-        # With drop_oldest the program has chosen to miss events when it is slow.
-        if self._telling is None and (self.policy != "drop_oldest" or self._too_large):
-            delay = LOSS_LOG_INTERVAL if self._told else FIRST_LOSS_LOG_DELAY
-            self._telling = self._owner.clock.call_later(delay, self._tell_losses)
+    @property
+    def unanswered(self) -> dict[str, str]:
+        """The patterns whose start the hub has not confirmed, each with the tag of the first request for it."""
+        return self.handshake.unconfirmed_patterns
 
-    def _tell_losses(self) -> None:
-        self._telling = None
-        lost = self.summary.lost
-        if lost > self._told:
-            why = "its reader was too slow for them" if self._fell_behind else "the hub has them no more"
-            why += f" ({self._removed_for})" if self._removed_for else ""
-            if self._too_large:
-                skipped = "this spoke skips events larger than its SpokeOptions.max_frame_bytes"
-                why = skipped if self._too_large >= lost - self._told else f"{skipped}; of the others, {why}"
-            log.warning("%d events of %s are lost: %s", lost - self._told, ", ".join(self.patterns[:5]), why)
-            self._told, self._fell_behind = lost, False
-        self._too_large = 0
+    @property
+    def marks(self) -> dict[str, tuple[str, int]]:
+        """The incarnation id and number of the latest watermark from each hub, keyed by the hub's NodeId."""
+        return self.handshake.watermarks
+
+    def asks(self, *, exact: bool = False) -> tuple[Any, bool]:
+        """Return the ``since`` and ``again`` fields of the next subscribe request to the hub."""
+        return self.handshake.subscribe_position(exact=exact)
+
+    def takes(self, topic: str) -> bool:
+        """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""
+        return self.handshake.accepts(topic)
+
+    def doubts(self, gap: str) -> None:
+        """Record that the hub cannot tell whether events were missed. ``gap`` is the hub's reason code."""
+        self.handshake.on_unknown_history(gap)
+
+    def without_marks(self) -> None:
+        """Record that the hub does not report where sequences start, so the verdict can no longer be ``complete``."""
+        self.handshake.on_legacy_hub()
 
 
-def _sequence(event: Event) -> tuple[str, str, str]:
+def _sequence_key(event: Event) -> tuple[str, str, str]:
     return event.type, event.meta["author"], event.meta["epoch"]
 
 
 def _details(run: Sequence[Event]) -> list[Any]:
     return run.details if isinstance(run, Run) else [event.detail for event in run]
-
-
-def combined_status(verdicts: list[Verdict], past: Summary, *, open: bool = False, unsure: bool = False) -> str:
-    """One word for several verdicts, and for sequences that have none any more: lost beats pending beats unknown beats
-    repaired beats complete. ``open``: there may be more than is known here; ``unsure``: there may have been."""
-    lost = [str([a, b]) for verdict in verdicts for a, b in verdict.lost]
-    if past.lost:
-        lost.append(f"{past.lost} more")
-    if lost:
-        return f"lost({', '.join(lost)})"
-    if open or any(verdict.missing for verdict in verdicts):
-        return "pending"
-    if unsure or past.forgotten or any(verdict.unsure for verdict in verdicts):
-        return "unknown"
-    repaired = past.repaired + sum(verdict.repaired for verdict in verdicts)
-    return f"repaired({repaired})" if repaired else "complete"

@@ -47,7 +47,7 @@ def test_a_sequence_put_away_with_a_hole_is_in_doubt_until_it_is_heard_again() -
 def test_a_sequence_that_is_heard_again_still_misses_what_was_known_of_it() -> None:
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1))
     seqs.expect_starts()
-    seqs.on_start(T, A, E, 1, 3, 0.0, coming=True)
+    seqs.on_start(T, A, E, 1, 3, 0.0, in_transit=True)
     seqs.on_event(T, "b", E, 1, 1, now=1.0)
     assert feed(seqs, 1) == [1]
     assert verdict(seqs).missing == ((2, 3),), "it was called complete before the rest came"
@@ -84,7 +84,7 @@ def test_the_gaps_of_more_sequences_than_there_are_trackers_are_all_repaired() -
     seqs.expect_starts()
     publishers = [f"b{number}" for number in range(100)]
     for publisher in publishers:
-        seqs.on_start(T, publisher, E, 1, 1, 0.0, coming=True)
+        seqs.on_start(T, publisher, E, 1, 1, 0.0, in_transit=True)
     assert seqs.next_due() is None, "the hub is still sending"
     seqs.on_hub_caught_up(1.0)
     asked = []

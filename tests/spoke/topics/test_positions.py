@@ -12,7 +12,7 @@ from broker import connect
 from broker.events import Event
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from tests.rig import PATIENCE, a_hub, details, spokes, take
-from tests.spoke.topics.test_subscriptions import LIFE, A, E, Hub, T, read
+from tests.spoke.topics.rig import INCARNATION, A, E, FakeHub, T, read
 
 B, F = "b" * 64, "1" * 16
 
@@ -23,8 +23,8 @@ def run(author, epoch, *numbers):
 
 async def rest(positions, *runs):
     """What the next process gets when all of these are sent again."""
-    hub = Hub()
-    one = hub.begun(since=json.loads(json.dumps(positions)))
+    hub = FakeHub()
+    one = hub.subscribe(since=json.loads(json.dumps(positions)))
     for events in runs:
         hub.send(events)
     return [tuple(detail) for detail in await read(one)]
@@ -32,10 +32,10 @@ async def rest(positions, *runs):
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_whatever_waits_and_whatever_is_missing_they_name_what_was_read(seed):
-    rng, hub = random.Random(seed), Hub()
+    rng, hub = random.Random(seed), FakeHub()
     runs = [run(author, epoch, 1, 2, 3, 4) for author in (A, B) for epoch in (E, F, "2" * 16)]
     everything = [event for events in runs for event in events]
-    one, taken = hub.begun(), []
+    one, taken = hub.subscribe(), []
     for event in rng.sample(everything, len(everything)):
         hub.send([event])
         if one.queued and rng.random() < 0.5:
@@ -44,8 +44,8 @@ async def test_whatever_waits_and_whatever_is_missing_they_name_what_was_read(se
 
 
 async def test_events_of_two_authors_whose_holes_are_given_up_together_wait_apart():
-    hub = Hub()
-    one = hub.begun()
+    hub = FakeHub()
+    one = hub.subscribe()
     hub.send(run(A, E, 2) + run(B, E, 2))
     while (due := one.next_due()) is not None:
         one.wanted(due + 1)
@@ -54,19 +54,19 @@ async def test_events_of_two_authors_whose_holes_are_given_up_together_wait_apar
 
 
 async def test_former_epochs_are_left_out_once_a_mark_covers_them():
-    hub = Hub()
-    one = hub.begun()
+    hub = FakeHub()
+    one = hub.subscribe()
     hub.send(run(A, E, 1, 2) + run(A, F, 1))
     await read(one)
     assert one.positions()[T] == {f"{A}/{E}": (E, 2), A: (F, 1)}
-    hub.tell(mark=[LIFE, 2])
+    hub.send_begin(mark=[INCARNATION, 2])
     assert one.positions()[T] == {A: (F, 1)}
 
 
 async def test_a_hub_is_told_of_one_epoch_of_each_author():
-    hub = Hub()
-    hub.begun(since={T: {f"{A}/{E}": (E, 2), A: (F, 1)}})
-    assert hub.asked() == [{T: {A: (F, 1)}}]
+    hub = FakeHub()
+    hub.subscribe(since={T: {f"{A}/{E}": (E, 2), A: (F, 1)}})
+    assert hub.requested_since() == [{T: {A: (F, 1)}}]
 
 
 async def consume(spoke, since, count):

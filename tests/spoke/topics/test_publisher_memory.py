@@ -11,13 +11,9 @@ from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import RetentionBudget
 from broker.spoke.topics import outbox
 from tests.rig import PATIENCE, a_hub, spokes, until
+from tests.spoke.topics.rig import retained_bytes
 
 KB = "x" * 1000
-
-
-def retained(spoke, epochs):
-    """Return the bytes of acknowledged events that a spoke can send again."""
-    return sum(spoke._publisher.publication_of(topic, epoch).retained_bytes for topic, epoch in epochs.items())
 
 
 @pytest.mark.parametrize(("durable", "budget"), [(False, 200_000), (True, 50_000)])
@@ -30,7 +26,7 @@ async def test_retention_has_one_budget_which_is_smaller_for_durable_topics(monk
             topic = f"t.{number % 20}"
             epochs[topic] = (await pub.publish(topic, KB)).epoch
         await pub.flush()
-        assert budget / 2 < retained(pub, epochs) <= budget
+        assert budget / 2 < retained_bytes(pub, epochs) <= budget
 
 
 def test_a_flood_does_not_displace_the_events_of_quiet_topics():

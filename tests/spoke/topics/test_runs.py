@@ -17,7 +17,7 @@ from broker.protocol.codec import decode, decode_parts, encode
 from broker.runtime.loop import DrivingLoop
 from tests.counting import functions_in
 from tests.rig import until
-from tests.spoke.topics.test_subscriptions import A, E, Hub, T
+from tests.spoke.topics.rig import A, E, FakeHub, T
 
 
 def frame(seq, detail=0, topic=T, **meta):
@@ -27,7 +27,7 @@ def frame(seq, detail=0, topic=T, **meta):
 def take(hub, frames):
     at = 0
     while at < len(frames):
-        at += hub.owner.on_event(decode(frames[at], Event), frames, at)
+        at += hub.manager.on_event(decode(frames[at], Event), frames, at)
 
 
 @pytest.mark.parametrize(
@@ -61,16 +61,16 @@ def test_together_they_are_what_they_are_alone(told):
 
 
 async def test_what_comes_before_an_event_that_is_no_json_is_delivered():
-    hub = Hub()
-    events = hub.begun()
+    hub = FakeHub()
+    events = hub.subscribe()
     with pytest.raises(FrameError, match="bad JSON"):
         take(hub, [frame(1), frame(2), frame(3, None).replace(b"null", b"nil"), frame(4)])
     assert events.queued == 2
 
 
 async def test_a_hundred_events_take_no_more_functions_than_two():
-    hub = Hub()
-    events = hub.begun()
+    hub = FakeHub()
+    events = hub.subscribe()
     frames = [frame(seq, ts=seq) for seq in range(1, 104)]
     take(hub, frames[:1])
     assert functions_in(lambda: take(hub, frames[1:3])) == functions_in(lambda: take(hub, frames[3:]))

@@ -1,12 +1,14 @@
 """What subscriptions send to the hub: their patience, and long lists of patterns."""
 
+import asyncio
 from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import pytest
 
 from broker.errors import TopicError
 from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
-from tests.rig import PATIENCE, a_hub, spokes, take
+from tests.rig import FAST, PATIENCE, a_hub, spokes, take, until
 
 PATTERNS = [f"t.{number}" for number in range(MAX_PATTERNS_PER_MESSAGE + 1)]
 
@@ -41,3 +43,29 @@ async def test_a_subscription_with_too_many_patterns_fails_alone():
         assert await other.settle(PATIENCE) == "complete"
         assert spoke.counts()["connects"] == 1
         assert not hub.router.topics.subscriptions.match(PATTERNS[0])
+
+
+@pytest.mark.parametrize("max_block", [0, 60])
+async def test_a_stalled_subscriber_with_default_options_delays_flush_only_if_the_hub_allows_it(max_block):
+    async def publish_and_flush():
+        for number in range(20_000):
+            await publisher.publish("a", number)
+        await publisher.flush(None)
+
+    async with (
+        a_hub(topics={"patience": max_block, "ring_events": 5_000}) as hub,
+        spokes(hub.ticket, "publisher") as (publisher,),
+        spokes(hub.ticket, "stalled", options=replace(FAST, subscription_events=64)) as (subscriber,),
+        subscriber.subscribe("a") as events,
+    ):
+        await events.settle(PATIENCE)
+        for number in range(64):
+            await publisher.publish("a", number)
+        topics = hub.router.topics.by_name
+        await until(lambda: "a" in topics and topics["a"].ring.lagging_count)
+        ring, publishing, was_blocked = topics["a"].ring, asyncio.create_task(publish_and_flush()), False
+        while not (publishing.done() or was_blocked):
+            await asyncio.wait([publishing], timeout=0.01)
+            was_blocked = ring.blocked
+        assert (was_blocked, publishing.done()) == ((True, False) if max_block else (False, True))
+        publishing.cancel()

@@ -11,7 +11,7 @@ from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SYNC_TIMEOUT, SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
 from tests.clock import ManualClock
-from tests.spoke.topics.test_subscriptions import HUB, LIFE, A, E, T, events
+from tests.spoke.topics.rig import HUB, INCARNATION, A, E, T, events
 
 REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to": 2})
 
@@ -36,7 +36,7 @@ class Hub:
             ConnectedHub(HUB, Registration(operations=(), capabilities=self.capabilities), 1 << 20)
         )
         for tag in [detail["tag"] for _, detail in self.said if "tag" in detail]:
-            self.spoke.on_begin({"at": [], "tag": tag, "mark": [LIFE, 1]})
+            self.spoke.on_begin({"at": [], "tag": tag, "mark": [INCARNATION, 1]})
         self.said.clear()
 
     def send(self, seq: int) -> None:

@@ -1,0 +1,295 @@
+"""The handshake between a subscription and the hub, which decides whether a verdict may be ``complete``.
+
+A subscriber can see a gap in a sequence by itself. Only the hub can tell it where each sequence starts, and which
+sequences it has not heard of at all. So every subscribe or resume request carries a tag, and the hub replies to that
+tag with ``topic.begin``: the start and the newest number of each relevant sequence, and a watermark.
+
+A watermark is a hub-wide counter. A subscriber that holds one has been told of everything that the hub had at that
+point. It sends the watermark when it reconnects, and the hub lists the sequences that have changed since, or replies
+that it cannot tell (unknown history).
+
+Invariants:
+1. No event of a topic is accepted before the hub has replied for a pattern that matches the topic. Until then, events
+   of that topic on the connection were sent for other subscriptions of the same spoke.
+2. The verdict is never ``complete`` before the first reply, while a request is unanswered, while the hub is
+   disconnected, or while the subscription is paused.
+3. Once the hub has reported unknown history, the verdict is never ``complete`` again.
+4. A watermark is adopted only when no request is unanswered. Of several replies, the lowest watermark counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
+from enum import Enum
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from broker.protocol.topics.patterns import matches
+from broker.protocol.topics.positions import WATERMARKS_KEY, SequenceStart, Since, without_extra_epochs
+from broker.protocol.topics.sequence import MAX_TRACKERS, Key, Sequences
+from broker.protocol.topics.verdict import Verdict, combined_status
+
+__all__ = ["CONFIRMED", "UNKNOWN_HISTORY_REASONS", "Handshake", "HubWatermark", "Phase", "ReplyOutcome"]
+
+UNKNOWN_HISTORY_REASONS: Final = {
+    "life": "the hub was killed or replaced, so a publisher that was active only in between may have gone unnoticed",
+    "forgot": "the hub has discarded part of its history: it was restarted, or had too many publishers or topics",
+    "refused": "the hub has refused a pattern",
+    "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
+    "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
+    "not_copied": "events at another hub do not reach this hub: it does not copy a subscribed topic from Redis",
+    "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
+    "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
+    "old": "this hub does not report where sequences start",
+}
+"""Explanations of the verdict ``unknown``, keyed by the reason code in the ``gap`` field of ``topic.begin``."""
+
+T = TypeVar("T")
+
+
+class Phase(Enum):
+    """How much the hub has confirmed about where a subscription starts. A reconnect does not change the phase.
+
+    The transitions are ``UNCONFIRMED -> PARTLY_CONFIRMED -> CONFIRMED``, where the middle step may be skipped, and
+    ``UNCONFIRMED -> ASSUMED -> CONFIRMED``.
+    """
+
+    UNCONFIRMED = "unconfirmed"
+    """No request has been answered yet, so no event is accepted."""
+    PARTLY_CONFIRMED = "partly confirmed"
+    """The patterns were sent in several requests, and only some of those have been answered."""
+    ASSUMED = "assumed"
+    """The subscription started at a hub that does not report starts, so sequences start where they are first seen."""
+    CONFIRMED = "confirmed"
+    """The hub has confirmed the start for all patterns."""
+
+
+CONFIRMED: Final = Phase.CONFIRMED
+"""`Phase.CONFIRMED` as a global. It is checked for every batch of events, and enum attribute lookups are slow."""
+
+
+class HubWatermark(NamedTuple):
+    """A watermark, with the NodeId and the incarnation id of the hub that issued it."""
+
+    hub: str
+    incarnation: str
+    number: int
+
+
+class ReplyOutcome(NamedTuple):
+    """The effects of a complete reply from the hub."""
+
+    changed: list[Key]
+    """The sequences to which a head from the swarm was applied that had been waiting for this reply."""
+    checkpoint: HubWatermark | None
+    """A watermark that may go into saved positions once the program has read all events queued so far."""
+
+
+class Handshake(Generic[T]):
+    """The state machine that tracks what the hub has confirmed to one subscription.
+
+    Args:
+        patterns: The subscription's patterns.
+        since: Where the subscription was asked to start.
+        sequences: The subscription's sequence trackers, which this object tells where sequences start.
+        gossip_topics: The topics that currently arrive by gossip. The caller may change the container.
+    """
+
+    def __init__(
+        self, patterns: tuple[str, ...], since: Since, sequences: Sequences[T], gossip_topics: Container[str] = ()
+    ) -> None:
+        self._patterns, self._sequences, self._gossip_topics = patterns, sequences, gossip_topics
+        self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
+        """The requested start, in the form that is sent to the hub."""
+        self.phase = Phase.UNCONFIRMED
+        self.open_requests: set[str] = set()
+        """The tags of the requests that the hub has not answered on the current connection."""
+        self.unconfirmed_patterns: dict[str, str] = {}
+        """The patterns whose start the hub has not confirmed, each with the tag of the first request for it."""
+        self.watermarks: dict[str, tuple[str, int]] = (
+            dict(since.get(WATERMARKS_KEY, {})) if isinstance(since, Mapping) else {}
+        )
+        """The incarnation id and number of the latest watermark from each hub, keyed by the hub's NodeId."""
+        self.unknown_reason = ""
+        """The explanation of why the verdict can never be ``complete`` again, or an empty string."""
+        self.replayed_up_to: dict[Key, int] = {}
+        """The newest number that each sequence had when the subscription started, if ``since`` replays any of it."""
+        self._lowest_reply: HubWatermark | None = None
+        """The lowest watermark among the replies received since all requests were last answered."""
+        self._early_heads: dict[Key, int] = {}
+        """The newest numbers that a swarm reported for topics that are not accepted yet."""
+
+    # Queries.
+
+    @property
+    def has_start(self) -> bool:
+        """Whether the subscription knows, for at least one pattern, where it starts."""
+        return self.phase is not Phase.UNCONFIRMED
+
+    def accepts(self, topic: str) -> bool:
+        """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""
+        if self.phase is Phase.UNCONFIRMED:
+            return False
+        if not self.unconfirmed_patterns:
+            return True
+        return any(matches(pattern, topic) for pattern in self._patterns if pattern not in self.unconfirmed_patterns)
+
+    def is_pending(self, *, connected: bool, paused: bool) -> bool:
+        """Return whether the hub may have events for the subscription that it has not announced yet."""
+        return not connected or bool(self.open_requests) or not self.has_start or paused
+
+    def verdicts(self) -> list[Verdict]:
+        """Return the verdict of each tracked sequence. Events that the hub did not number are always ``unsure``."""
+        return [verdict if verdict.author else replace(verdict, unsure=True) for verdict in self._sequences.verdicts()]
+
+    def status(self, *, connected: bool, paused: bool) -> str:
+        """Return the verdict of the whole subscription, such as ``complete`` or ``pending``."""
+        return combined_status(
+            self.verdicts(),
+            self._sequences.parked_summary,
+            pending=self.is_pending(connected=connected, paused=paused),
+            unsure=bool(self.unknown_reason),
+        )
+
+    def subscribe_position(self, *, exact: bool = False) -> tuple[Any, bool]:
+        """Return the ``since`` and ``again`` fields of a subscribe request to a hub that reports starts.
+
+        ``again`` tells the hub that it need not list sequences that have not changed since the watermark. Such a
+        request also carries the positions in topics that arrive by gossip, because the hub does not see what was
+        received there. With ``exact`` it carries the positions in all topics.
+        """
+        if self.has_start:
+            watermarks = self.watermarks
+            if (reply := self._lowest_reply) is not None:  # the other replies arrive before the one to this request
+                watermarks = {reply.hub: (reply.incarnation, reply.number), **watermarks}
+            positions = self._sequences.positions(topics=None if exact else self._gossip_topics)
+            return {**positions, WATERMARKS_KEY: watermarks}, True
+        return ({WATERMARKS_KEY: self.watermarks} if self.watermarks else self.since), False
+
+    # Requests.
+
+    def open_request(self, tag: str, patterns: Iterable[str]) -> None:
+        """Record that a subscribe or resume request for ``patterns`` was sent with ``tag``."""
+        self.open_requests.add(tag)
+        if not self.has_start:
+            self.unconfirmed_patterns = dict.fromkeys(patterns, tag) | self.unconfirmed_patterns
+
+    def close_request(self, tag: str) -> None:
+        """Record that the last part of the reply to ``tag`` has arrived. Call `on_reply` next."""
+        self.open_requests.discard(tag)
+        self.unconfirmed_patterns = {
+            pattern: first_tag for pattern, first_tag in self.unconfirmed_patterns.items() if first_tag != tag
+        }
+
+    def cancel_requests(self) -> set[str]:
+        """Stop waiting for replies because the subscription ends, and return the tags of the open requests."""
+        tags, self.open_requests = self.open_requests, set()
+        return tags
+
+    def on_connected(self) -> None:
+        """Forget the requests of the previous connection, which the hub will never answer."""
+        self.open_requests.clear()
+        self.unconfirmed_patterns.clear()
+
+    def on_resubscribe(self, now: float, *, reconnected: bool) -> None:
+        """Prepare for the hub to send what was missed, on a new connection (``reconnected``) or on the same one."""
+        if reconnected:
+            self._lowest_reply = None
+        self._sequences.on_resubscribe(now, reconnected=reconnected)
+
+    # Messages from the hub and the swarm.
+
+    def on_legacy_hub(self) -> None:
+        """Record that the hub does not report where sequences start, so the verdict can no longer be ``complete``."""
+        if not self.has_start:
+            self.phase = Phase.ASSUMED
+        self.on_unknown_history("old")
+
+    def on_unknown_history(self, code: str) -> None:
+        """Record that the hub cannot tell whether events were missed, so the verdict can no longer be ``complete``.
+
+        ``code`` is a key of `UNKNOWN_HISTORY_REASONS`. Only the first reason is kept.
+        """
+        if not self.unknown_reason:
+            self.unknown_reason = UNKNOWN_HISTORY_REASONS.get(code, UNKNOWN_HISTORY_REASONS["forgot"])
+
+    def on_start(self, topic: str, start: SequenceStart, now: float, *, is_reply: bool, asked: bool) -> list[T] | None:
+        """Apply the hub's statement of where one sequence starts and how far it has got.
+
+        Args:
+            is_reply: The statement answers a request of this subscription. Otherwise it was sent to all.
+            asked: The statement answers a repair request for earlier events of the sequence.
+        Returns:
+            The events that can be delivered now, or None if the statement was meant for other subscriptions.
+        """
+        if not (is_reply or self.accepts(topic)):
+            return None
+        confirmed = self.phase is CONFIRMED
+        # A reply that is still to come may report unknown history, so until it arrives we assume that it will.
+        before_reply = confirmed and not is_reply and bool(self.open_requests)
+        ready = self._sequences.on_start(
+            topic,
+            *start,
+            now,
+            # A hub that has no memory of this subscriber does not send the missed events unless it is asked to.
+            in_transit=is_reply and self.unknown_reason != UNKNOWN_HISTORY_REASONS["life"],
+            new=not (is_reply and confirmed),
+            missed=self.has_start and (before_reply or bool(self.unknown_reason)),
+            asked=asked,
+        )
+        if is_reply and not confirmed and start.first <= start.newest and len(self.replayed_up_to) < MAX_TRACKERS:
+            self.replayed_up_to[topic, start.publisher, start.epoch] = start.newest
+        return ready
+
+    def on_reply(
+        self, watermark: HubWatermark, listed: Container[Key], now: float, *, unknown_history: bool
+    ) -> ReplyOutcome:
+        """Advance the phase after the hub has completely answered one request.
+
+        ``listed`` holds the sequences that the reply named. With ``unknown_history`` all others become ``unknown``.
+        """
+        if unknown_history:
+            self._sequences.doubt_all(listed)
+        if not self.has_start:
+            self.phase = Phase.PARTLY_CONFIRMED
+            self._sequences.expect_starts()
+        early_heads, self._early_heads = self._early_heads, {}
+        changed = [key for key, seq in early_heads.items() if self.on_swarm_head(key, seq, now)]
+        # Events that were published between two replies may still be in transit, so the lower watermark counts.
+        lowest = min(self._lowest_reply or watermark, watermark)
+        if self.open_requests:
+            self._lowest_reply = lowest
+            return ReplyOutcome(changed, None)
+        self.phase, self._lowest_reply = CONFIRMED, None
+        return ReplyOutcome(changed, self._adopt(lowest))
+
+    def on_watermark(self, watermark: HubWatermark, now: float) -> HubWatermark | None:
+        """Handle the hub's notice that it has sent everything up to ``watermark``.
+
+        Returns the watermark if it may go into saved positions once the program has read all events queued so far.
+        """
+        if not self.has_start or self.open_requests:
+            return None
+        self._sequences.on_hub_caught_up(now)
+        return self._adopt(watermark)
+
+    def on_swarm_head(self, key: Key, seq: int, now: float) -> bool:
+        """Record that the swarm knows a sequence up to ``seq``.
+
+        Returns True if that was applied, and False if it has to wait for the hub's reply.
+        """
+        if self.accepts(key[0]):
+            self._sequences.on_swarm_head(*key, seq, now)
+            return True
+        if len(self._early_heads) < MAX_TRACKERS or key in self._early_heads:
+            self._early_heads[key] = max(seq, self._early_heads.get(key, 0))
+        return False
+
+    def _adopt(self, watermark: HubWatermark) -> HubWatermark | None:
+        """Adopt a watermark unless it is outdated, and return it if it is safe to save in positions."""
+        incarnation, number = self.watermarks.get(watermark.hub, ("", 0))
+        if watermark.incarnation == incarnation and watermark.number < number:
+            return None
+        self.watermarks[watermark.hub] = watermark.incarnation, watermark.number
+        # Positions do not record gaps. With this watermark, a restarted program would never learn of a missing event.
+        return watermark if self._sequences.is_gapless else None
