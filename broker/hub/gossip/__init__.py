@@ -1,12 +1,21 @@
-"""Topics over gossip at the hub.
+"""Gossip delivery at the hub.
 
-swarms      which topics have a swarm, and when each is looked at
-swarm       one of them
-valve       what waits while the hub's line is behind, and the move to gossip when it is full
-members     who may be in it, and is invited
-messages    what spokes say about it
-peers       who can gossip at all, and where each is
-repairs     what the hub lacks, and whom it asks
-unshared    topics without a swarm, which other hubs do not get
-forwards    what the hub says there for authors that are not in it
+Each module imports only those above it:
+
+forwarding   the queue of events, and the head timers, that the hub sends into a swarm for publishers
+repairs      the hub's requests for events that it lacks
+peers        the NodeIds that may gossip, and their addresses
+directory    queries about connections: who can gossip, join or publish
+invitations  the queue of ``topic.swarm`` invitations
+uplink       what the hub knows of its uplink's bandwidth, and of failed moves to gossip
+metrics      the Prometheus counters of all swarms
+context      the services that all swarms share
+membership   one swarm's members and generations
+feed         what the hub sends into one swarm, and the members' progress
+swarm        one swarm's lifecycle, and the ordering and repair of its incoming events
+members      connection, subscription and access changes, applied to all swarms
+unshared     topics without a swarm, whose events other hubs do not get
+swarms       which topics have a swarm, and the timer that serves them
+messages     the control messages about swarms
+throttle     the ingress throttle, which holds a burst until its delivery mode is chosen
 """

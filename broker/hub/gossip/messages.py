@@ -1,7 +1,7 @@
 """What spokes say about topics over gossip: whether they hear a swarm, what others have published, and their answers to
 the hub's questions.
 
-Not here: events and subscriptions (topics/messages.py). What is said of another's events counts only with that author's
+Not here: events and subscriptions (topics/messages.py). What is said of another's events counts only with that publisher's
 signature: a report leads to a question, and a member's word that it has something no more to nothing lost by itself.
 """
 
@@ -58,7 +58,7 @@ class SwarmMessages(Component):
         }
 
     def flush(self, now: float) -> None:
-        self._swarms.touch()
+        self._swarms.schedule_flush()
 
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None:
         self._swarms.members.on_subscribe(session, patterns)
@@ -74,23 +74,23 @@ class SwarmMessages(Component):
         said = SwarmStateMessage.read(detail)
         topic, generation, joined, want = said.topic, said.generation, said.joined, said.want
         # Also one that is refused: what it knows of peers may be from another connection, and out of date.
-        self._swarms.members.peers.send_peer_list(session.peer)
+        self._swarms.directory.peers.send_peer_list(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
         if not (joined or want or said.linked):
             if swarm is not None:
                 if not said.pin:
                     swarm.selector.unpin(session.peer)
-                swarm.step(overlay.NotJoined(session.peer), now)
+                swarm.membership.step(overlay.NotJoined(session.peer), now)
                 swarms.touch_swarm(swarm)
             return
         asks = said.pin or (want and not generation)
-        if swarm is None and not asks and swarms.has_failed(topic, now):
+        if swarm is None and not asks and swarms.uplink.has_failed(topic, now):
             self._dismiss(session, topic)  # the first dismissal is still on its way
             return
         if swarm is None and (swarm := self._open(session, topic)) is None:
             return
-        if not swarms.members.may_join(session.peer, topic):
+        if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
             return
         if asks and not swarm.selector.pin(session.peer):
@@ -98,24 +98,24 @@ class SwarmMessages(Component):
             return
         swarm.apply_mode(now)
         reads = session.peer in swarms.topics.subscriptions.match(topic)
-        swarms.members.admit(swarm, session.peer, subscribes=reads, now=now, requested=True)
+        swarm.membership.admit(session.peer, subscribes=reads, now=now, requested=True)
         if said.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
         if joined:
-            swarm.step(overlay.Joined(session.peer, generation), now)
+            swarm.membership.step(overlay.Joined(session.peer, generation), now)
             if session.is_hub:
-                swarms.topics.lagging.send_heads(swarm.channel, session.peer)
+                swarms.topics.lagging.send_heads(swarm.state, session.peer)
         elif want:
-            swarm.step(overlay.NotJoined(session.peer), now)
-            swarm.step(overlay.BootstrapRequested(session.peer), now)
+            swarm.membership.step(overlay.NotJoined(session.peer), now)
+            swarm.membership.step(overlay.BootstrapRequested(session.peer), now)
         if said.linked:
-            swarm.on_linked(session.peer, now)
+            swarm.membership.on_linked(session.peer, now)
         swarms.touch_swarm(swarm)
 
     def _open(self, session: Session, topic: str) -> TopicSwarm | None:
         """A spoke asks for the swarm of a topic, or is in it already: the hub was restarted."""
         swarms = self._swarms
-        if not swarms.members.may_join(session.peer, topic):
+        if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
             return None
         try:
@@ -128,7 +128,7 @@ class SwarmMessages(Component):
         return swarm
 
     def _refuse(self, session: Session, topic: str) -> None:
-        if self._swarms.members.can_gossip(session.peer):
+        if self._swarms.directory.can_gossip(session.peer):
             self._sessions.deny(session, "subscribe", topic)
         else:
             self._refuse_no_swarm(session, topic)
@@ -155,25 +155,26 @@ class SwarmMessages(Component):
         if (swarm := swarms.by_topic.get(topic)) is None or session.peer not in swarm.overlay:
             return
         try:
-            author, epoch, first, frames = self._open_batch(
+            publisher, epoch, first, frames = self._open_batch(
                 topic, base64.b64decode(data, validate=True), swarms.cluster.hubs
             )
         except (ValueError, binascii.Error) as error:
             self._sessions.send_error(session.peer, "VALIDATION_ERROR", f"topic.batch: {error}", topic)
             return
-        if swarm.repairs.was_requested((author, epoch)) and swarms.members.may_publish(author, topic):
-            swarms.count_batch(swarm, author, swarm.on_repair_batch(author, epoch, first, frames))
+        if swarm.repairs.was_requested((publisher, epoch)) and swarms.directory.may_publish(publisher, topic):
+            swarms.count_batch(swarm, publisher, swarm.on_gossip(publisher, epoch, first, frames, requested=True))
 
     def on_lost(self, session: Session, detail: Any) -> None:
-        """Who was asked does not have a range (any more). Of its own events an author's word is the last."""
-        topic, author, epoch, first, last = LostMessage.read(detail).range
-        swarm, key, now = self._swarms.by_topic.get(topic), (author, epoch), self._clock.monotonic()
+        """Who was asked does not have a range (any more). Of its own events an publisher's word is the last."""
+        topic, publisher, epoch, first, last = LostMessage.read(detail).range
+        swarm, key, now = self._swarms.by_topic.get(topic), (publisher, epoch), self._clock.monotonic()
         if swarm is None or not swarm.repairs.was_requested(key):
             return
-        owner = swarm.channel.publishers.get(key)
-        its_own = author == session.node_id and owner == session.peer
-        if swarm.shared and (session.is_hub or its_own):
-            # It has passed that hub's ring, or its author's memory: what no hub of the realm has any more is lost, as
+        shared = self._swarms.cluster.has_other_hubs
+        owner = swarm.state.publishers.get(key)
+        its_own = publisher == session.node_id and owner == session.peer
+        if shared and (session.is_hub or its_own):
+            # It has passed that hub's ring, or its publisher's memory: what no hub of the realm has any more is lost, as
             # with one hub. One that is away may have it until the hole is given up.
             hubs = [one.peer for one in self._sessions.hubs()]
             asked = {*hubs, *([owner] if owner in self._sessions else [])}
@@ -186,8 +187,8 @@ class SwarmMessages(Component):
                 swarm.repairs.request(key, first, last, None, (), hubs)
         elif its_own:
             gone = first, last
-        elif session.peer in swarm.overlay and not swarm.shared and self._swarms.members.is_presumed_gone(author, now):
-            # Where there are other hubs, its author may be at one of them.
+        elif session.peer in swarm.overlay and not shared and self._swarms.directory.is_presumed_gone(publisher, now):
+            # Where there are other hubs, its publisher may be at one of them.
             most = min(DENIALS_UNTIL_LOST, len(swarm.overlay.joined()))
             gone = swarm.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= most)
         else:
@@ -197,22 +198,22 @@ class SwarmMessages(Component):
             if owner is not None:
                 swarm.ack_lost_tail(key, owner)
 
-    def reported(self, session: Session, topic: str, author: str, epoch: str, seq: int) -> None:
+    def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
         """How far a member has heard another's: every so many events, and after it has come back."""
         swarms = self._swarms
-        swarm, key = swarms.by_topic.get(topic), (author, epoch)
+        swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
         if swarm is None or session.peer not in swarm.overlay:
             return
         swarm.on_progress_report(session.peer, key, seq)
-        if not swarms.members.may_publish(author, topic):
+        if not swarms.directory.may_publish(publisher, topic):
             return
-        if author == session.node_id and not session.is_hub:
+        if publisher == session.node_id and not session.is_hub:
             return  # the swarm has brought it its own, from the hub
         if session.is_hub:
-            swarm.on_head(author, epoch, seq)
-        elif swarms.members.newest_connection(author) is not None:
+            swarm.on_head(publisher, epoch, seq)
+        elif swarms.directory.newest_connection(publisher) is not None:
             swarm.pace_for_member(session.peer, key, seq)
-        elif seq > swarm.newest_known(key):  # its author would send again what the hub does not have
+        elif seq > swarm.newest_known(key):  # its publisher would send again what the hub does not have
             swarm.repairs.on_report(key, session.peer, seq, swarm.newest_known(key), self._clock.monotonic())
             swarms.touch_swarm(swarm)
 
@@ -221,7 +222,7 @@ class SwarmMessages(Component):
     def _on_peers(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
             raise FrameError("hub.peers is for hubs of this realm to say", close_code=CloseCode.BAD_MESSAGE)
-        said, peers = PeerList.read(detail), self._swarms.members.peers
+        said, peers = PeerList.read(detail), self._swarms.directory.peers
         if left_out := peers.on_remote_peers(
             session.node_id, said.add, said.remove, said.full, self._clock.monotonic()
         ):
@@ -244,15 +245,15 @@ class SwarmMessages(Component):
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return
-        if swarm is None or swarm.handle is None:
+        if swarm is None or (handle := swarm.membership.handle) is None:
             self._sessions.send_error(
                 session.peer, "NO_SWARM", "this hub has too many swarms, or does not gossip", topic
             )
             swarms.mark_unshared(session.node_id, topic)
             return
         swarms.topics.missing.discard(session.node_id, topic)
-        swarm.handle.join_peers(known)
-        swarms.members.add_remote_publishers(swarm, said.authors, self._clock.monotonic())
+        handle.join_peers(known)
+        swarm.membership.add_remote_publishers(said.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm)
         self._sessions.queue(session.peer, SwarmStateMessage(topic, said.generation, joined=True, neighbours=1).frame())
 
@@ -260,6 +261,6 @@ class SwarmMessages(Component):
         """An event that was asked of another hub: what it had in its ring."""
         place = parse_origin(message.meta)
         swarm = self._swarms.by_topic.get(message.type)
-        if swarm is None or place is None or not self._swarms.members.may_publish(place.publisher, message.type):
+        if swarm is None or place is None or not self._swarms.directory.may_publish(place.publisher, message.type):
             return
         swarm.on_gossip(place.publisher, place.epoch, place.seq, [frame])

@@ -9,30 +9,32 @@ one takes seconds. One timer serves all of them. Not here: one topic's swarm (sw
 from __future__ import annotations
 
 import logging
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.config import HubConfig, TopicsConfig
+from broker.config import HubConfig
 from broker.config.values import relay_url
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler, earliest
+from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.directory import GossipDirectory
+from broker.hub.gossip.invitations import Invitations
 from broker.hub.gossip.members import SwarmMembers
+from broker.hub.gossip.membership import too_many_publishers
 from broker.hub.gossip.metrics import SwarmTotals
 from broker.hub.gossip.peers import GossipPeers
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.unshared import UnsharedTopics
+from broker.hub.gossip.uplink import HubUplink
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
-from broker.protocol.gossip import overlay
-from broker.protocol.gossip.failures import FailedMoves
 from broker.protocol.gossip.mode import (
     MIN_SUBSCRIBERS,
     DeliverySetting,
@@ -42,7 +44,6 @@ from broker.protocol.gossip.mode import (
     select_modes,
 )
 from broker.protocol.gossip.references import Frame
-from broker.protocol.messages import AckMessage, HeadMessage
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences
@@ -66,23 +67,10 @@ MAX_STANDBY_PEERS: Final = 500
 """Spokes at a hub above which none is formed ahead of need: each member is sent the NodeIds of all, 16 MB in total."""
 STANDBY_TIMEOUT: Final = 600.0
 """Seconds without an event after which a standby swarm ends."""
-DISTANT_RTT: Final = 0.01
-"""Seconds of round trip from which on a subscriber is taken to be across a wide-area network."""
-ASSUMED_UPLINK: Final = 12_500_000.0
-"""Bytes a second (100 Mbit/s) that the hub's uplink is taken to carry to distant subscribers until it is measured or
-configured."""
-MIN_UPLINK: Final = 125_000.0
-"""Bytes a second. An uplink that seems narrower was cut for a moment."""
-PACKET_BYTES: Final = 1_400
-MEASUREMENT_LIFETIME: Final = 600.0
-"""Seconds for which a measurement of the uplink counts."""
 EVALUATION_INTERVAL: Final = 1.0
 """Seconds between looks at what topics cost."""
 MIN_TICK_INTERVAL: Final = 0.005
 """Seconds between turns of the timer at least."""
-INBOX_BYTES: Final = 4 * 1024 * 1024
-REPAIR_CACHE_BYTES: Final = 65_536
-"""Little: the hub answers repairs from its rings."""
 
 
 class SwarmManager(Component):
@@ -99,27 +87,58 @@ class SwarmManager(Component):
         admission: Admission,
         limits: NodeLimits,
         metrics: HubMetrics,
-        agenda: Scheduler,
+        scheduler: Scheduler,
         clock: Clock,
         rng: Random,
         *,
         make_sequences: Callable[..., Sequences[Any]],
     ) -> None:
         self.endpoint, self._sessions, self.topics, self.cluster = endpoint, sessions, topics, cluster
-        self._limits, self._metrics, self._agenda, self._clock = limits, metrics, agenda, clock
-        self._rng = rng
-        self._make_sequences = make_sequences
+        self._limits, self._metrics, self._scheduler, self._clock = limits, metrics, scheduler, clock
         self._config = config.topics
         self._relays = config.relays
         self.enabled, self.message_bytes = config.gossip.enabled, config.gossip.message_bytes
-        self.node_id = endpoint.node_id
-        self.epoch = self._rng.randbytes(8).hex()
-        """Of the heartbeats."""
         self.by_topic: dict[str, TopicSwarm] = {}
         self.totals = SwarmTotals()
         peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
-        self.members = SwarmMembers(self, peers, sessions, admission, clock, rng, config.limits.idle_timeout)
-        self.unshared = UnsharedTopics(sessions, topics.missing, agenda, clock)
+        self.directory = GossipDirectory(peers, sessions, admission, cluster, clock.monotonic())
+        self.uplink = HubUplink(config.topics.uplink_bytes, transport, self.directory, endpoint.addrs)
+        self._invitations = Invitations(
+            self.by_topic,
+            sessions,
+            self.directory,
+            cluster,
+            node_id=endpoint.node_id,
+            address=self.address,
+            message_bytes=self.message_bytes,
+            schedule_flush=self.schedule_flush,
+        )
+        self._context = SwarmContext(
+            endpoint=endpoint,
+            node_id=endpoint.node_id,
+            heartbeat_epoch=rng.randbytes(8).hex(),
+            sessions=sessions,
+            topics=topics,
+            cluster=cluster,
+            directory=self.directory,
+            invitations=self._invitations,
+            uplink=self.uplink,
+            totals=self.totals,
+            clock=clock,
+            rng=rng,
+            make_sequences=make_sequences,
+        )
+        self.members = SwarmMembers(
+            self._context,
+            self.by_topic,
+            admission,
+            message_bytes=self.message_bytes if self.enabled else None,
+            idle_timeout=config.limits.idle_timeout,
+            schedule_flush=self.schedule_flush,
+            touch_swarm=self.touch_swarm,
+            wake_at=self.wake_at,
+        )
+        self.unshared = UnsharedTopics(sessions, topics.missing, scheduler, clock)
         self._sharing = False
         """Another hub that can gossip has connected since the start."""
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
@@ -129,9 +148,6 @@ class SwarmManager(Component):
         """What topics had published at the last look."""
         self._stream_only: dict[str, None] = {}
         """Topics that no swarm can carry."""
-        self._failures = FailedMoves()
-        self._transport = transport
-        self._measured, self._measured_until = 0.0, -math.inf
         self._evaluated_at = self._clock.monotonic()
         self._due: float | None = None
 
@@ -165,24 +181,24 @@ class SwarmManager(Component):
         found = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
         return self._config.carriers[max(found, key=len)] if found else self._config.carrier
 
-    def on_topic_opened(self, channel: TopicState) -> None:
+    def on_topic_opened(self, state: TopicState) -> None:
         if self.cluster.has_other_hubs:
-            self.open(channel, shared=True)
-        elif self.setting_for(channel.topic) == "gossip":
-            self.open(channel)
+            self.open(state, shared=True)
+        elif self.setting_for(state.topic) == "gossip":
+            self.open(state)
 
-    def on_topic_closed(self, channel: TopicState) -> None:
-        if (swarm := self.by_topic.get(channel.topic)) is not None:
+    def on_topic_closed(self, state: TopicState) -> None:
+        if (swarm := self.by_topic.get(state.topic)) is not None:
             swarm.close()
-        self.unshared.discard(channel.topic)
+        self.unshared.discard(state.topic)
 
-    def on_events(self, channel: TopicState) -> None:
+    def on_events(self, state: TopicState) -> None:
         """Have a topic reported to the other hubs if neither a swarm nor Redis takes its events there."""
-        if not self._sharing or channel.topic.startswith(HUB_TOPIC_PREFIXES):
+        if not self._sharing or state.topic.startswith(HUB_TOPIC_PREFIXES):
             return
-        swarm = self.by_topic.get(channel.topic)
-        if (swarm is None or not swarm.selector.gossip) and not (self.cluster.shares_store and channel.stored):
-            self.unshared.add(channel.topic)
+        swarm = self.by_topic.get(state.topic)
+        if (swarm is None or not swarm.selector.gossip) and not (self.cluster.shares_store and state.stored):
+            self.unshared.add(state.topic)
 
     def mark_unshared(self, hub: str, topic: str) -> None:
         """Record that this hub is not in the swarm by which another hub shares a topic."""
@@ -191,34 +207,32 @@ class SwarmManager(Component):
         ):
             self.topics.missing.add(hub, [topic], "no_swarm")
 
-    def open(self, channel: TopicState, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
+    def open(self, state: TopicState, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
         """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
         ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream.
         ``standby``: a new one carries nothing until `move`."""
-        if channel.topic.startswith(HUB_TOPIC_PREFIXES):
+        if state.topic.startswith(HUB_TOPIC_PREFIXES):
             return None
-        swarm, choice = self.by_topic.get(channel.topic), self.setting_for(channel.topic)
-        if swarm is not None and shared and swarm.handle is None:
+        swarm, choice = self.by_topic.get(state.topic), self.setting_for(state.topic)
+        if swarm is not None and shared and swarm.membership.handle is None:
             swarm.begin(self._clock.monotonic())  # it ended a moment ago
         if swarm is not None or not self.enabled or (choice == "stream" and not shared):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
             self._metrics.record_limit("swarms")
             if not shared:  # in a cluster the warning is about the events that do not cross
-                log.warning("%s goes by stream: %d topics have a swarm, which is the limit", channel.topic, MAX_SWARMS)
+                log.warning("%s goes by stream: %d topics have a swarm, which is the limit", state.topic, MAX_SWARMS)
             return None
-        authors = self.members.allowed_publishers(channel)
-        if authors is not None and len(authors) > self.members.max_publishers:
-            self._mark_stream_only(channel.topic, f"more than {self.members.max_publishers} authors publish to it")
+        publishers = self.directory.allowed_publishers(state)
+        if publishers is not None and len(publishers) > self.directory.max_publishers:
+            self._mark_stream_only(state.topic, too_many_publishers(self.directory.max_publishers))
             return None
-        carrier = ModeSelector(choice, self._budget)
+        selector = ModeSelector(choice, self._budget)
         if shared:
-            carrier.share_with_hub(None)
+            selector.share_with_hub(None)
         elif not standby:
-            carrier.start_gossip()
-        swarm = self.by_topic[channel.topic] = TopicSwarm(
-            self, channel, carrier, authors, self._clock, self._make_sequences
-        )
+            selector.start_gossip()
+        swarm = self.by_topic[state.topic] = TopicSwarm(self._context, self, state, selector, publishers)
         swarm.begin(self._clock.monotonic())
         self.touch_swarm(swarm)
         self.wake_at(self._clock.monotonic())
@@ -246,65 +260,23 @@ class SwarmManager(Component):
             del self._stream_only[next(iter(self._stream_only))]
         self._stream_only[topic] = None
 
-    # -- what ``auto`` knows of the hub's uplink, and of its moves
-
-    def uplink(self, now: float) -> float:
-        """Bytes a second that the hub's uplink is taken to carry."""
-        if self.is_measured(now):
-            return min(self._measured, self._budget.uplink_bytes)
-        return self._budget.uplink_bytes if self.knows_uplink(now) else ASSUMED_UPLINK
-
-    def knows_uplink(self, now: float) -> bool:
-        """Whether the uplink was measured or configured, and is not only assumed."""
-        return self.is_measured(now) or self._budget.uplink_bytes != TopicsConfig().uplink_bytes
-
-    def delivered_bytes(self, peers: Sequence[int]) -> int:
-        """About how many bytes these connections have carried to their spokes."""
-        stats = filter(None, map(self._transport.stats, peers))
-        return sum(one.bytes_sent - one.lost_packets * PACKET_BYTES for one in stats)
-
-    def is_measured(self, now: float) -> bool:
-        """Whether streams have filled the uplink of late."""
-        return now < self._measured_until
-
-    def record_uplink(self, uplink: float, now: float) -> None:
-        """Records that streams have filled the uplink at so many bytes a second."""
-        self._measured, self._measured_until = max(uplink, MIN_UPLINK), now + MEASUREMENT_LIFETIME
-
-    def remote_sample(self, channel: TopicState) -> tuple[list[int], bool]:
-        """Returns a sample of a topic's subscribers that keep up and could gossip, and whether most of it is distant.
-        It is empty if they are few, or if most are on this machine and so do not use the uplink."""
-        could = sorted(filter(self.members.is_managed, channel.fan_out_set.members()))
-        if len(could) < MIN_SUBSCRIBERS:
-            return [], False
-        sample = {peer: self._transport.stats(peer) for peer in could[:: len(could) // MIN_SUBSCRIBERS]}
-        here = ("127.", "[::1]", *(addr.rpartition(":")[0] + ":" for addr in self.endpoint.addrs()))
-        remote = {peer: one.rtt for peer, one in sample.items() if one and not one.remote_addr.startswith(here)}
-        if 2 * len(remote) < len(sample):
-            return [], False
-        return list(remote), 2 * sum(rtt >= DISTANT_RTT for rtt in remote.values()) >= len(sample)
-
-    def may_move(self, channel: TopicState, now: float, *, measured: bool = False) -> bool:
-        """Whether ``auto`` may try gossip for a topic. Soon after a failure it may only if its streams were just
-        ``measured`` to be far slower still."""
-        rate = self._failures.rate(channel.topic, now)
-        return rate is None or (measured and 2 * self.uplink(now) < rate * len(channel.fan_out_set))
-
-    def has_failed(self, topic: str, now: float) -> bool:
-        """Whether a topic stays on streams because gossip has not helped it."""
-        return self._failures.rate(topic, now) is not None
+    # -- moving ``auto`` topics between stream and gossip
 
     def move_to_gossip(self, swarm: TopicSwarm, now: float) -> None:
         """Makes a standby swarm carry its topic, because of the uplink."""
-        swarm.progress.uplink = uplink = self.uplink(now)
-        known = "measured" if self.is_measured(now) else "configured" if self.knows_uplink(now) else "assumed"
-        log.info("%s goes by gossip: its streams need more than the %s %.1f Mbit/s", swarm.topic, known, uplink * 8e-6)
-        swarm.selector.limit_uplink(uplink)
+        uplink = self.uplink
+        swarm.membership.progress.uplink = bandwidth = uplink.bandwidth(now)
+        source = "measured" if uplink.is_measured(now) else "configured" if uplink.is_known(now) else "assumed"
+        log.info(
+            "%s moves to gossip: its streams need more than the hub's %s uplink of %.1f Mbit/s",
+            *(swarm.topic, source, bandwidth * 8e-6),
+        )
+        swarm.selector.limit_uplink(bandwidth)
         swarm.apply_mode(now)
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
         """Ends a swarm that is no better than streams. It delivered ``rate`` bytes a second to most members."""
-        backoff = self._failures.add(swarm.topic, rate, now)
+        backoff = self.uplink.failures.add(swarm.topic, rate, now)
         log.warning(
             "%s goes back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
             *(swarm.topic, backoff, rate * 8e-6),
@@ -317,19 +289,19 @@ class SwarmManager(Component):
         """It is over: the topic goes by stream alone."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
-        self.members.forget(swarm.topic)
+        self._invitations.cancel_all(swarm.topic)
         self.totals.left_out += swarm.left_out
         self.totals.left_behind += swarm.pacing.left_behind
 
     def _evaluate_modes(self, now: float) -> None:
-        """Whether topics should change their carrier."""
-        channels, moved = self.topics.by_name, self._event_rates(now)
+        """Whether topics should change their selector."""
+        states, moved = self.topics.by_name, self._event_rates(now)
         for topic in select_modes(self._loads(moved, now), self._budget, now):
             swarm = self.by_topic.get(topic)
             if swarm is None or swarm.selector.gossip:
                 log.info("%s goes by gossip: the streams cost more than topics.uplink_bytes or cpu_deliveries", topic)
-                if (swarm := swarm or self.open(channels[topic])) is not None:
-                    swarm.progress.uplink = self.uplink(now)
+                if (swarm := swarm or self.open(states[topic])) is not None:
+                    swarm.membership.progress.uplink = self.uplink.bandwidth(now)
                     swarm.apply_mode(now)
                 continue
             log.info("%s goes back to streams", topic)
@@ -347,153 +319,124 @@ class SwarmManager(Component):
         for swarm in standby:
             if now > swarm.used_at + STANDBY_TIMEOUT or swarm.overlay.subscriber_count < MIN_SUBSCRIBERS:
                 swarm.end(now)
-        room = MAX_STANDBY - len(standby) if len(self.members.peers.sessions) <= MAX_STANDBY_PEERS else 0
-        for channel in (self.topics.by_name[topic] for topic in busy if topic not in self.by_topic):
+        room = MAX_STANDBY - len(standby) if len(self.directory.peers.sessions) <= MAX_STANDBY_PEERS else 0
+        for state in (self.topics.by_name[topic] for topic in busy if topic not in self.by_topic):
             wanted = (
-                room > 0
-                and len(channel.fan_out_set) >= STANDBY_SUBSCRIBERS
-                and self.setting_for(channel.topic) == "auto"
+                room > 0 and len(state.fan_out_set) >= STANDBY_SUBSCRIBERS and self.setting_for(state.topic) == "auto"
             )
-            if wanted and self.may_move(channel, now) and self.remote_sample(channel)[1]:
-                room -= self.open(channel, standby=True) is not None
+            if wanted and self.uplink.may_try_gossip(state, now) and self.uplink.remote_sample(state)[1]:
+                room -= self.open(state, standby=True) is not None
 
     def _event_rates(self, now: float) -> dict[str, float]:
         """Events a second since the last look: of topics that had any, and of those over gossip."""
         seconds, self._evaluated_at = max(now - self._evaluated_at, 0.001), now
         published, moved = self._published, dict.fromkeys(self.by_topic, 0.0)
-        channels = self.topics.by_name
-        for channel in reversed(channels.values()):
-            before = published.get(channel.topic)
-            if channel.published == before:
+        states = self.topics.by_name
+        for state in reversed(states.values()):
+            before = published.get(state.topic)
+            if state.published == before:
                 break  # they are in the order of their last event, or of their beginning
-            published[channel.topic] = channel.published
-            moved[channel.topic] = max(channel.published - (before or 0), 0) / seconds
-        if len(published) > 2 * len(channels) + 1_000:
-            self._published = {topic: count for topic, count in published.items() if topic in channels}
+            published[state.topic] = state.published
+            moved[state.topic] = max(state.published - (before or 0), 0) / seconds
+        if len(published) > 2 * len(states) + 1_000:
+            self._published = {topic: count for topic, count in published.items() if topic in states}
         return moved
 
     def _loads(self, moved: dict[str, float], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
         """What there is to weigh: topics over gossip, and those that may be."""
-        enough = len(self.members.peers.sessions) >= MIN_SUBSCRIBERS
+        enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
         for topic, events in moved.items():
-            channel = self.topics.by_name[topic]
+            state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                if swarm.busy:
+                if swarm.feed.busy:
                     swarm.selector.note_busy()
                     continue
-                if swarm.overlay.ending and (swarm.selector.uplink_limited or not self.may_move(channel, now)):
+                if swarm.overlay.ending and (
+                    swarm.selector.uplink_limited or not self.uplink.may_try_gossip(state, now)
+                ):
                     continue  # it has failed, or the ingress throttle moves it again once a new swarm has members
-                carrier = swarm.selector
-            elif enough and self.setting_for(topic) == "auto" and self.may_move(channel, now):
-                carrier = ModeSelector("auto", self._budget)
+                selector = swarm.selector
+            elif enough and self.setting_for(topic) == "auto" and self.uplink.may_try_gossip(state, now):
+                selector = ModeSelector("auto", self._budget)
             else:
                 continue
             wanted = self.topics.subscriptions.match(topic)
-            could = sum(self.members.is_managed(peer) and self.members.may_join(peer, topic) for peer in wanted)
-            size = channel.ring.bytes / max(len(channel.ring), 1)
-            yield topic, carrier, TopicLoad(subscribers=could, events=events, bytes=events * size)
+            could = sum(self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in wanted)
+            size = state.ring.bytes / max(len(state.ring), 1)
+            yield topic, selector, TopicLoad(subscribers=could, events=events, bytes=events * size)
 
-    # -- what a topic's swarm asks for (swarm.py)
+    # -- callbacks of the swarms (SwarmOwner)
 
-    def choose(self, among: Sequence[str], count: int) -> list[str]:
-        return self._rng.sample(among, min(count, len(among)))
-
-    def join(self, swarm: TopicSwarm, generation: int) -> ext.Swarm:
-        members = self.members.node_ids(swarm.overlay.members())
-        handle = self.endpoint.join(
-            swarm.topic,
-            self.cluster.swarm_id(swarm.topic, generation),
-            self.choose(members, overlay.BOOTSTRAP_PEERS),
-            hubs=self.cluster.hubs,
-            authors=None if swarm.publishers is None else list(swarm.publishers),
-            inbox_bytes=INBOX_BYTES,
-            keep_bytes=REPAIR_CACHE_BYTES,
-            chunks=True,
-            hub_fed=swarm.overlay.mode != "gossip",
-        )
+    def on_handle_joined(self, swarm: TopicSwarm, handle: ext.Swarm) -> None:
+        """Route the extension's events for a newly joined generation to its swarm."""
         self._by_id[handle.id] = swarm
-        self.totals.joins["hub"] += 1
-        return handle
 
-    def on_handle_left(self, handle: ext.Swarm) -> None:
-        """A handle is about to be left: its counts stay."""
+    def on_handle_leaving(self, handle: ext.Swarm) -> None:
+        """Stop routing events for a generation that the hub is about to leave, and add its counters to the totals."""
         self._by_id.pop(handle.id, None)
         self.totals.add(handle.counters())
-
-    def ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
-        """An author need not wait, or send again, up to a number."""
-        self._sessions.queue(peer, AckMessage(topic, epoch, seq).frame())
-
-    def request_repair(self, peer: int, detail: dict[str, Any]) -> None:
-        self.totals.repairs_asked += 1
-        self._sessions.send(peer, "topic.repair", detail)
 
     def touch_swarm(self, swarm: TopicSwarm) -> None:
         """Something of it has to be sent, or will be due."""
         self._touched[swarm] = None
-        self._agenda.schedule_flush(self)
+        self._scheduler.schedule_flush(self)
 
     # -- the realm's other hubs
 
     def on_hub_connected(self, hub: Session) -> None:
         """Another hub has come: every topic here becomes one of the realm's, and it a member of its swarm."""
-        if self.members.can_gossip(hub.peer):
+        if self.directory.can_gossip(hub.peer):
             self._sharing = True
             self.topics.missing.discard_hub(hub.node_id)
         elif not hub.closing:
             self.topics.missing.add_hub(hub.node_id, "no_gossip")
         for known in self.by_topic.values():
             known.on_hub_connected(self._clock.monotonic())
-        for channel in list(self.topics.by_name.values()):
-            if (swarm := self.open(channel, shared=True)) is not None:
+        for state in list(self.topics.by_name.values()):
+            if (swarm := self.open(state, shared=True)) is not None:
                 self.invite_hub(hub, swarm)
-            elif channel.ring.next_index:
-                self.on_events(channel)
+            elif state.ring.next_index:
+                self.on_events(state)
         self.unshared.on_hub_connected(hub)
 
     def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
         self.unshared.discard(swarm.topic)
         swarm.selector.share_with_hub(hub.peer)
         swarm.apply_mode(self._clock.monotonic())
-        self.members.admit(swarm, hub.peer, subscribes=True, now=self._clock.monotonic())
+        swarm.membership.admit(hub.peer, subscribes=True, now=self._clock.monotonic())
 
     def _invite_hubs(self, swarm: TopicSwarm) -> None:
         for hub in self._sessions.hubs():
             self.invite_hub(hub, swarm)
-
-    def send_head_to_hubs(self, topic: str, author: str, epoch: str, seq: int) -> None:
-        """How far a sequence is: they need not have heard it in the swarm."""
-        for hub in self._sessions.hubs():
-            self._sessions.queue(hub.peer, HeadMessage(topic, author, epoch, seq).frame())
 
     # -- broker.runtime.ffi.SwarmHandler
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (one := self._by_id.get(swarm)) is not None:
             log.debug("%s: neighbour %s %s", one.topic, node_id[:10], "up" if up else "down")
-            one.on_neighbours_changed()
+            one.membership.on_neighbours_changed()
             for session in self._sessions.by_node.get(node_id, {}).values():
                 if up and session.is_hub:  # what it does not have by now it will not hear
-                    self.topics.lagging.send_heads(one.channel, session.peer)
+                    self.topics.lagging.send_heads(one.state, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
         one = self._by_id.get(swarm)
-        if one is None or not self.members.may_publish(author, one.topic):
+        if one is None or not self.directory.may_publish(author, one.topic):
             return
         self.count_batch(one, author, one.on_gossip(author, epoch, first_seq, frames))
 
-    def count_batch(self, swarm: TopicSwarm, author: str, count: int) -> None:
+    def count_batch(self, swarm: TopicSwarm, publisher: str, count: int) -> None:
         """A batch was taken; 0 events: it contradicted itself."""
         if not count:
             self.totals.contradicted += 1
-            log.warning("%s: a batch of %s is not what it says; it is dropped", swarm.topic, author[:10])
-        elif (peer := self.members.newest_connection(author)) is not None:
+            log.warning("%s: a batch of %s is not what it says; it is dropped", swarm.topic, publisher[:10])
+        elif (peer := self.directory.newest_connection(publisher)) is not None:
             self._limits.on_published(self._sessions[peer], count)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         one = self._by_id.get(swarm)
         heartbeat = not seq and author in self.cluster.hubs
-        if one is not None and not heartbeat and self.members.may_publish(author, one.topic):
+        if one is not None and not heartbeat and self.directory.may_publish(author, one.topic):
             one.on_head(author, epoch, seq)
 
     def lagged(self, swarm: int) -> None:
@@ -506,21 +449,21 @@ class SwarmManager(Component):
 
     # -- time
 
-    def touch(self) -> None:
+    def schedule_flush(self) -> None:
         """Something may have to be told, or will be due."""
-        self._agenda.schedule_flush(self)
+        self._scheduler.schedule_flush(self)
 
     def wake_at(self, at: float) -> None:
         """There is something to do then."""
         self._due = earliest(self._due, at)
-        self._agenda.schedule_flush(self)
+        self._scheduler.schedule_flush(self)
 
     def flush(self, now: float) -> float | None:
         """What the batch brought for swarms goes out."""
         if not self.enabled:
             return None
-        self.members.send_pending(now)
-        dues = [self._due, self._evaluated_at + EVALUATION_INTERVAL, self.members.peers.next_due()]
+        self._invitations.send_pending(now)
+        dues = [self._due, self._evaluated_at + EVALUATION_INTERVAL, self.directory.peers.next_due()]
         self._due = None
         while self._touched:
             swarm = next(iter(self._touched))
@@ -531,7 +474,7 @@ class SwarmManager(Component):
         return max(earliest(*dues) or now, now + MIN_TICK_INTERVAL)
 
     def tick(self, now: float) -> None:
-        self.members.peers.tick(now)
+        self.directory.peers.tick(now)
         if now >= self._evaluated_at + EVALUATION_INTERVAL:
             self._evaluate_modes(now)
         for swarm in list(self.by_topic.values()):

@@ -59,7 +59,7 @@ class _Backlog:
     It waits for the streams, or from ``gathering_since`` on for subscribers to join the swarm; either ``until`` a time.
     ``probes`` are the connections that are watched, and ``distant`` is whether a wide-area network leads to them."""
 
-    channel: TopicState
+    state: TopicState
     sampled_peers: list[int]
     distant: bool
     until: float
@@ -77,22 +77,22 @@ class IngressThrottle(Component, IngressHandler):
         sessions: Sessions,
         swarms: SwarmManager,
         metrics: HubMetrics,
-        agenda: Scheduler,
+        scheduler: Scheduler,
         clock: Clock,
     ) -> None:
         self._transport, self._sessions, self._swarms, self._topics = transport, sessions, swarms, swarms.topics
-        self._metrics, self._agenda, self._clock = metrics, agenda, clock
+        self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
         self._backlogs: dict[str, _Backlog] = {}
         self.bytes = 0
         """Of all that waits."""
 
-    def ingest(self, channel: TopicState, peer: int, author: str, epoch: str, seq: int, frame: bytes) -> None:
-        backlog = self._backlogs.get(channel.topic) or self._renew_credit(channel, len(frame))
+    def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
+        backlog = self._backlogs.get(state.topic) or self._renew_credit(state, len(frame))
         if backlog is None:
-            channel.credit -= len(frame)
-            channel.ingress.ingest(channel, peer, author, epoch, seq, frame)
+            state.credit -= len(frame)
+            state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
             return
-        backlog.queues.setdefault(author, deque()).append((peer, epoch, seq, frame))
+        backlog.queues.setdefault(publisher, deque()).append((peer, epoch, seq, frame))
         backlog.bytes += len(frame)
         self.bytes += len(frame)
         if self.bytes > MAX_BACKLOG_BYTES:
@@ -102,18 +102,18 @@ class IngressThrottle(Component, IngressHandler):
     # -- Part. What a publisher has sent is taken before anything else becomes of it.
 
     def on_connected(self, session: Session) -> None:
-        self._release_matching(lambda author, _topic: author == session.node_id)
+        self._release_matching(lambda publisher, _topic: publisher == session.node_id)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self.on_connected(session)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        self._release_matching(lambda author, topic: not self._swarms.members.may_publish(author, topic))
+        self._release_matching(lambda publisher, topic: not self._swarms.directory.may_publish(publisher, topic))
 
     def flush(self, now: float) -> float | None:
         return min(
             (
-                now + (STREAM_POLL_INTERVAL if one.channel.uplink else SWARM_POLL_INTERVAL)
+                now + (STREAM_POLL_INTERVAL if one.state.uplink else SWARM_POLL_INTERVAL)
                 for one in self._backlogs.values()
             ),
             default=None,
@@ -121,7 +121,7 @@ class IngressThrottle(Component, IngressHandler):
 
     def tick(self, now: float) -> None:
         for topic, backlog in list(self._backlogs.items()):
-            if self._topics.by_name.get(topic) is not backlog.channel:
+            if self._topics.by_name.get(topic) is not backlog.state:
                 self._close_backlog(backlog, 0)
                 continue
             room = self._capacity(backlog, backlog.bytes, now)
@@ -131,48 +131,50 @@ class IngressThrottle(Component, IngressHandler):
 
     # -- which way
 
-    def _renew_credit(self, channel: TopicState, size: int) -> _Backlog | None:
+    def _renew_credit(self, state: TopicState, size: int) -> _Backlog | None:
         """Gives a topic new credit, or a backlog. An event of ``size`` bytes has arrived."""
         swarms, now = self._swarms, self._clock.monotonic()
-        swarm = swarms.by_topic.get(channel.topic)
-        channel.credit = HEADROOM_BYTES
-        if swarm is not None and swarm.active:
-            backlog = _Backlog(channel, [], False, now + LOSS_WINDOW)
-        elif len(channel.fan_out_set) < MIN_SUBSCRIBERS or swarms.setting_for(channel.topic) != "auto":
-            channel.uplink = None
+        swarm = swarms.by_topic.get(state.topic)
+        state.credit = HEADROOM_BYTES
+        if swarm is not None and swarm.membership.active:
+            backlog = _Backlog(state, [], False, now + LOSS_WINDOW)
+        elif len(state.fan_out_set) < MIN_SUBSCRIBERS or swarms.setting_for(state.topic) != "auto":
+            state.uplink = None
             return None
         else:
-            backlog = _Backlog(channel, *swarms.remote_sample(channel), now + LOSS_WINDOW)
-        channel.credit = self._capacity(backlog, size, now)
-        if channel.credit > 0:
+            backlog = _Backlog(state, *swarms.uplink.remote_sample(state), now + LOSS_WINDOW)
+        state.credit = self._capacity(backlog, size, now)
+        if state.credit > 0:
             return None
-        self._backlogs[channel.topic] = backlog
-        self._agenda.schedule_flush(self)
+        self._backlogs[state.topic] = backlog
+        self._scheduler.schedule_flush(self)
         return backlog
 
     def _capacity(self, backlog: _Backlog, waiting: int, now: float) -> int:
         """Returns the bytes that may be let in now, and moves the topic to gossip if it is time."""
-        swarms, channel = self._swarms, backlog.channel
-        swarm = swarms.by_topic.get(channel.topic)
-        if swarm is not None and swarm.active:
-            channel.uplink, backlog.forming_since, backlog.until = None, None, now + LOSS_WINDOW
+        swarms, state = self._swarms, backlog.state
+        swarm = swarms.by_topic.get(state.topic)
+        if swarm is not None and swarm.membership.active:
+            state.uplink, backlog.forming_since, backlog.until = None, None, now + LOSS_WINDOW
             return swarm.capacity if swarm.overlay.mode == "hub" else UNTHROTTLED_BYTES
         if backlog.forming_since is not None and swarm is not None:
             return self._wait_for_swarm(backlog, swarm, backlog.forming_since, now)
-        ending = swarm is not None and swarm.overlay.ending and swarms.may_move(channel, now)
+        ending = swarm is not None and swarm.overlay.ending and swarms.uplink.may_try_gossip(state, now)
         if ending:  # another swarm can be formed when this one is over
             backlog.until = now + LOSS_WINDOW
         if not backlog.sampled_peers or now >= backlog.until or (swarm and not ending and not swarm.may_help(now)):
-            channel.uplink = None
+            state.uplink = None
             return UNTHROTTLED_BYTES
         line, full = self._measure_uplink(backlog, now)
         if full:
-            swarms.record_uplink(line.rate * len(channel.fan_out_set), now)
-        predictable = backlog.distant or swarms.is_measured(now)  # on a local network it is cheap to try the streams
-        if ending or not predictable or not swarms.may_move(channel, now, measured=full):
+            swarms.uplink.record(line.rate * len(state.fan_out_set), now)
+        predictable = backlog.distant or swarms.uplink.is_measured(
+            now
+        )  # on a local network it is cheap to try the streams
+        if ending or not predictable or not swarms.uplink.may_try_gossip(state, now, measured=full):
             return line.capacity if line.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
         ready = swarm is not None and not swarm.overlay.is_forming(now)
-        rate = swarms.uplink(now) / max(len(channel.fan_out_set), 1)
+        rate = swarms.uplink.bandwidth(now) / max(len(state.fan_out_set), 1)
         if full or waiting > rate * (MIN_BURST_TO_MOVE if ready else MIN_BURST_TO_FORM):
             return self._start_forming(backlog, now)
         # A burst arrives piece by piece. If its beginning filled the uplink, the publisher's acknowledgements would be
@@ -182,7 +184,7 @@ class IngressThrottle(Component, IngressHandler):
         return min(line.capacity, line.pace(rate, now))
 
     def _start_forming(self, backlog: _Backlog, now: float) -> int:
-        if (swarm := self._swarms.open(backlog.channel, standby=True)) is None:
+        if (swarm := self._swarms.open(backlog.state, standby=True)) is None:
             backlog.sampled_peers.clear()
             return UNTHROTTLED_BYTES
         backlog.forming_since, backlog.until = now, now + JOIN_WAIT
@@ -190,20 +192,20 @@ class IngressThrottle(Component, IngressHandler):
 
     def _measure_uplink(self, backlog: _Backlog, now: float) -> tuple[UplinkEstimator, bool]:
         """The topic's line, and whether it is full."""
-        channel = backlog.channel
-        line = channel.uplink = channel.uplink or UplinkEstimator()
-        stats = ((peer, self._transport.stats(peer)) for peer in backlog.sampled_peers if peer in channel.fan_out_set)
+        state = backlog.state
+        line = state.uplink = state.uplink or UplinkEstimator()
+        stats = ((peer, self._transport.stats(peer)) for peer in backlog.sampled_peers if peer in state.fan_out_set)
         readings = {
             peer: ConnectionReading(one.bytes_sent, one.lost_packets, one.queued_bytes) for peer, one in stats if one
         }
-        given, line.ring_index = channel.ring.bytes_from(line.ring_index), channel.ring.next_index
+        given, line.ring_index = state.ring.bytes_from(line.ring_index), state.ring.next_index
         return line, line.update(readings, given, now)
 
     def _wait_for_swarm(self, backlog: _Backlog, swarm: TopicSwarm, since: float, now: float) -> int:
         """Waits for the swarm to form, and moves the topic there if enough subscribers have joined."""
-        channel = backlog.channel
+        state = backlog.state
         line, _ = self._measure_uplink(backlog, now)
-        busy = 2 * line.rate * len(channel.fan_out_set) > self._swarms.uplink(
+        busy = 2 * line.rate * len(state.fan_out_set) > self._swarms.uplink.bandwidth(
             now
         )  # invitations wait behind the streams
         if busy or swarm.overlay.is_converging(now):
@@ -212,7 +214,7 @@ class IngressThrottle(Component, IngressHandler):
             )
         if swarm.overlay.is_forming(now) and now < backlog.until:
             return 0
-        backlog.forming_since, channel.uplink = None, None
+        backlog.forming_since, state.uplink = None, None
         if len(swarm.overlay.joined()) < MIN_SUBSCRIBERS:
             backlog.sampled_peers.clear()
             return UNTHROTTLED_BYTES
@@ -224,24 +226,24 @@ class IngressThrottle(Component, IngressHandler):
     def _release_fairly(self, backlog: _Backlog, authors: list[str], room: float) -> int:
         """Publishers take turns at the room. Returns the bytes that were let in."""
         taken = 0
-        for turn, author in enumerate(authors):
+        for turn, publisher in enumerate(authors):
             if taken >= room:
                 break
-            taken += self._release(backlog, author, (room - taken) / (len(authors) - turn))
+            taken += self._release(backlog, publisher, (room - taken) / (len(authors) - turn))
         return taken
 
-    def _release(self, backlog: _Backlog, author: str, room: float) -> int:
+    def _release(self, backlog: _Backlog, publisher: str, room: float) -> int:
         """Events of one publisher until they are ``room`` bytes or more; its next turn is the last."""
-        queue, topic, taken = backlog.queues.pop(author), backlog.channel.topic, 0
+        queue, topic, taken = backlog.queues.pop(publisher), backlog.state.topic, 0
         while queue and taken < room:
             peer, epoch, seq, frame = queue.popleft()
             taken += len(frame)
             try:
-                self._topics.publish(peer, topic, author, epoch, seq, frame)
+                self._topics.publish(peer, topic, publisher, epoch, seq, frame)
             except TopicError as error:
                 self._sessions.send_error(peer, error.code, str(error), topic)
         if queue:
-            backlog.queues[author] = queue
+            backlog.queues[publisher] = queue
         backlog.bytes -= taken
         self.bytes -= taken
         self._topics.schedule_flush()
@@ -249,9 +251,9 @@ class IngressThrottle(Component, IngressHandler):
 
     def _release_matching(self, of: Callable[[str, str], bool]) -> None:
         for topic, backlog in self._backlogs.items():
-            self._release_fairly(backlog, [author for author in backlog.queues if of(author, topic)], math.inf)
+            self._release_fairly(backlog, [publisher for publisher in backlog.queues if of(publisher, topic)], math.inf)
 
     def _close_backlog(self, backlog: _Backlog, credit: int) -> None:
-        del self._backlogs[backlog.channel.topic]
+        del self._backlogs[backlog.state.topic]
         self._release_fairly(backlog, list(backlog.queues), math.inf)
-        backlog.channel.credit = credit
+        backlog.state.credit = credit

@@ -40,8 +40,8 @@ class _Unshared(Schema):
 class UnsharedTopics(Component):
     """Reports this hub's unshared topics, and receives the reports of other hubs."""
 
-    def __init__(self, sessions: Sessions, missing: MissingTopics, agenda: Scheduler, clock: Clock) -> None:
-        self._sessions, self._missing, self._agenda, self._clock = sessions, missing, agenda, clock
+    def __init__(self, sessions: Sessions, missing: MissingTopics, scheduler: Scheduler, clock: Clock) -> None:
+        self._sessions, self._missing, self._scheduler, self._clock = sessions, missing, scheduler, clock
         self._topics: set[str] = set()
         """Open topics only, so topics.most_topics bounds the set."""
         self._unreported: list[str] = []
@@ -53,7 +53,7 @@ class UnsharedTopics(Component):
         if topic not in self._topics:
             self._topics.add(topic)
             self._unreported.append(topic)
-            self._agenda.schedule_flush(self)
+            self._scheduler.schedule_flush(self)
 
     def discard(self, topic: str) -> None:
         """Record that a topic has a swarm now, or has ended."""

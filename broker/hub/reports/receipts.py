@@ -68,7 +68,7 @@ class ReceiptService(Component):
         operations: HubOperations,
         listings: Listings,
         metrics: HubMetrics,
-        agenda: Scheduler,
+        scheduler: Scheduler,
         clock: Clock,
         *,
         restarted: bool,
@@ -80,7 +80,7 @@ class ReceiptService(Component):
             admission,
             cluster,
         )
-        self._listings, self._metrics, self._agenda, self._clock = listings, metrics, agenda, clock
+        self._listings, self._metrics, self._scheduler, self._clock = listings, metrics, scheduler, clock
         self._positions, self._departures = PositionTable(), Departures()
         self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
         self._file, self._save_at = file, clock.monotonic()
@@ -133,7 +133,7 @@ class ReceiptService(Component):
     def _note_change(self) -> None:
         if self._file is not None and not self._changed:
             self._changed = True
-            self._agenda.schedule_flush(self)
+            self._scheduler.schedule_flush(self)
 
     def _count_evictions(self, evicted: int) -> None:
         for _ in range(evicted):

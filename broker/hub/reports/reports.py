@@ -97,38 +97,38 @@ class ReportHandler(Component):
                 continue
             self._receipts.record(session, row, now)
             # Only a topic that the hub knows has a label: a report must not use labels up.
-            if any(row.counts) and (channel := self._topics.by_name.get(row.topic)) is not None:
-                self._count(session, channel, row, now)
+            if any(row.counts) and (state := self._topics.by_name.get(row.topic)) is not None:
+                self._count(session, state, row, now)
 
-    def _count(self, session: Session, channel: TopicState, row: SequenceReport, now: float) -> None:
-        key = session.node_id, channel.topic
+    def _count(self, session: Session, state: TopicState, row: SequenceReport, now: float) -> None:
+        key = session.node_id, state.topic
         if key in self._early:
             self._retry(key, now)  # first, so that earlier events are recorded with their own latency
         skew = self._offsets.get(session.node_id) - self._offsets.get(row.author)
         latency = [min(max(ms / 1000 - skew, 0.0), MAX_LATENCY) for ms in row.latency]
         claim = _Claim(session, len(self._sessions.by_node[session.node_id]), latency, now + MAX_EARLY_AGE)
         earlier = self._early.pop(key, None)
-        if self._credit(claim, channel, row.counts) and len(self._early) < MAX_EARLY:
+        if self._credit(claim, state, row.counts) and len(self._early) < MAX_EARLY:
             if earlier is not None and not latency:
                 claim.latency = earlier.latency
             self._early[key] = claim
 
     def _retry(self, key: tuple[str, str], now: float) -> None:
         """Credit an early claim with the events that the hub has received since the last attempt."""
-        claim, channel = self._early[key], self._topics.by_name.get(key[1])
-        if channel is None or now >= claim.expires_at:
+        claim, state = self._early[key], self._topics.by_name.get(key[1])
+        if state is None or now >= claim.expires_at:
             del self._early[key]
             return
-        grown = self._metrics.topic_totals(channel.topic).events != claim.checked_events
-        if grown and not self._credit(claim, channel, Counts()):
+        grown = self._metrics.topic_totals(state.topic).events != claim.checked_events
+        if grown and not self._credit(claim, state, Counts()):
             del self._early[key]
 
-    def _credit(self, claim: _Claim, channel: TopicState, reported: Counts) -> bool:
+    def _credit(self, claim: _Claim, state: TopicState, reported: Counts) -> bool:
         """Add to the metrics as much as the topic has carried, and return whether an excess remains."""
-        session, totals = claim.session, self._metrics.topic_totals(channel.topic)
+        session, totals = claim.session, self._metrics.topic_totals(state.topic)
         claim.checked_events = totals.events
         # A durable topic also has events from before this process, of unknown size.
-        stored = max(0, channel.ring.next_index - channel.published - len(channel.pending))
+        stored = max(0, state.ring.next_index - state.published - len(state.pending))
         counts = self._allowances.credit(
             session.node_id,
             totals.label,
@@ -140,8 +140,8 @@ class ReportHandler(Component):
         session.reported_dropped += counts.dropped
         session.reported_lost += counts.lost
         if counts.gossip_events:
-            self._metrics.topic(channel.topic, "gossip").delivered += counts.gossip_events
-        channel.gossip_bytes += counts.gossip_bytes
+            self._metrics.topic(state.topic, "gossip").delivered += counts.gossip_events
+        state.gossip_bytes += counts.gossip_bytes
         if claim.latency:
             each, extra = divmod(counts.stream_events + counts.gossip_events, len(claim.latency))
             for index, seconds in enumerate(claim.latency):

@@ -42,7 +42,7 @@ EXPLANATIONS: Final[dict[Problem, str]] = {
 class _Meter:
     """The state of one topic that has a swarm."""
 
-    channel: TopicState
+    state: TopicState
     window_start: Totals
     sent: int = 0
     sent_by_handle: dict[int, int] = field(default_factory=dict)
@@ -88,9 +88,9 @@ class GossipSavings(Component, Collector):
     def _poll(self) -> None:
         known, self._meters = self._meters, {}
         for topic, swarm in self._swarms.by_topic.items():
-            meter, channel = known.get(topic), swarm.channel
-            if meter is None or meter.channel is not channel:
-                meter = _Meter(channel, Totals(channel.published_bytes, channel.gossip_bytes, 0))
+            meter, state = known.get(topic), swarm.state
+            if meter is None or meter.state is not state:
+                meter = _Meter(state, Totals(state.published_bytes, state.gossip_bytes, 0))
             self._meters[topic] = meter
             readings = {handle.id: handle.counters().get("sent_bytes", 0) for handle in swarm.handles.values()}
             grown = sum(sent - meter.sent_by_handle.get(handle, 0) for handle, sent in readings.items())
@@ -99,12 +99,12 @@ class GossipSavings(Component, Collector):
             self._metrics.topic_totals(topic).swarm_bytes += grown
 
     def _evaluate(self, meter: _Meter) -> None:
-        channel, before = meter.channel, meter.window_start
-        after = meter.window_start = Totals(channel.published_bytes, channel.gossip_bytes, meter.sent)
+        state, before = meter.state, meter.window_start
+        after = meter.window_start = Totals(state.published_bytes, state.gossip_bytes, meter.sent)
         problem = None
         # In a cluster the swarm also carries the topic between hubs, whatever it saves.
-        if channel.ingress.name == "gossip" and not self._cluster.has_other_hubs:
-            members = [self._sessions[peer] for peer in channel.gossip_subscribers if peer in self._sessions]
+        if state.ingress.name == "gossip" and not self._cluster.has_other_hubs:
+            members = [self._sessions[peer] for peer in state.gossip_subscribers if peer in self._sessions]
             unreported = sum(REPORTS not in member.registration.capabilities for member in members)
             problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)
         meter.problem, meter.suspect = problem if meter.suspect else None, problem is not None
@@ -141,11 +141,11 @@ class GossipSavings(Component, Collector):
         """Count from the channels' own sets: matching patterns for every topic would slow a scrape down."""
         counts: dict[str, list[int]] = {}
         hubs = {hub.peer for hub in self._sessions.hubs()}
-        for channel in self._topics.by_name.values():
-            row = counts.setdefault(channel.counters.totals.label, [0, 0])
-            lagging = len(channel.lagging.keys() - channel.gossip_subscribers) if channel.lagging else 0
-            row[0] += len(channel.fan_out_set) + lagging - sum(hub in channel.fan_out_set for hub in hubs)
-            row[1] += len(channel.gossip_subscribers) - len(hubs & channel.gossip_subscribers)
+        for state in self._topics.by_name.values():
+            row = counts.setdefault(state.counters.totals.label, [0, 0])
+            lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
+            row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
+            row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         family = GaugeMetricFamily(
             "broker_topic_subscribers", "Connected subscribers, by what serves them.", labels=("topic", "carrier")
         )

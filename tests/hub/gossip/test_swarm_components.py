@@ -8,9 +8,8 @@ from typing import Any, cast
 import pytest
 
 from broker import _gossip_ext as ext
+from broker.hub.gossip import directory, peers, swarms
 from broker.hub.gossip import forwarding as forwards
-from broker.hub.gossip import members as swarm_members
-from broker.hub.gossip import peers, swarms
 from broker.hub.gossip.forwarding import (
     GOSSIP_HEAD_DELAYS,
     MAX_RUN_EVENTS,
@@ -259,7 +258,7 @@ async def old_answers(peer: Any) -> None:
 
 
 async def test_a_topic_with_more_authors_than_can_be_told_goes_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm_members, "MAX_LISTED_PUBLISHERS", 1)
+    monkeypatch.setattr(directory, "MAX_LISTED_PUBLISHERS", 1)
     scopes = {"all": {"subscribe": [">"], "publish": [">"], "call": [">"]}}
     config = {"access": {"scopes": scopes, "default": ["all"]}, "topics": {"carrier": "gossip"}}
     async with (

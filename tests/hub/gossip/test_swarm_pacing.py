@@ -25,10 +25,10 @@ def may_send(author: GossipPeer) -> int | None:
 
 async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
     """Up to ``last``, in the swarm."""
-    first = swarm.channel.ring.newest(author.node_id, EPOCH) + 1
+    first = swarm.state.ring.newest(author.node_id, EPOCH) + 1
     for begin in range(first, last + 1, 64):
         await until(lambda begin=begin: author.gossip("a", begin, min(begin + 63, last)))  # type: ignore[misc]
-    await until(lambda: swarm.channel.ring.newest(author.node_id, EPOCH) == last)
+    await until(lambda: swarm.state.ring.newest(author.node_id, EPOCH) == last)
 
 
 async def test_an_author_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
@@ -162,5 +162,5 @@ async def test_an_author_that_reports_its_own_events_has_not_come_back_and_is_no
         says(x, x, 600)
         says(x, y, 1)
         await until(lambda: swarm.pacing.member_positions((y.node_id, EPOCH)))
-        assert not swarm.channel.announced
+        assert not swarm.state.announced
         assert not swarm.pacing.member_positions((x.node_id, EPOCH))

@@ -347,7 +347,7 @@ async def test_what_waited_behind_holes_keeps_its_numbers() -> None:
             run = [event(x.node_id, seq) for seq in range(first, last + 1)]
             swarm.on_gossip(x.node_id, EPOCH, first, list(run))
         swarm.mark_lost((x.node_id, EPOCH), 2, 5)
-        span = swarm.channel.ring.read_range(x.node_id, EPOCH, 1, 9)
+        span = swarm.state.ring.read_range(x.node_id, EPOCH, 1, 9)
         assert [orjson.loads(frame)["meta"]["seq"] for frame in span.frames] == [1, 3, 4, 6, 7, 8, 9]
         assert span.missing == [(2, 2), (5, 5)]
 

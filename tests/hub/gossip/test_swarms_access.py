@@ -15,8 +15,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker.errors import ConfigError
 from broker.hub.cluster_state import Cluster
-from broker.hub.gossip import members as swarm_members
-from broker.hub.gossip import peers
+from broker.hub.gossip import directory, peers
 from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, event, gossip_peers, out_of_stream, streamed_details
 from tests.rig import NO_KEY, Numbers, a_hub, a_peer, until
@@ -151,7 +150,7 @@ async def test_who_may_not_publish_is_not_heard() -> None:
 
 
 async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm_members, "RECONNECT_GRACE", 0.5)
+    monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.5)
     config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}
     gone = GossipPeer()
     async with a_hub(**config) as hub:
@@ -216,7 +215,7 @@ async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back
 
 
 async def test_what_a_member_reports_without_a_signature_counts_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm_members, "RECONNECT_GRACE", 0.0)
+    monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.0)
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
@@ -261,7 +260,7 @@ async def test_of_anothers_events_a_word_counts_when_the_author_is_not_expected_
         y.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
         await y.hears("call.responded")
         assert Numbers(hub)("swarm_sequences", verdict="lost") == 0, "it may come back, and has it"
-        monkeypatch.setattr(swarm_members, "DISCONNECT_GRACE", 0.0)
+        monkeypatch.setattr(directory, "DISCONNECT_GRACE", 0.0)
         hub.router.swarms.members.peers.tick(time.monotonic() + peers.DISCONNECT_GRACE)
         y.say("topic.lost", hole)
         await until(lambda: Numbers(hub)("swarm_sequences", verdict="lost") == 1)

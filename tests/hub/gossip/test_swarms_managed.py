@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
+from broker.hub.gossip.feed import MAX_SWARM_FIRST
 from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
-from broker.hub.gossip.swarm import MAX_SWARM_FIRST
 from broker.hub.gossip.swarms import STANDBY_TIMEOUT
 from broker.protocol.gossip.mode import RETURN_DELAY
 from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW_BYTES

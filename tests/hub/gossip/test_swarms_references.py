@@ -26,7 +26,7 @@ async def test_a_hub_takes_the_event_that_was_named_and_no_other() -> None:
         await until(lambda: hub.router.swarms.by_topic["a"].references.known)
         x.raw(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
         complaint = await x.hears("hub.error", code="VALIDATION_ERROR")
-        assert complaint["message"] == "event 1 is not the one that its author's batch names by its hash"
+        assert complaint["message"] == "event 1 does not match the size and hash in its publisher's signed batch"
         assert (await x.hears("topic.repair"))["from"] == 1, "it is asked for again"
         assert not hub.router.topics.by_name["a"].ring.heads()
         assert Numbers(hub)("swarm_mismatched_total") == 1
@@ -64,13 +64,13 @@ async def test_a_batch_may_come_in_parts_and_not_without_end() -> None:
         swarm = hub.router.swarms.by_topic["a"]
         swarm.repairs._requested[x.node_id, EPOCH] = None
         before = Numbers(hub)("published_total", topic="a", carrier="gossip")
-        duplicates = swarm.channel.counters.duplicates
+        duplicates = swarm.state.counters.duplicates
         y.say("topic.batch", {"topic": "a", "data": text[:99], "more": True})
         y.say("topic.batch", {"topic": "a", "data": text[99:200], "more": True})
         y.say("topic.batch", {"topic": "a", "data": text[200:]})
         y.say("topic.batch", {"topic": "a", "data": text[200:]})
         assert (await y.hears("hub.error"))["message"].startswith("topic.batch: "), "the second is half of one"
-        assert swarm.channel.counters.duplicates >= duplicates
+        assert swarm.state.counters.duplicates >= duplicates
         assert Numbers(hub)("published_total", topic="a", carrier="gossip") == before
         for _ in range(4):
             y.say("topic.batch", {"topic": "a", "data": "A" * 30_000, "more": True})

@@ -460,7 +460,7 @@ async def test_a_large_event_overtakes_nothing_when_its_author_has_missed_the_en
     async with swarm_of(1) as (hub, (author,)), spokes(hub.ticket, "late", options=NO_GOSSIP) as (late,):
         await publish(author, ["first"])
         await author.flush(PATIENCE)
-        monkeypatch.setattr(hub.router.swarms.members, "dismiss", lambda *_: None)
+        monkeypatch.setattr("broker.hub.gossip.invitations.Invitations.dismiss", lambda *_: None)
         hub.router.swarms.by_topic[TOPIC].close()
         await publish(author, values)
         await author.flush(PATIENCE)

@@ -1,0 +1,105 @@
+"""Answers questions about the hub's connections for gossip: who can gossip, join a swarm, publish, or has left.
+
+Every member of a swarm can read its events, so a member must be allowed to subscribe to the topic. A member may publish
+if it is on the publisher list that all members are sent, or if the topic has no such list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from broker.hub.access.admission import Admission
+from broker.hub.cluster_state import Cluster
+from broker.hub.gossip.peers import DISCONNECT_GRACE, GossipPeers
+from broker.hub.sessions import Sessions
+from broker.hub.topics.state import TopicState
+from broker.protocol.wire import MANAGED_GOSSIP
+
+__all__ = ["GossipDirectory"]
+
+MAX_LISTED_PUBLISHERS: Final = 1_000
+"""The most publishers on the list that members of a topic with restricted publishing are sent (66 KB). A topic with
+more, or with more than fit into half a frame, is delivered by stream."""
+ID_BYTES: Final = 67
+"""The size in bytes of one NodeId in a JSON list."""
+RECONNECT_GRACE: Final = 10.0
+"""Seconds that a disconnected publisher gets to reconnect and resend, before members are asked for its events."""
+
+
+class GossipDirectory:
+    """Looks up the gossip capabilities, permissions and presence of connections (``peer``) and NodeIds."""
+
+    def __init__(
+        self, peers: GossipPeers, sessions: Sessions, admission: Admission, cluster: Cluster, now: float
+    ) -> None:
+        self.peers, self._sessions, self._admission, self._cluster = peers, sessions, admission, cluster
+        self.max_publishers = min(MAX_LISTED_PUBLISHERS, sessions.max_frame_bytes // 2 // ID_BYTES)
+        """The most publishers that a gossip topic can have if not everybody may publish to it."""
+        self._alone_at = now
+
+    def note_alone(self, now: float) -> None:
+        """Record that the hub had no spokes until now, so that publishers get time to reconnect."""
+        self._alone_at = now
+
+    # -- capabilities and permissions
+
+    def can_gossip(self, peer: int) -> bool:
+        """Return whether a connection has registered with gossip settings that match the hub's."""
+        return peer in self.peers.sessions
+
+    def is_managed(self, peer: int) -> bool:
+        """Return whether a connection has ``gossip/2``: it follows the hub's decisions and reports its progress."""
+        session = self.peers.sessions.get(peer)
+        return session is not None and MANAGED_GOSSIP in session.registration.capabilities
+
+    def may_join(self, peer: int, topic: str) -> bool:
+        """Return whether a connection can gossip and is allowed to subscribe to a topic."""
+        session = self.peers.sessions.get(peer)
+        return session is not None and not session.closing and session.grant.may("subscribe", topic)
+
+    def may_publish(self, publisher: str, topic: str) -> bool:
+        """Return whether a NodeId may publish to a topic. Hubs always may, because they publish wills."""
+        admission = self._admission
+        allowed = admission.admits(publisher) and admission.permissions_of(publisher).may("publish", topic)
+        return allowed or publisher in self._cluster.hubs
+
+    def allowed_publishers(self, state: TopicState) -> dict[str, None] | None:
+        """Return a topic's known publishers that still may publish, or None if every swarm member may."""
+        if not self._admission.policy.scopes:
+            return None
+        known = dict.fromkeys(publisher for publisher, _, _ in state.ring.heads())
+        return {publisher: None for publisher in known if self.may_publish(publisher, state.topic)}
+
+    # -- presence
+
+    def newest_connection(self, node_id: str) -> int | None:
+        """Return a NodeId's most recent connection, or None if it is not connected."""
+        sessions = self._sessions.by_node.get(node_id)
+        return next(reversed(sessions)) if sessions else None
+
+    def node_ids(self, peers: Iterable[int]) -> list[str]:
+        """Return the distinct NodeIds of those connections that can gossip."""
+        known = self.peers.sessions
+        return list(dict.fromkeys(known[peer].node_id for peer in peers if peer in known))
+
+    def has_left(self, publisher: str, now: float) -> bool:
+        """Return whether a publisher has been disconnected for `RECONNECT_GRACE`.
+
+        After a restart of the hub every publisher is disconnected, so the time counts from the restart at the earliest.
+        """
+        if self.newest_connection(publisher) is not None or now < self._alone_at + RECONNECT_GRACE:
+            return False
+        seconds = self.peers.disconnected_for(publisher, now)
+        return seconds is None or seconds >= RECONNECT_GRACE
+
+    def is_presumed_gone(self, publisher: str, now: float) -> bool:
+        """Return whether a publisher is no longer expected to reconnect.
+
+        Until then it may still hold events that no member has, so they are not reported as lost.
+        """
+        return (
+            self.newest_connection(publisher) is None
+            and publisher not in self.peers
+            and now >= self._alone_at + DISCONNECT_GRACE
+        )

@@ -1,0 +1,230 @@
+"""Sends one topic's events and heads from the hub into its swarm, and watches whether the members keep up.
+
+The hub forwards every event that reached it by stream and was not seen in the swarm. While a burst enters the swarm,
+the topic's streams and repairs wait, so that the swarm has the whole uplink.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from broker.hub.component import earliest
+from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.forwarding import ForwardQueue, HeadTimers
+from broker.hub.gossip.membership import SwarmMembership
+from broker.hub.gossip.repairs import Key
+from broker.hub.topics.state import TopicState
+from broker.protocol.gossip import overlay
+from broker.protocol.gossip.mode import ModeSelector
+from broker.protocol.gossip.probe import StreamProbe
+from broker.protocol.gossip.progress import WINDOW_BYTES
+
+__all__ = ["Item", "SwarmFeed"]
+
+log = logging.getLogger("broker.hub")
+
+BURST_BYTES: Final = 65_536
+"""The number of bytes on their way into a swarm above which they count as a burst."""
+MAX_SWARM_FIRST: Final = 5.0
+"""The most seconds that a topic's streams and repairs wait for a burst to enter the swarm. After that they share the
+uplink with it."""
+
+Item = tuple[Key, int, bytes]
+"""An event, as its sequence (publisher and epoch), its sequence number and its encoded frame."""
+
+
+class SwarmFeed:
+    """Forwards a topic's events into its swarm, no faster than the members confirm them.
+
+    Args:
+        max_sequences: The most sequences for which heads are scheduled.
+        move_to_stream: Ends the swarm because streams would be faster; takes gossip's bytes a second and the time.
+    """
+
+    def __init__(
+        self,
+        context: SwarmContext,
+        state: TopicState,
+        selector: ModeSelector,
+        membership: SwarmMembership,
+        *,
+        max_sequences: int,
+        move_to_stream: Callable[[float, float], None],
+    ) -> None:
+        self._context, self._state, self._selector, self._membership = context, state, selector, membership
+        self._clock, self._max_sequences, self._move_to_stream = context.clock, max_sequences, move_to_stream
+        self.queue = ForwardQueue()
+        self._heads = HeadTimers(max_sequences)
+        self._left_out_announced = 0
+        """The number of events that the queue had discarded when the last scheduled head was sent."""
+        self._swarm_first_until: float | None = None
+        """The time until which streams wait for the current burst; None once the burst has entered the swarm."""
+        self._held_back_from = 0
+        """The topic index of the first event that the streams are waiting for."""
+        self._probe: StreamProbe | None = None
+
+    @property
+    def busy(self) -> bool:
+        """Whether a burst is on its way to the members."""
+        return bool(self.queue) or self._membership.progress.capacity < WINDOW_BYTES - BURST_BYTES
+
+    @property
+    def undelivered(self) -> int:
+        """The bytes of a hub-fed burst that not all members have confirmed."""
+        if self._membership.overlay.mode != "hub" or not self.busy:
+            return 0
+        return self.queue.size + WINDOW_BYTES - self._membership.progress.capacity
+
+    def stop(self) -> None:
+        """Discard the queued events and heads, and release the streams and acknowledgements that waited for them."""
+        self._probe = None
+        self.queue.clear()
+        self._heads = HeadTimers(self._max_sequences)
+        self._serve_streams()
+        self._allow_acks(True)
+
+    # -- events
+
+    def add(self, key: Key, items: list[Item], gossiped: int, now: float) -> None:
+        """Expect the members to receive these events, and queue those that the swarm has not carried yet.
+
+        Args:
+            gossiped: The newest sequence number that the hub has seen in the swarm.
+        """
+        membership, state = self._membership, self._state
+        if seen := [frame for _, seq, frame in items if seq <= gossiped]:
+            membership.progress.add(key, items[len(seen) - 1][1], sum(map(len, seen)), now)
+        for _, seq, frame in items[len(seen) :]:
+            self.queue.add(key, seq, frame)
+        is_burst = self.queue.size + membership.progress.unsent > BURST_BYTES
+        swarm_goes_first = is_burst and membership.overlay.mode == "hub" and self._selector.uplink_limited
+        if self._swarm_first_until is None and swarm_goes_first:
+            self._swarm_first_until = now + MAX_SWARM_FIRST
+            self._held_back_from = state.ring.next_index
+            self._context.topics.lagging.hold_back(state)
+        elif state.swarm_first and state.ring.is_half_full_from(self._held_back_from):
+            self._serve_streams()  # before the ring overwrites the events that they wait for
+
+    def flush(self) -> None:
+        """Send queued events into the swarm. Withhold the topic's acknowledgements while some have to wait."""
+        membership = self._membership
+        handle = membership.handle
+        if handle is None or not self.queue:
+            self._allow_acks(True)
+            return
+        if self._clock.monotonic() < membership.hold_until:
+            return
+        others = [other for other in membership.handles.values() if other is not handle]
+        self._allow_acks(membership.progress.capacity > 0 and self.queue.flush(handle, others, self._on_sent))
+
+    def _on_sent(self, key: Key, last: int, size: int) -> bool:
+        progress = self._membership.progress
+        progress.add(key, last, size, self._clock.monotonic())
+        return progress.capacity > 0
+
+    def _allow_acks(self, allowed: bool) -> None:
+        state = self._state
+        if allowed and state.acks_withheld:
+            state.acks_withheld = False
+            self._context.topics.release_acks(state)
+        state.acks_withheld = not allowed
+
+    def _serve_streams(self) -> None:
+        if self._state.swarm_first:
+            self._context.topics.lagging.end_hold_back(self._state)
+
+    # -- heads
+
+    def schedule_head(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> None:
+        """Schedule announcements that ``seq`` is the newest number of a sequence, in case members miss that event.
+
+        Args:
+            in_swarm: Whether the publisher is a member, and so announces its own heads too.
+        """
+        if evicted := self._heads.on_event(key, seq, now, in_swarm=in_swarm):
+            self._send_heads(evicted)
+
+    def send_due_heads(self, now: float) -> None:
+        """Announce the heads that are due, unless events are queued: a head must not overtake its events."""
+        if not self.queue:
+            self._send_heads(self._heads.pop_due(now))
+            if self._heads.next_due() is None:
+                self._left_out_announced = self.queue.left_out
+
+    def _send_heads(self, heads: list[tuple[Key, int]]) -> None:
+        """Send heads to the other hubs and, unless every member is known to have all events, into the swarm.
+
+        Members are not expected to confirm events that the queue discarded, so only a head reveals those.
+        """
+        membership = self._membership
+        if (handle := membership.handle) is None or not heads:
+            return
+        unconfirmed = (
+            not membership.progress.idle
+            or self.queue.left_out > self._left_out_announced
+            or membership.overlay.has_legacy_members
+        )
+        for (publisher, epoch), seq in heads:
+            if unconfirmed:
+                handle.head(epoch, seq, author=publisher)
+            self._context.send_head_to_hubs(self._state.topic, publisher, epoch, seq)
+
+    # -- the members' progress
+
+    def check_progress(self, now: float) -> None:
+        """Move lagging members back to the stream, or the whole topic if gossip is slower than streams."""
+        context, membership = self._context, self._membership
+        lagging = membership.progress.check(now)
+        if membership.overlay.mode == "hub" and (rate := self._failing_rate(now)) is not None:
+            self._move_to_stream(rate, now)
+            return
+        for peer, slow in lagging:
+            context.totals.demoted += 1
+            name = context.directory.peers.sessions[peer].name
+            reason = "is slower than the other swarm members" if slow else "receives nothing from the swarm"
+            log.info("%s: %s %s and is now served by stream", self._state.topic, name, reason)
+            membership.demote(peer, now, slow=slow)
+        if self._swarm_first_until is not None:
+            sent = not self.queue and membership.progress.unsent <= BURST_BYTES // 2
+            if sent or now >= self._swarm_first_until:
+                self._serve_streams()
+            if sent:
+                self._swarm_first_until = None
+
+    def _failing_rate(self, now: float) -> float | None:
+        """Return gossip's bytes a second if streams are known to be faster, else None.
+
+        If the uplink's bandwidth is only assumed, this first measures it with a `StreamProbe`, over several calls.
+        """
+        membership, uplink = self._membership, self._context.uplink
+        if self._probe is None:
+            rate = membership.progress.failing_rate(now)
+            if rate is None or uplink.is_known(now) or membership.progress.mostly_repairs:
+                return rate
+            self._probe = StreamProbe(membership.overlay.joined(), rate, now)
+            log.info("%s: gossip is slow; measuring streams with %d members", self._state.topic, len(self._probe.peers))
+            for peer in self._probe.peers:
+                membership.step(overlay.MemberLagged(peer, slow=False), now)
+            self._serve_streams()
+        probe = self._probe
+        if now < probe.due or not probe.add_reading(uplink.delivered_bytes(probe.peers), now):
+            return None
+        self._probe = None
+        if probe.streams_are_faster:
+            return probe.gossip_rate
+        uplink.record(probe.uplink, now)
+        membership.progress.set_uplink(uplink.bandwidth(now))
+        return None
+
+    def next_due(self) -> float | None:
+        """Return the next time at which events, heads or a check of the members' progress are due, if any."""
+        membership, state = self._membership, self._state
+        return earliest(
+            membership.progress.next_due(),
+            self._swarm_first_until if state.swarm_first else None,
+            self._probe.due if self._probe and membership.overlay.mode == "hub" else None,
+            self._heads.next_due() if membership.handles and not self.queue else None,
+            membership.hold_until if self.queue and not state.acks_withheld else None,
+        )
