@@ -20,7 +20,7 @@ __all__ = ["Invitations"]
 
 
 class InvitingSwarm(Protocol):
-    """The state of a swarm that an invitation carries. It is read when the invitation is sent, not when it is queued."""
+    """The state of a swarm that an invitation carries, read at the moment when the invitation is sent."""
 
     @property
     def overlay(self) -> Overlay: ...

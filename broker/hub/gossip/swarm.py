@@ -114,7 +114,7 @@ class TopicSwarm(IngressHandler):
         """The sequences whose publishers sent a duplicate, and get their acknowledgement and window again."""
 
     def _new_sequences(self) -> Sequences[Item]:
-        sequences = self._context.make_sequences(since="start", patience={self.topic: REPAIR_DELAY})
+        sequences = self._context.make_sequences(since="start", repair_delays={self.topic: REPAIR_DELAY})
         for publisher, epoch, seq in self.state.ring.heads():
             sequences.begin(self.topic, publisher, epoch, seq + 1, self._clock.monotonic())
         return sequences
