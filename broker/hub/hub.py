@@ -32,7 +32,7 @@ from broker.hub.cluster.joining import join_cluster
 from broker.hub.cluster_state import Cluster
 from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.hub.groups.manager import KIND as NAME
-from broker.hub.metrics.metrics import HubGauges, HubMetrics, watch_loop_lag
+from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
@@ -56,6 +56,7 @@ from broker.keys import (
 )
 from broker.monitoring.extension import RTT_BUCKETS
 from broker.monitoring.http import serve_http
+from broker.monitoring.process import watch_loop_lag
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
@@ -254,7 +255,7 @@ class Hub:
         self._stack.callback(self._save_watermark)
         if isinstance(store.engine, RedisStore):
             await self._stack.enter_async_context(
-                replicating(store.engine, router.topics, router.swarms, router.coordinator, config.topics.most_topics)
+                replicating(store.engine, router.topics, router.swarms, router.coordinator, config.topics.max_topics)
             )
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
@@ -316,7 +317,7 @@ class Hub:
             async with asyncio.timeout(HISTORY_TIMEOUT):
                 while topics.watermarks.inherited.unknown_history_reason(
                     [">"]
-                ) == "joining" and not topics.missing.has_hub("no_gossip"):  # noqa: ASYNC110
+                ) == "joining" and not topics.missing.has_hub("no_gossip"):
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _log_refusals(self) -> None:

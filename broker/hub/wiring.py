@@ -169,13 +169,13 @@ class HubRouter(Router):
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, factories.open_batch)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
         topic_messages = TopicMessages(
-            sessions, topics, limits, swarm_messages, self.throttle, rng, default_max_block=config.topics.patience,
+            sessions, topics, limits, swarm_messages, self.throttle, rng, default_max_block=config.topics.max_block,
             on_subscribe=lambda: receipts.on_subscribe(),
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
 
         # Names, presence and wills.
-        author = HubPublisher(transport.node_id, topics, rng, config.topics.most_topics)
+        author = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
         names = self.groups = GroupManager(config, topics, author, scheduler, clock, rng)
         self.coordinator = CoordinatorProxy(names, sessions, scheduler)
         if not cluster.shares_store:  # there a lease says which hub deals

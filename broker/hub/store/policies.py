@@ -43,7 +43,7 @@ class Policies:
     def __init__(self, config: HubConfig, state: StoreState, *, persistent: bool) -> None:
         self._default = RetentionPolicy() if persistent else RetentionPolicy(bytes=config.topics.ring_bytes)
         self._configured: Rules = {
-            pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.keep.items()
+            pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()
         }
         self._rules = self._configured
         """With the missing rules that stay in force."""
@@ -102,13 +102,13 @@ class Policies:
         self._rules, self.shortened = {**{rule: last[rule] for rule in missing}, **configured}, shortened
         for rule, count in missing.items():
             log.warning(
-                'topics.keep no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics lose '
+                'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics lose '
                 'no events. Restore the rule, or set "%s" = true for the default retention',
                 *(rule, _describe(last[rule]), count, rule),
             )
         for rule, count in changed.items():
             log.warning(
-                'the rule "%s" = %s of topics.keep shortens the retention of %d stored topics',
+                'the rule "%s" = %s of topics.retention shortens the retention of %d stored topics',
                 *(rule, _describe(configured[rule]), count),
             )
 
@@ -122,10 +122,11 @@ def _effective_rule(rules: Rules, topic: str) -> str | None:
 def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
     """Return the config's limits. One that it does not set is no stricter than at the ``last`` start."""
     values = []
-    for section, key, looser in (("store", "bytes", max), ("store", "free_bytes", min), ("topics", "most_topics", max)):
+    limits = (("store", "bytes", max), ("store", "free_bytes", min), ("topics", "max_topics", max))
+    for (section, key, looser), stored_key in zip(limits, StoreLimits._fields, strict=True):
         table = getattr(config, section)
         value = default = getattr(table, key)
-        if key not in table.model_fields_set and (value := looser(default, last.get(key, default))) != default:
+        if key not in table.model_fields_set and (value := looser(default, last.get(stored_key, default))) != default:
             log.warning(
                 "%s.%s is no longer set. It stays at %d, because the default of %d could delete events. Set it to "
                 "either value",
