@@ -16,7 +16,10 @@ MIN_PAUSE: Final = 4.0
 
 
 class PauseDetector:
-    """Call `check` before acting on a deadline of a peer, and again at the time that `next_check` returns."""
+    """Detects that the process was suspended, from a long interval between two checks.
+
+    Call `check` before acting on a deadline of a peer, and again at the time that `next_check` returns.
+    """
 
     def __init__(self) -> None:
         self._last: tuple[float, float] | None = None

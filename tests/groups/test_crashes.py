@@ -15,7 +15,7 @@ class Group:
     """A consumer group with one worker at a time. Messages arrive immediately."""
 
     def __init__(self, details, *, attempts=5, concurrency=8):
-        self.rules, self.concurrency = GroupRules(tries=attempts, delay=0.01, grace=1.0), concurrency
+        self.rules, self.concurrency = GroupRules(max_attempts=attempts, delay=0.01, grace=1.0), concurrency
         self.frames = [encode("jobs", detail) for detail in details]
         self.name = ConsumerGroup("w", ["jobs"], self.rules, 1, in_order=False)
         self.name.progress.grow(self.name.track("jobs"), len(self.frames))

@@ -16,7 +16,7 @@ from broker.protocol.groups.member import GroupMember
 from broker.protocol.groups.messages import Failure, GroupJoin, GroupStatus, MemberReport, Work, work_frames
 from broker.protocol.groups.progress import EventRun, IndexRanges
 
-RULES = GroupRules(tries=3, delay=0.1, silence=6.0, grace=2.0)
+RULES = GroupRules(max_attempts=3, delay=0.1, session_timeout=6.0, grace=2.0)
 TOPICS = ("a", "b")
 
 
@@ -95,7 +95,7 @@ class World:
         for worker, report in self.answers:
             self.stored |= {(topic, place) for topic, _, place in report.done}
             if worker in self.joined and not report.more:
-                worker.down.append(GroupStatus(worker.id, report.ref, silence=RULES.silence).frame())
+                worker.down.append(GroupStatus(worker.id, report.ref, silence=RULES.session_timeout).frame())
         self.answers = []
 
     def restart(self):

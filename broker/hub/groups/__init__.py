@@ -1,10 +1,11 @@
-"""What outlasts a connection: subscriptions with a name, presence and wills.
+"""The hub's side of consumer groups, presence and wills.
 
-part             the door: who may join a name, and the hub's operations about names
-names            all names: their members, and their way to and from the store
-index            finds the consumer groups of a topic
-administration   an operator's changes to consumer groups
-presence         who is online, and wills
-restarts         whether a new NodeId is a restarted program or another device
-author           the hub's own events
+handler             checks access to consumer groups, and offers the hub's operations on them
+coordinator_proxy   forwards members' messages to the hub that coordinates the groups
+manager             connects all groups to their members and to the store
+index               finds the consumer groups of a topic
+administration      an operator's changes to consumer groups
+presence            tracks which spokes are online, and publishes wills
+restarts            tells a restarted program from another device
+publisher           publishes the hub's own events
 """

@@ -1,7 +1,7 @@
 """The operation ``hub.name``: rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of
 the store. A change that drops unacknowledged events returns and logs how many.
 
-Not here: who may call it (part.py), and which hub runs it (hub/sharing/dealers.py).
+Access is checked in handler.py, and coordinator_proxy.py decides which hub runs the operation.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["change"]
 log = logging.getLogger("broker.hub")
 
 
-def change(names: GroupManager, input: Any) -> Future[dict[str, Any]]:
+def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
     """Apply the input of ``hub.name``.
 
     Returns:
@@ -33,28 +33,28 @@ def change(names: GroupManager, input: Any) -> Future[dict[str, Any]]:
     answer: Future[dict[str, Any]] = Future()
 
     def finish(**output: Any) -> None:
-        names.store.when_stored(lambda: answer.set_result({"name": input.get("name"), **output}))
+        groups.store.when_stored(lambda: answer.set_result({"name": input.get("name"), **output}))
 
     match input:
         case {"acceptLoss": True, **rest} if not rest:
-            finish(accepted=names.accept_all_losses())
+            finish(accepted=groups.accept_all_losses())
         case {"name": str(name), "acceptLoss": True, **rest} if not rest:
-            finish(accepted=names.accept_loss_for(_get_existing(names, name)))
+            finish(accepted=groups.accept_loss_for(_get_existing(groups, name)))
         case {"name": str(name), "forget": True, **rest} if not rest:
-            finish(forgotten=True, dropped=_delete(names, _get_idle(names, name)))
+            finish(forgotten=True, dropped=_delete(groups, _get_idle(groups, name)))
         case {"name": str(name), "retryDead": True, **rest} if not rest:
-            finish(retried=_retry_dead(names, _get_existing(names, name)))
+            finish(retried=_retry_dead(groups, _get_existing(groups, name)))
         case {"name": str(name), "rewind": "start" | "now" | int() | float() as to, **rest} if (
             not rest and type(to) is not bool
         ):
 
             def on_found(starts: dict[StoredTopic, int]) -> None:
                 try:
-                    finish(**_rewind(names, _get_idle(names, name), starts))
+                    finish(**_rewind(groups, _get_idle(groups, name), starts))
                 except CallError as error:
                     answer.set_exception(error)
 
-            _find_starts(names, names.topics_of(_get_idle(names, name)), to, on_found)
+            _find_starts(groups, groups.topics_of(_get_idle(groups, name)), to, on_found)
         case _:
             raise ValidationFailed(
                 "the input must have name, and one of forget: true, retryDead: true, acceptLoss: true, "
@@ -63,47 +63,47 @@ def change(names: GroupManager, input: Any) -> Future[dict[str, Any]]:
     return answer
 
 
-def _get_existing(names: GroupManager, name: str) -> ConsumerGroup:
-    if (group := names.get(name)) is None:
-        raise ValidationFailed(f"there is no name {name[:80]!r}; `broker ls TICKET names` lists them")
+def _get_existing(groups: GroupManager, name: str) -> ConsumerGroup:
+    if (group := groups.get(name)) is None:
+        raise ValidationFailed(f"there is no consumer group {name[:80]!r}; `broker ls TICKET groups` lists them")
     return group
 
 
-def _get_idle(names: GroupManager, name: str) -> ConsumerGroup:
-    group = _get_existing(names, name)
-    if count := names.count_members(group):
-        raise ValidationFailed(f"name {name} has members ({count}): stop them first")
+def _get_idle(groups: GroupManager, name: str) -> ConsumerGroup:
+    group = _get_existing(groups, name)
+    if count := groups.count_members(group):
+        raise ValidationFailed(f"consumer group {name} has members ({count}): stop them first")
     return group
 
 
-def _delete(names: GroupManager, group: ConsumerGroup) -> int:
-    names.delete(group)
+def _delete(groups: GroupManager, group: ConsumerGroup) -> int:
+    groups.delete(group)
     if dropped := group.progress.waiting:
         log.warning("consumer group %s was deleted with %d unacknowledged events", group.name, dropped)
     return dropped
 
 
-def _retry_dead(names: GroupManager, group: ConsumerGroup) -> int:
+def _retry_dead(groups: GroupManager, group: ConsumerGroup) -> int:
     progress, before = group.progress, group.progress.waiting
-    if (letters := names.store.topics.get(DEAD_LETTER_PREFIX + group.name)) is not None:
+    if (letters := groups.store.topics.get(DEAD_LETTER_PREFIX + group.name)) is not None:
         progress.skip(track := group.track(letters.name), letters.first)
         progress.grow(track, letters.stored)
-        names.schedule(group)
+        groups.schedule(group)
     return progress.waiting - before
 
 
 def _find_starts(
-    names: GroupManager, topics: list[StoredTopic], to: str | float, then: Callable[[dict[StoredTopic, int]], None]
+    groups: GroupManager, topics: list[StoredTopic], to: str | float, then: Callable[[dict[StoredTopic, int]], None]
 ) -> None:
     """Find each topic's first index at or after ``to``. For a time, the store is read for one topic at a time."""
     if isinstance(to, str):
-        then({topic: names.start_index(topic, to) for topic in topics})
+        then({topic: groups.start_index(topic, to) for topic in topics})
         return
     starts: dict[StoredTopic, int] = {}
 
     def find_next() -> None:
         if topics:
-            names.store.index_at(topics[-1].name, to, on_found)
+            groups.store.index_at(topics[-1].name, to, on_found)
         else:
             then(starts)
 
@@ -114,22 +114,22 @@ def _find_starts(
     find_next()
 
 
-def _rewind(names: GroupManager, old: ConsumerGroup, starts: dict[StoredTopic, int]) -> dict[str, int]:
+def _rewind(groups: GroupManager, old: ConsumerGroup, starts: dict[StoredTopic, int]) -> dict[str, int]:
     """Replace a group by one that begins at ``starts``, without failed attempts or losses."""
-    names.delete(old)
-    new = names.create(old.name, old.patterns, in_order=old.dispatcher.in_order)
-    new.dead_count, new.accepted_loss = old.dead_count, names.store.last_loss
+    groups.delete(old)
+    new = groups.create(old.name, old.patterns, in_order=old.dispatcher.in_order)
+    new.dead_count, new.accepted_loss = old.dead_count, groups.store.last_loss
     dropped = 0
-    for topic in names.topics_of(new):
+    for topic in groups.topics_of(new):
         start = max(starts.get(topic, 0), topic.first)
         new.progress.skip(new.track(topic.name), start)
         dropped += old.track(topic.name).settled.count_missing(0, start)
-    for before in [track for track in old.progress.tracks.values() if track.topic in names.store.topics]:
+    for before in [track for track in old.progress.tracks.values() if track.topic in groups.store.topics]:
         new.track(before.topic).dispatched = before.dispatched
         if before.topic == DEAD_LETTER_PREFIX + new.name:
             new.progress.skip(new.track(before.topic), before.settled.first_missing(0))
             dropped += before.settled.count_missing(0, before.end)
-    names.catch_up(new)
+    groups.catch_up(new)
     if dropped:
         log.warning("consumer group %s was moved past %d unacknowledged events", new.name, dropped)
     return {"waiting": new.progress.waiting, "dropped": dropped}

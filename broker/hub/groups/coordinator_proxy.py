@@ -1,8 +1,7 @@
-"""Names at whichever hub deals them. To the door (names/part.py) this is `Names`: it hands what members say to this
-hub's own, or passes it to the dealer's and the answers back. When the dealer changes, members are told to join again.
+"""Routes consumer group messages to the group coordinator, which is this hub or another one on the same Redis.
 
-Between hubs it is ``hub.dealer {text}``, in parts; the text is a JSON list whose first word says what it is. Not here:
-who deals (terms.py).
+When the coordinator changes, members are told to join again. Between hubs the message is ``hub.dealer {text}``, in
+chunks; the text is a JSON list whose first item names its kind. replication/coordination.py elects the coordinator.
 """
 
 from __future__ import annotations
@@ -40,11 +39,11 @@ NO_GOSSIP: Final = (
     "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
 )
 WINDOW_BYTES: Final = 1_048_576
-"""Bytes for one connection at another hub that its lane has not taken yet; and one frame."""
+"""The most bytes, plus one frame, sent for a connection at another hub that this connection has not accepted yet."""
 MAX_TEXT_BYTES: Final = 64 * 1_048_576
-"""Of a message whose last part is not there."""
+"""The largest ``hub.dealer`` message that is assembled from chunks."""
 MAX_PENDING_CHANGES: Final = 64
-"""Changes of names that wait for their answer."""
+"""The most administrative changes of consumer groups that may wait for their result."""
 
 
 @dataclass(frozen=True)
@@ -56,28 +55,28 @@ class _ProxyMessage(Schema):
 
 @dataclass(slots=True, eq=False)
 class _HubLink:
-    """Another hub, and its connections that have members here."""
+    """The connection to another hub, with that hub's spoke connections whose group members this hub serves."""
 
     session: Session
     sessions: Sessions
     peers: dict[int, _RemoteConnection] = field(default_factory=dict)
     text: bytearray = field(default_factory=bytearray)
     sent_rows: dict[str, Any] | None = None
-    """The names as it has heard of them from this hub."""
+    """The list of consumer groups that was last sent to the other hub."""
 
     @property
     def is_congested(self) -> bool:
         return self.sessions.is_congested(self.session.peer, 0)
 
-    def send(self, *words: Any) -> None:
-        detail = {"text": orjson.dumps(words).decode()}
+    def send(self, *items: Any) -> None:
+        detail = {"text": orjson.dumps(items).decode()}
         for frame in split_message(TYPE, detail, self.sessions.max_frame_bytes, cut=("text",), first=MORE):
             self.sessions.queue(self.session.peer, frame)
 
 
 @dataclass(slots=True, eq=False)
 class _RemoteConnection:
-    """A `Peer` at another hub."""
+    """The connection to a spoke at another hub, as a `MemberConnection`."""
 
     link: _HubLink
     number: int
@@ -95,18 +94,20 @@ class _RemoteConnection:
 
 
 class CoordinatorProxy(Component):
-    """See the module. Without any dealer, members wait."""
+    """Passes members' messages to the local `GroupManager` while this hub coordinates consumer groups, and otherwise to
+    the hub that does. Without a coordinator, members wait."""
 
     def __init__(self, groups: GroupManager, sessions: Sessions, scheduler: Scheduler) -> None:
         self._groups, self._sessions, self._scheduler = groups, sessions, scheduler
         self._translate: Callable[[MemberReport], MemberReport] | None = None
-        """While this hub deals: a report in this hub's places."""
+        """Converts a member's report to this hub's topic indexes; None unless this hub is the group coordinator."""
         self._links: dict[int, _HubLink] = {}
         self._coordinators: dict[_HubLink, None] = {}
-        """Hubs that say they deal. The last counts; a wrong one stores nothing, and finds out."""
+        """The hubs that claim to coordinate consumer groups. The latest counts; a mistaken one cannot store anything
+        and steps down."""
         self._coordinator: _HubLink | None = None
         self._rows: dict[str, dict[str, Any]] = {}
-        """The names as the last dealer had them."""
+        """The list of consumer groups as the last coordinator reported it."""
         self._warned_of_gossip = False
         self._count = count()
         self._numbers: dict[MemberConnection, int] = {}
@@ -115,12 +116,12 @@ class CoordinatorProxy(Component):
         self._pending_changes: dict[int, Future[dict[str, Any]]] = {}
         self.controls = {TYPE: self._on_message}
 
-    # This hub's terms.
+    # This hub as the coordinator.
 
     def begin_term(self, translate: Callable[[MemberReport], MemberReport] = lambda report: report) -> None:
         self._translate = translate
         self._groups.start()
-        self._choose_coordinator(anew=True)
+        self._choose_coordinator(force=True)
         self.announce()
 
     def end_term(self) -> None:
@@ -130,11 +131,11 @@ class CoordinatorProxy(Component):
             for link in self._links.values():
                 link.peers, link.sent_rows = {}, None
                 link.send("ends")
-            self._choose_coordinator(anew=True)
+            self._choose_coordinator(force=True)
             self._scheduler.schedule_flush(self)
 
     def announce(self) -> None:
-        """The other hubs hear that this one deals, if it does, and how the names stand."""
+        """If this hub is the group coordinator, tell the other hubs so, with the current list of groups."""
         if self._translate is not None and (hubs := self._sessions.hubs()):
             rows = self._groups.rows()
             for link in map(self._link, hubs):
@@ -147,17 +148,19 @@ class CoordinatorProxy(Component):
         """Record that a loss was accepted at another hub, so that it stays accepted if this hub takes over."""
         self._groups.accept_loss(loss)
 
-    def _choose_coordinator(self, *, anew: bool = False) -> None:
-        way = None if self._translate else next(reversed(self._coordinators), None)
-        if anew or way is not self._coordinator:
+    def _choose_coordinator(self, *, force: bool = False) -> None:
+        coordinator = None if self._translate else next(reversed(self._coordinators), None)
+        if force or coordinator is not self._coordinator:
             for peer in list(self._numbers):
                 self._rejoin(peer)
-            self._coordinator, self._warned_of_gossip = way, False
+            self._coordinator, self._warned_of_gossip = coordinator, False
             while self._pending_changes:
-                why = "another hub deals the names now: look whether it was done"
-                self._pending_changes.popitem()[1].set_exception(ExecutionFailed(why, retryable=True))
+                reason = (
+                    "the group coordinator has changed; check with `broker ls TICKET groups` whether this was applied"
+                )
+                self._pending_changes.popitem()[1].set_exception(ExecutionFailed(reason, retryable=True))
 
-    # What the door asks.
+    # Requests from this hub's spokes.
 
     def join(self, peer: MemberConnection, join: GroupJoin) -> None:
         self._forward(peer, "join", join)
@@ -187,9 +190,15 @@ class CoordinatorProxy(Component):
         if self._translate is None and self._coordinator is None:
             if self._groups.lacks_gossip:
                 raise ExecutionFailed(NO_GOSSIP, retryable=True)
-            raise ExecutionFailed("no hub deals the names now: Redis is away, or one takes them over", retryable=True)
+            raise ExecutionFailed(
+                "no hub coordinates consumer groups now: Redis is unreachable, or a failover is in progress; try again",
+                retryable=True,
+            )
         if len(self._pending_changes) >= MAX_PENDING_CHANGES:
-            raise ExecutionFailed(f"{MAX_PENDING_CHANGES} changes of names wait for the store", retryable=True)
+            raise ExecutionFailed(
+                f"{MAX_PENDING_CHANGES} changes of consumer groups are already waiting for the store; try again",
+                retryable=True,
+            )
         number = next(self._count)
         answer = self._pending_changes[number] = Future()
         if self._coordinator is None:
@@ -199,7 +208,8 @@ class CoordinatorProxy(Component):
         return answer
 
     def _change(self, input: Any, answer: Callable[[Any], None]) -> None:
-        """The answer is the output, or a text that says what is wrong."""
+        """Apply an administrative change to a group at this hub, and call ``answer`` with the output or an error
+        message."""
         try:
             changed = administration.change(self._groups, input)
         except CallError as error:
@@ -208,12 +218,12 @@ class CoordinatorProxy(Component):
             changed.add_done_callback(lambda done: answer(str(done.exception() or "") or done.result()))
 
     def _on_change_result(self, number: int, answer: Any) -> None:
-        if (asked := self._pending_changes.pop(number, None)) is None:
+        if (future := self._pending_changes.pop(number, None)) is None:
             return
         if isinstance(answer, str):
-            asked.set_exception(ValidationFailed(answer))
+            future.set_exception(ValidationFailed(answer))
         else:
-            asked.set_result(answer)
+            future.set_result(answer)
 
     def _number(self, peer: MemberConnection) -> int:
         if peer not in self._numbers:
@@ -221,42 +231,43 @@ class CoordinatorProxy(Component):
             self._peers[self._numbers[peer]] = peer
         return self._numbers[peer]
 
-    def _forward(self, peer: MemberConnection, word: str, said: GroupJoin | MemberReport) -> None:
+    def _forward(self, peer: MemberConnection, kind: str, message: GroupJoin | MemberReport) -> None:
         number = self._number(peer)
         if self._coordinator is not None and self._coordinator.is_congested:
             self._rejoin(peer)
         elif self._coordinator is not None:
-            shape: Any = type(said)
-            detail = type_adapter(shape).dump_python(said, mode="json", by_alias=True)
-            self._coordinator.send(word, number, peer.node_id, peer.label, detail)
+            schema: Any = type(message)
+            detail = type_adapter(schema).dump_python(message, mode="json", by_alias=True)
+            self._coordinator.send(kind, number, peer.node_id, peer.label, detail)
 
     def _rejoin(self, peer: MemberConnection) -> None:
-        """Under a new number, so that nothing reaches it which was meant for it before."""
+        """Ask a connection's members to join again. The connection gets a new number, so that no earlier message
+        reaches it."""
         self.on_member_disconnected(peer)
         self._unsent[self._number(peer)] = deque([GroupStatus("", code=REJOIN).frame()])
         self._scheduler.schedule_flush(self)
 
-    # What other hubs say.
+    # Messages from other hubs.
 
     def _link(self, session: Session) -> _HubLink:
         return self._links.setdefault(session.peer, _HubLink(session, self._sessions))
 
     def _on_message(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
-            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"{TYPE} is for hubs of this realm", None)
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs of this cluster may send {TYPE}", None)
             return
         link = self._link(session)
-        said = _ProxyMessage.read(detail)
-        link.text += said.text.encode()
+        message = _ProxyMessage.read(detail)
+        link.text += message.text.encode()
         try:
             if len(link.text) > MAX_TEXT_BYTES:
                 raise ValueError(f"more than {MAX_TEXT_BYTES} bytes")
-            if said.more:
+            if message.more:
                 return
-            words, link.text = orjson.loads(link.text), bytearray()
+            items, link.text = orjson.loads(link.text), bytearray()
         except ValueError as error:
-            raise FrameError(f"{TYPE} needs a text of JSON: {error}", close_code=CloseCode.BAD_MESSAGE) from None
-        match words:
+            raise FrameError(f"{TYPE}: text must be JSON: {error}", close_code=CloseCode.BAD_MESSAGE) from None
+        match items:
             case ["deals", dict(rows)]:
                 self._coordinators[link], self._rows = None, rows
             case ["ends"]:
@@ -266,17 +277,17 @@ class CoordinatorProxy(Component):
             case ["changed", int(number), answer]:
                 self._on_change_result(number, answer)
             case _ if self._translate:
-                self._on_forwarded(link, words, self._translate)
+                self._on_forwarded(link, items, self._translate)
         self._choose_coordinator()
 
-    def _on_forwarded(self, link: _HubLink, words: Any, moved: Callable[[MemberReport], MemberReport]) -> None:
-        match words:
-            case ["join" | "handled" as word, int(number), str(node_id), str(label), detail]:
+    def _on_forwarded(self, link: _HubLink, items: Any, translate: Callable[[MemberReport], MemberReport]) -> None:
+        match items:
+            case ["join" | "handled" as kind, int(number), str(node_id), str(label), detail]:
                 peer = link.peers.setdefault(number, _RemoteConnection(link, number, node_id, label))
-                if word == "join":
+                if kind == "join":
                     self._groups.join(peer, GroupJoin.read(detail))
                 else:
-                    self._groups.on_report(peer, moved(MemberReport.read(detail)))
+                    self._groups.on_report(peer, translate(MemberReport.read(detail)))
             case ["took", int(number), int(size)] if number in link.peers:
                 link.peers[number].bytes_in_flight -= size
             case ["left", int(number)] if number in link.peers:

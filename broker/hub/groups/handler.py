@@ -1,7 +1,5 @@
-"""The door to names: who may subscribe to a name's patterns may be a member; administrators change it.
-
-Not here: what a name does (names.py).
-"""
+"""Checks access to consumer groups: a spoke may join one if it may subscribe to its patterns;
+administrators change it."""
 
 from __future__ import annotations
 
@@ -28,11 +26,13 @@ __all__ = ["NEEDS_SHARED_STORE", "GroupHandler"]
 log = logging.getLogger("broker.hub")
 
 NEEDS_SHARED_STORE = "names and several hubs go together only with a Redis store: each hub would deal every event"
+"""The close reason for a hub that cannot join because of consumer groups. Joining hubs compare the text, so it is
+fixed."""
 
 
 @dataclass(slots=True, eq=False)
 class _LocalConnection:
-    """A `names.Peer`."""
+    """The connection to a spoke at this hub, as a `MemberConnection`."""
 
     session: Session
     transport: Transport
@@ -50,7 +50,10 @@ class _LocalConnection:
 
 
 class GroupHandler(Component):
-    """``rivals``: whether there are other hubs that would deal the same events."""
+    """Handles spokes' messages about consumer groups, and offers the operations ``hub.name`` and ``hub.names``.
+
+    ``has_independent_hubs`` returns whether other hubs, with stores of their own, would dispatch the same events.
+    """
 
     def __init__(
         self,
@@ -67,18 +70,18 @@ class GroupHandler(Component):
         self._admission, self._has_independent_hubs = admission, has_independent_hubs
         self._connections: dict[int, _LocalConnection] = {}
         self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
-        listings.add(
-            "names", "subscriptions with a name, and what waits", lambda after: rows_from_dict(groups.rows())(after)
+        listings.add("names", "consumer groups and their backlogs", lambda after: rows_from_dict(groups.rows())(after))
+        description = (
+            "rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss (administrators)"
         )
-        what = "rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss (administrators)"
-        operations.add("hub.name", what, self._change, kind="mutation")
+        operations.add("hub.name", description, self._change, kind="mutation")
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if (connection := self._connections.pop(session.peer, None)) is not None:
             self._groups.on_member_disconnected(connection)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Their members pass the door again."""
+        """Make the members on these connections join again, so that their new scopes are checked."""
         for session in sessions:
             if (connection := self._connections.get(session.peer)) is not None:
                 self._groups.on_member_disconnected(connection)
@@ -97,7 +100,11 @@ class GroupHandler(Component):
                     self._sessions.deny(session, "subscribe", pattern)
                     raise AccessDenied(session.grant.denial("subscribe", pattern))
             if self._has_independent_hubs():
-                raise TopicError(NEEDS_SHARED_STORE, code="NOT_KEPT")
+                raise TopicError(
+                    "consumer groups in a cluster need a shared Redis store, or each hub would deliver every event; "
+                    "set store.engine to the same Redis URL at all hubs",
+                    code="NOT_KEPT",
+                )
         except (TopicError, AccessDenied) as error:
             self._sessions.queue(session.peer, GroupStatus(join.member, code=error.code, why=str(error)).frame())
         else:

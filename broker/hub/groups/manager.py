@@ -1,7 +1,6 @@
-"""All names of a hub: it joins their machines (protocol/names/) to the store and to their members' connections.
+"""Connects the hub's consumer groups (the state machines of protocol/groups/) to the store and to members' connections.
 
-A name sees an event when it is stored, and a member's report is answered when what it changed is. Not here: who may
-(part.py), and an operator's changes (administration.py).
+A group sees an event once it is stored, and a member's report is confirmed once its effects are stored.
 """
 
 from __future__ import annotations
@@ -49,30 +48,31 @@ __all__ = ["ACCEPTED_LOSS", "KIND", "STORE_RECORD", "GroupManager", "MemberConne
 log = logging.getLogger("broker.hub")
 
 STORE_RECORD: Final = KIND, ""
-"""The record that tells this store from any other, and how far it is. A backup lacks it."""
+"""The key of the record that holds the store's random id and its commit number. A backup lacks this record."""
 ACCEPTED_LOSS: Final = "loss", "accepted"
-"""The record of the latest `Kept.loss` that an operator has accepted for all groups, future ones included."""
+"""The key of the record that holds the latest loss of the store which an operator has accepted for all consumer groups,
+future ones included."""
 LOST_STORE: Final = (
     "the hub's store was lost, restored from a backup or out of use for a run, so acknowledged events may be missing; "
-    "`broker name TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
+    "`broker group TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
 )
 UNUSED_STORE: Final = (
     'the hub runs with store.engine = "memory", so its stored events and consumer groups are not in use; '
-    "`broker name TICKET --accept-loss` accepts that for this run"
+    "`broker group TICKET --accept-loss` accepts that for this run"
 )
 NOT_DURABLE: Final = (
-    "topics.keep has stopped storing topics of this group, now or in an earlier run, so it may miss acknowledged "
-    "events; `broker name TICKET {} --accept-loss` accepts that"
+    "topics.retention has stopped storing topics of this group, now or in an earlier run, so it may miss acknowledged "
+    "events; `broker group TICKET {} --accept-loss` accepts that"
 )
 MAX_MEMBERS: Final = 1_000
-"""Of one name, with those that are expected back; and on one connection."""
+"""The most members of one consumer group, including those expected back, and the most members on one connection."""
 MAX_LISTED_MEMBERS: Final = 20
 SEND_RETRY_DELAY: Final = 0.02
-"""Seconds after which a connection that was full is tried again."""
+"""Seconds after which sending to a congested connection is tried again."""
 
 
 class MemberConnection(Protocol):
-    """A connection with members, here or at another hub. Hashable."""
+    """A hashable connection to a spoke that has group members, at this hub or at another one."""
 
     @property
     def node_id(self) -> str: ...
@@ -83,24 +83,26 @@ class MemberConnection(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _ActiveGroup:
-    """A name, and what of it is this life's alone."""
+    """A consumer group with the state that is not stored: its connected members, timer and pending read."""
 
     group: ConsumerGroup
     members: dict[MemberState, _ConnectedMember] = field(default_factory=dict)
     due: float | None = None
     reading: bool = False
     reported_lost: int = 0
-    """Lost events that its members have heard of."""
+    """The number of lost events that the members have been told about."""
 
 
 @dataclass(slots=True, eq=False)
 class _ConnectedMember:
+    """A group member's connection, and what remains to be sent to it."""
+
     connection: MemberConnection
     id: str
     active: _ActiveGroup
     state: MemberState
     unsent: deque[bytes] = field(default_factory=deque)
-    """One deal at most: it is dealt nothing while this waits."""
+    """Frames that the connection has not accepted yet. Nothing more is dispatched to the member while any wait here."""
     lost_commit: int = 0
     """The commit that the member was last told of, if the store lacks it."""
     skipped: int = 0
@@ -108,13 +110,13 @@ class _ConnectedMember:
     stored_ref: int = 0
     commit: int = 0
     needs_status: bool = False
-    """It is to hear how the name stands."""
+    """Whether the group's status is due to be sent to the member."""
     idle: bool = False
-    """For all that it knows, nothing waits."""
+    """Whether the member was last told that no events are waiting."""
 
 
 class GroupManager(Component, StoreListener):
-    """It deals between `start` and `stop`."""
+    """The hub component that runs all consumer groups. It dispatches events between `start` and `stop`."""
 
     def __init__(
         self,
@@ -125,16 +127,21 @@ class GroupManager(Component, StoreListener):
         clock: Clock,
         rng: Random,
     ) -> None:
-        self.store, self._covered, self._given_up = topics.store, topics.matching, topics.dropped_at_start
+        self.store, self._matching_topics, self._dropped_at_start = (
+            topics.store,
+            topics.matching,
+            topics.dropped_at_start,
+        )
         self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
         self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
-        self._rules = GroupRules(*(getattr(config.names, rule) for rule in GroupRules._fields))
+        self._rules = GroupRules(config.names.tries, config.names.delay, config.names.silence, config.names.grace)
         self._max_groups, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
         self._loss_reason = LOST_STORE if self.store.persistent else UNUSED_STORE
         self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
         self._store_id, self._commit, self._writing_commit = "", 0, 0
         self._skipped_commits = range(0)
-        """Each start leaps to the time, so that the numbers of commits that the store has lost are not given again."""
+        """The commit numbers skipped at this start. Numbering jumps to the current time, so that the numbers of commits
+        which the store has lost are not reused."""
         kind, key = ACCEPTED_LOSS
         self._accepted_loss: float = self.store.records(kind).get(key, 0.0)
         self._groups: dict[str, _ActiveGroup] = {}
@@ -145,7 +152,7 @@ class GroupManager(Component, StoreListener):
         self._unwritten: dict[_ActiveGroup, None] = {}
         self._reported: dict[_ConnectedMember, None] = {}
         self._committing: dict[_ConnectedMember, int] | None = None
-        """The reports that the commit under way answers."""
+        """The members whose reports the commit in progress will confirm, with each report's number."""
         self.store.add_listener(self)
 
     @property
@@ -157,39 +164,39 @@ class GroupManager(Component, StoreListener):
         return len(self._groups)
 
     def start(self) -> None:
+        """Load the consumer groups from the store, bring them up to date with their topics, and wait for
+        their members."""
         records, now = self.store.records(KIND), self._clock.monotonic()
         self._store_id, last = records.get("", ("", 0))
         self._commit = max(last, int(self.store.now() * 1e6))
         self._skipped_commits = range(last + 1, self._commit)
-        for name, members in restore(records, self._rules, now, self.store.now()):
-            self._add(name)
-            self._check_durability(name)
-            for topic in filter(partial(_consumes, name), self._given_up):
-                name.progress.grow(name.track(topic), self._given_up[topic])
-            for topic in [topic for topic in name.progress.tracks if topic not in self.store.topics]:
-                name.on_topic_deleted(topic)
-            lost = name.progress.lost
-            self.catch_up(name)
-            self.store.retention.count_unacknowledged(name.name, name.progress.lost - lost)
+        for group, members in restore(records, self._rules, now, self.store.now()):
+            self._add(group)
+            self._check_durability(group)
+            for topic in filter(partial(_consumes, group), self._dropped_at_start):
+                group.progress.grow(group.track(topic), self._dropped_at_start[topic])
+            for topic in [topic for topic in group.progress.tracks if topic not in self.store.topics]:
+                group.on_topic_deleted(topic)
+            lost = group.progress.lost
+            self.catch_up(group)
+            self.store.retention.count_unacknowledged(group.name, group.progress.lost - lost)
             if not self._store_id or last < _commit_at(self.store.last_loss):
-                name.mark_restored(self._rng.getrandbits(40))
-            name.dispatcher.expect(members, now, self._reconnects_until)
+                group.mark_restored(self._rng.getrandbits(40))
+            group.dispatcher.expect(members, now, self._reconnects_until)
         if self._groups:
             self._write_store_record()
-        self._given_up.clear()
+        self._dropped_at_start.clear()
         self._warn_of_loss()
 
-    def _check_durability(self, name: ConsumerGroup) -> None:
+    def _check_durability(self, group: ConsumerGroup) -> None:
         """Make a restored group's verdict `unknown` if the present retention rules hide events from it."""
         rules = self.store.rules
-        old, name.durability_rules = (
-            rules if name.durability_rules is None else name.durability_rules,
-            rules_for(rules, name.patterns),
-        )
-        name.bypassed |= any(hides_events(old, rules, pattern) for pattern in name.patterns)
-        name.bypassed |= any(_consumes(name, topic) for topic in self._given_up)
-        if name.bypassed:
-            log.warning("consumer group %s reports `unknown`: %s", name.name, NOT_DURABLE.format(name.name))
+        old = rules if group.durability_rules is None else group.durability_rules
+        group.durability_rules = rules_for(rules, group.patterns)
+        group.bypassed |= any(hides_events(old, rules, pattern) for pattern in group.patterns)
+        group.bypassed |= any(_consumes(group, topic) for topic in self._dropped_at_start)
+        if group.bypassed:
+            log.warning("consumer group %s reports `unknown`: %s", group.name, NOT_DURABLE.format(group.name))
 
     def _write_store_record(self) -> None:
         self._store_id = self._store_id or self._rng.randbytes(8).hex()
@@ -200,90 +207,106 @@ class GroupManager(Component, StoreListener):
         return commit in self._skipped_commits or commit > self._commit
 
     def stop(self) -> None:
-        """It forgets all, and writes nothing."""
-        for served in list(self._groups.values()):
-            self._remove(served)
+        """Drop all groups from memory without writing to the store."""
+        for active in list(self._groups.values()):
+            self._remove(active)
 
     # Members.
 
-    def join(self, peer: MemberConnection, join: GroupJoin) -> None:
-        """It may subscribe to these patterns. Joining again is harmless."""
-        id = f"{peer.node_id} {join.member}"
-        if (before := self._connections.get(peer, {}).get(join.member)) is not None:
+    def join(self, connection: MemberConnection, join: GroupJoin) -> None:
+        """Add a member to a consumer group, creating the group if necessary, or send it a refusal.
+
+        The caller has checked access. Joining again is harmless.
+        """
+        id = f"{connection.node_id} {join.member}"
+        if (before := self._connections.get(connection, {}).get(join.member)) is not None:
             self._disconnect(before)
         try:
-            if len(self._connections.get(peer, ())) >= MAX_MEMBERS:
-                raise TopicError(f"a connection has {MAX_MEMBERS} members of names at most", code="LIMIT")
+            if len(self._connections.get(connection, ())) >= MAX_MEMBERS:
+                raise TopicError(f"this connection already has {MAX_MEMBERS} group members, the limit", code="LIMIT")
             self._check_patterns(join)
             skipped = 0 if join.name in self._groups else self._create_for(join)
-            served = self._groups[join.name]
-            if id not in served.group.dispatcher.members and len(served.group.dispatcher.members) >= MAX_MEMBERS:
-                raise TopicError(f"name {join.name} has {MAX_MEMBERS} members, which is the most", code="LIMIT")
+            active = self._groups[join.name]
+            if id not in active.group.dispatcher.members and len(active.group.dispatcher.members) >= MAX_MEMBERS:
+                raise TopicError(
+                    f"consumer group {join.name} already has {MAX_MEMBERS} members, the limit", code="LIMIT"
+                )
         except TopicError as error:
-            peer.send([GroupStatus(join.member, code=error.code, why=str(error)).frame()])
+            connection.send([GroupStatus(join.member, code=error.code, why=str(error)).frame()])
             return
-        was_removed = bool(join.store) and id not in served.group.dispatcher.members
-        seat = served.group.dispatcher.join(id, join.at_once, self._clock.monotonic())
-        seat.was_removed |= was_removed
-        if seat in served.members:  # on a connection whose end has not been noticed
-            self._detach(served.members[seat])
-        served.members[seat] = self._connections.setdefault(peer, {})[join.member] = _ConnectedMember(
-            peer, join.member, served, seat
-        )
-        served.members[seat].lost_commit = join.commit if self._lacks_commit(join.commit) else 0
-        served.members[seat].skipped = skipped
-        self._touch(served)
+        was_removed = bool(join.store) and id not in active.group.dispatcher.members
+        state = active.group.dispatcher.join(id, join.at_once, self._clock.monotonic())
+        state.was_removed |= was_removed
+        if state in active.members:  # still attached to a connection whose end has not been noticed
+            self._detach(active.members[state])
+        lost_commit = join.commit if self._lacks_commit(join.commit) else 0
+        member = _ConnectedMember(connection, join.member, active, state, lost_commit=lost_commit, skipped=skipped)
+        active.members[state] = self._connections.setdefault(connection, {})[join.member] = member
+        self._touch(active)
 
-    def on_report(self, peer: MemberConnection, report: MemberReport) -> None:
-        member = self._connections.get(peer, {}).get(report.member)
+    def on_report(self, connection: MemberConnection, report: MemberReport) -> None:
+        member = self._connections.get(connection, {}).get(report.member)
         if member is None or not _is_active(member):
             if member is None and not report.more:
-                peer.send([GroupStatus(report.member, code=REJOIN).frame()])
+                connection.send([GroupStatus(report.member, code=REJOIN).frame()])
             return
         member.active.group.dispatcher.on_report(member.state, report, self._clock.monotonic())
         self._reported[member] = None
         self.store.schedule_commit()
         self._touch(member.active)
 
-    def on_member_disconnected(self, peer: MemberConnection) -> None:
-        """Its connection has ended, or it has to join anew. Who means to stay away has said so before."""
-        for member in list(self._connections.get(peer, {}).values()):
+    def on_member_disconnected(self, connection: MemberConnection) -> None:
+        """Start the grace period of a connection's members, after it has ended or when they have to join again."""
+        for member in list(self._connections.get(connection, {}).values()):
             self._disconnect(member)
 
     def _check_patterns(self, join: GroupJoin) -> None:
         for pattern in join.topics:
             if not any_durable(self.store.rules, pattern):
-                raise TopicError(f"a name needs kept topics, and topics.keep leaves out {pattern}", code="NOT_KEPT")
-        name = self.get(join.name)
-        if name is not None and (name.patterns, name.dispatcher.in_order) != (sorted(set(join.topics)), join.in_order):
+                raise TopicError(
+                    f"a consumer group needs durable topics, but topics.retention stores none that match {pattern}",
+                    code="NOT_KEPT",
+                )
+        group = self.get(join.name)
+        if group is not None and (group.patterns, group.dispatcher.in_order) != (
+            sorted(set(join.topics)),
+            join.in_order,
+        ):
             raise TopicError(
-                f"name {join.name} was made with other patterns or another in_order (`broker ls TICKET names`): "
-                f"take another name, or `broker name TICKET {join.name} --forget`, "
-                f"which drops its {name.progress.waiting} unacknowledged events",
+                f"consumer group {join.name} was created with other patterns or another in_order "
+                "(see `broker ls TICKET groups`): "
+                f"choose another group name, or run `broker group TICKET {join.name} --forget`, "
+                f"which drops its {group.progress.waiting} unacknowledged events",
                 code="NAME_TAKEN",
             )
 
     def _create_for(self, join: GroupJoin) -> int:
         """Create the group for its first member. Return how many stored events it skips for lack of a ``since``."""
         if join.store and join.store == self._store_id and not self._lacks_commit(join.commit):
-            raise TopicError(f"name {join.name} was forgotten while this member was away", code="NAME_FORGOTTEN")
+            raise TopicError(
+                f"consumer group {join.name} was deleted while this member was disconnected", code="NAME_FORGOTTEN"
+            )
         if len(self._groups) >= self._max_groups:
-            raise TopicError(f"the hub has {self._max_groups} names, which is names.most", code="LIMIT")
+            raise TopicError(
+                f"the hub already has {self._max_groups} consumer groups; delete one, or raise groups.max_groups",
+                code="LIMIT",
+            )
         self._write_store_record()
         if not self.store.persistent:
-            log.warning("name %s is in memory and ends with this hub: %s", join.name, self._memory_advice)
-        name = self.create(join.name, join.topics, in_order=join.in_order)
-        since = "start" if join.store else join.since  # who comes from another store has missed all of this one
-        topics = self.topics_of(name)
+            log.warning(
+                "consumer group %s is in memory and is lost when the hub stops: %s", join.name, self._memory_advice
+            )
+        group = self.create(join.name, join.topics, in_order=join.in_order)
+        since = "start" if join.store else join.since  # a member from another store has missed all of this one
+        topics = self.topics_of(group)
         for topic in topics:
-            name.progress.skip(name.track(topic.name), self.start_index(topic, since))
-        if (
-            letters := self.store.topics.get(DEAD_LETTER_PREFIX + name.name)
-        ) is not None:  # those of a name that was forgotten
-            name.progress.skip(name.track(letters.name), letters.next)
-        self.catch_up(name)
+            group.progress.skip(group.track(topic.name), self.start_index(topic, since))
+        letters = self.store.topics.get(DEAD_LETTER_PREFIX + group.name)
+        if letters is not None:  # left by a deleted group of the same name
+            group.progress.skip(group.track(letters.name), letters.next)
+        self.catch_up(group)
         if skipped := 0 if since else sum(topic.next - topic.first for topic in topics):
-            log.warning("%s", describe_skipped(name.name, skipped))
+            log.warning("%s", describe_skipped(group.name, skipped))
         return skipped
 
     def _disconnect(self, member: _ConnectedMember) -> None:
@@ -298,10 +321,10 @@ class GroupManager(Component, StoreListener):
         self._reported.pop(member, None)
         (self._committing or {}).pop(member, None)
 
-    # Names and their topics.
+    # Groups and their topics.
 
     def get(self, name: str) -> ConsumerGroup | None:
-        return served.group if (served := self._groups.get(name)) else None
+        return active.group if (active := self._groups.get(name)) else None
 
     def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> ConsumerGroup:
         """Add a group without progress. The caller sets where it starts in each topic, then calls `catch_up`."""
@@ -310,100 +333,106 @@ class GroupManager(Component, StoreListener):
         self._add(group)
         return group
 
-    def delete(self, name: ConsumerGroup) -> None:
+    def delete(self, group: ConsumerGroup) -> None:
         """Remove a group, from the store too."""
-        self._publish_dead_letters(name)
-        self._remove(self._groups[name.name])
-        for key in name.record_keys():
+        self._publish_dead_letters(group)
+        self._remove(self._groups[group.name])
+        for key in group.record_keys():
             self.store.put(KIND, key, None)
 
-    def count_members(self, name: ConsumerGroup) -> int:
-        return sum(map(_is_active, self._groups[name.name].members.values()))
+    def count_members(self, group: ConsumerGroup) -> int:
+        return sum(map(_is_active, self._groups[group.name].members.values()))
 
-    def schedule(self, name: ConsumerGroup) -> None:
+    def schedule(self, group: ConsumerGroup) -> None:
         """Store and dispatch what has changed in a group's progress."""
-        self._touch(self._groups[name.name])
+        self._touch(self._groups[group.name])
 
-    def _add(self, name: ConsumerGroup) -> None:
-        self._groups[name.name] = _ActiveGroup(name, reported_lost=name.progress.lost)
-        self._index.add(name.name, name.patterns)
-        for pattern in (*name.patterns, DEAD_LETTER_PREFIX + name.name):
+    def _add(self, group: ConsumerGroup) -> None:
+        self._groups[group.name] = _ActiveGroup(group, reported_lost=group.progress.lost)
+        self._index.add(group.name, group.patterns)
+        for pattern in (*group.patterns, DEAD_LETTER_PREFIX + group.name):
             self.store.require(pattern)
 
-    def _remove(self, served: _ActiveGroup) -> None:
-        for member in list(served.members.values()):
+    def _remove(self, active: _ActiveGroup) -> None:
+        for member in list(active.members.values()):
             self._detach(member)
-        for pattern in (*served.group.patterns, DEAD_LETTER_PREFIX + served.group.name):
+        for pattern in (*active.group.patterns, DEAD_LETTER_PREFIX + active.group.name):
             self.store.release(pattern)
-        del self._groups[served.group.name]
-        self._index.remove(served.group.name, served.group.patterns)
-        self._changed.pop(served, None)
-        self._unwritten.pop(served, None)
+        del self._groups[active.group.name]
+        self._index.remove(active.group.name, active.group.patterns)
+        self._changed.pop(active, None)
+        self._unwritten.pop(active, None)
 
-    def topics_of(self, name: ConsumerGroup) -> list[StoredTopic]:
-        return [one.stored for one in self._covered(name.patterns) if one.stored and _consumes(name, one.topic)]
+    def topics_of(self, group: ConsumerGroup) -> list[StoredTopic]:
+        return [
+            one.stored for one in self._matching_topics(group.patterns) if one.stored and _consumes(group, one.topic)
+        ]
 
     def start_index(self, topic: StoredTopic, since: str | None) -> int:
         if since == "last" and not 0 < topic.expires <= self.store.now():
             return max(topic.first, topic.next - 1)
         return topic.first if since == "start" else topic.next
 
-    def catch_up(self, name: ConsumerGroup) -> None:
+    def catch_up(self, group: ConsumerGroup) -> None:
         """Bring a group up to date with what its topics have stored and removed."""
-        for topic in self.topics_of(name):
-            name.progress.grow(name.track(topic.name), topic.stored)
-        for topic in map(self.store.topics.__getitem__, name.progress.tracks):
-            name.on_events_removed(topic.name, topic.first, topic.removal_reason)
-        self.schedule(name)
+        for topic in self.topics_of(group):
+            group.progress.grow(group.track(topic.name), topic.stored)
+        for topic in map(self.store.topics.__getitem__, group.progress.tracks):
+            group.on_events_removed(topic.name, topic.first, topic.removal_reason)
+        self.schedule(group)
 
     def _consumers_of(self, topic: str) -> list[_ActiveGroup]:
         return [self._groups[group] for group in self._index.matching(topic) if topic != DEAD_LETTER_PREFIX + group]
 
     def _trackers_of(self, topic: str) -> list[_ActiveGroup]:
-        """A name does not follow its own dead letters, but may have been given some back."""
+        """Return the groups that have progress in a topic. That includes a group's own dead letters if some were
+        redelivered."""
         among = self._consumers_of(topic)
         if (
             topic.startswith(DEAD_LETTER_PREFIX)
             and (owner := self._groups.get(topic.removeprefix(DEAD_LETTER_PREFIX))) is not None
         ):
             among.append(owner)
-        return [served for served in among if topic in served.group.progress.tracks]
+        return [active for active in among if topic in active.group.progress.tracks]
 
     # The store.
 
     def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        for served in self._consumers_of(topic) if self._groups else ():
-            name = served.group
-            name.progress.grow(name.track(topic), runs[-1].end, _readable_runs(runs), has_members=bool(served.members))
-            self._touch(served)
+        for active in self._consumers_of(topic) if self._groups else ():
+            group = active.group
+            group.progress.grow(
+                group.track(topic), runs[-1].end, _readable_runs(runs), has_members=bool(active.members)
+            )
+            self._touch(active)
 
     def on_events_removed(self, topic: str) -> None:
-        for served in self._trackers_of(topic):
-            lost = served.group.progress.lost
-            served.group.on_events_removed(
+        for active in self._trackers_of(topic):
+            lost = active.group.progress.lost
+            active.group.on_events_removed(
                 topic, self.store.topics[topic].first, self.store.topics[topic].removal_reason
             )
-            self.store.retention.count_unacknowledged(served.group.name, served.group.progress.lost - lost)
-            self._touch(served)
+            self.store.retention.count_unacknowledged(active.group.name, active.group.progress.lost - lost)
+            self._touch(active)
 
     def on_topic_deleted(self, topic: str) -> None:
-        for served in self._consumers_of(topic):  # what was not stored yet is acknowledged too
-            served.group.progress.grow(served.group.track(topic), self.store.topics[topic].next)
-        for served in self._trackers_of(topic):
-            served.group.on_topic_deleted(topic)
-            self._touch(served)
+        # events that were not stored yet are acknowledged too, so they count as lost
+        for active in self._consumers_of(topic):
+            active.group.progress.grow(active.group.track(topic), self.store.topics[topic].next)
+        for active in self._trackers_of(topic):
+            active.group.on_topic_deleted(topic)
+            self._touch(active)
 
     def on_loss(self) -> None:
         self._warn_of_loss()
-        for served in self._groups.values():
-            self._notify_members(served)
+        for active in self._groups.values():
+            self._notify_members(active)
 
     def on_commit_starting(self) -> None:
         changed = False
         while self._unwritten:
-            served, _ = self._unwritten.popitem()
-            self._publish_dead_letters(served.group)
-            for key, value in served.group.take_changes(self._clock.monotonic(), self.store.now()):
+            active, _ = self._unwritten.popitem()
+            self._publish_dead_letters(active.group)
+            for key, value in active.group.take_changes(self._clock.monotonic(), self.store.now()):
                 self.store.put(KIND, key, value)
                 changed = True
         if changed:
@@ -416,16 +445,21 @@ class GroupManager(Component, StoreListener):
             self._committing |= {member: member.state.last_report for member in self._reported}
             self._reported.clear()
 
-    def _publish_dead_letters(self, name: ConsumerGroup) -> None:
-        """In the commit that settles them."""
-        dead, name.dispatcher.dead_letters = name.dispatcher.dead_letters, []
+    def _publish_dead_letters(self, group: ConsumerGroup) -> None:
+        """Publish a group's new dead letters, in the same commit that settles their events."""
+        dead, group.dispatcher.dead_letters = group.dispatcher.dead_letters, []
         for one in dead:
             self._publisher.publish(
-                DEAD_LETTER_PREFIX + name.name, partial(dead_letter, name.name, *one, most=self._frame_bytes)
+                DEAD_LETTER_PREFIX + group.name, partial(dead_letter, group.name, *one, max_bytes=self._frame_bytes)
             )
         if dead:
-            name.dead_count += len(dead)
-            log.warning("name %s has given up %d more events, the last for %r", name.name, len(dead), dead[-1].reason)
+            group.dead_count += len(dead)
+            log.warning(
+                "consumer group %s has %d new dead letters; the last failed with %r",
+                group.name,
+                len(dead),
+                dead[-1].reason,
+            )
 
     def _on_committed(self) -> None:
         answered, self._committing = self._committing or {}, None
@@ -433,20 +467,20 @@ class GroupManager(Component, StoreListener):
             member.stored_ref, member.commit, member.needs_status = ref, self._writing_commit, True
             self._touch(member.active)
 
-    def _on_read(self, served: _ActiveGroup, wanted: StoreRead, runs: list[StoredRun]) -> None:
-        name, served.reading = served.group, False
-        if self._groups.get(name.name) is not served:
+    def _on_read(self, active: _ActiveGroup, request: StoreRead, runs: list[StoredRun]) -> None:
+        group, active.reading = active.group, False
+        if self._groups.get(group.name) is not active:
             return
         if (
-            wanted.track.topic == DEAD_LETTER_PREFIX + name.name
-            and name.progress.tracks.get(wanted.track.topic) is wanted.track
+            request.track.topic == DEAD_LETTER_PREFIX + group.name
+            and group.progress.tracks.get(request.track.topic) is request.track
         ):
-            for place in _truncated_dead_letters(runs):
-                name.progress.lose(wanted.track, place, place + 1, "size")
-        name.progress.on_read(
-            wanted, _readable_runs(runs), runs[-1].end if runs else wanted.end, has_members=bool(served.members)
+            for index in _truncated_dead_letters(runs):
+                group.progress.lose(request.track, index, index + 1, "size")
+        group.progress.on_read(
+            request, _readable_runs(runs), runs[-1].end if runs else request.end, has_members=bool(active.members)
         )
-        self._touch(served)
+        self._touch(active)
 
     # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
 
@@ -456,139 +490,143 @@ class GroupManager(Component, StoreListener):
             return False
         self._accepted_loss = loss
         self.store.put(*ACCEPTED_LOSS, loss)
-        for served in self._groups.values():
-            self._notify_members(served)
+        for active in self._groups.values():
+            self._notify_members(active)
         return True
 
     def accept_all_losses(self) -> bool:
         """Accept all losses so far for all groups. Return False if none was open."""
-        bypassed = [served.group for served in self._groups.values() if served.group.bypassed]
-        for name in bypassed:
-            self.accept_loss_for(name)
+        bypassed = [active.group for active in self._groups.values() if active.group.bypassed]
+        for group in bypassed:
+            self.accept_loss_for(group)
         return self.accept_loss(self.store.last_loss) or bool(bypassed)
 
-    def accept_loss_for(self, name: ConsumerGroup) -> bool:
+    def accept_loss_for(self, group: ConsumerGroup) -> bool:
         """Accept all losses so far for one group. Return False if none was open."""
-        was_unknown, name.accepted_loss = self._is_unknown(name), max(name.accepted_loss, self.store.last_loss)
-        if name.bypassed:  # a member ends its `unknown` when this number rises
-            name.bypassed, name.accepted_loss = False, self._accepted_for(name) + 1e-6
-        self._notify_members(self._groups[name.name])
+        was_unknown, group.accepted_loss = self._is_unknown(group), max(group.accepted_loss, self.store.last_loss)
+        if group.bypassed:  # a member ends its `unknown` when this number rises
+            group.bypassed, group.accepted_loss = False, self._accepted_for(group) + 1e-6
+        self._notify_members(self._groups[group.name])
         return was_unknown
 
-    def _accepted_for(self, name: ConsumerGroup) -> float:
-        return max(name.accepted_loss, self._accepted_loss)
+    def _accepted_for(self, group: ConsumerGroup) -> float:
+        return max(group.accepted_loss, self._accepted_loss)
 
-    def _is_unknown(self, name: ConsumerGroup) -> bool:
-        return name.bypassed or self._accepted_for(name) < self.store.last_loss
+    def _is_unknown(self, group: ConsumerGroup) -> bool:
+        return group.bypassed or self._accepted_for(group) < self.store.last_loss
 
     def _warn_of_loss(self) -> None:
         if self._accepted_loss < self.store.last_loss:
             log.warning("consumer groups report `unknown`: %s", self._loss_reason)
 
-    def _notify_members(self, served: _ActiveGroup) -> None:
-        for member in served.members.values():
+    def _notify_members(self, active: _ActiveGroup) -> None:
+        for member in active.members.values():
             member.needs_status = True
-        self._touch(served)
+        self._touch(active)
 
-    # Its turn.
+    # Dispatching.
 
-    def _touch(self, served: _ActiveGroup) -> None:
-        self._changed[served] = self._unwritten[served] = None
+    def _touch(self, active: _ActiveGroup) -> None:
+        self._changed[active] = self._unwritten[active] = None
         self._scheduler.schedule_flush(self)
 
     def tick(self, now: float) -> None:
-        for served in self._groups.values():
-            if served.due is not None and served.due <= now:
-                self._changed[served] = None
+        for active in self._groups.values():
+            if active.due is not None and active.due <= now:
+                self._changed[active] = None
 
     def flush(self, now: float) -> float | None:
         self._check_pause(now)
-        moved, self._changed = self._changed, {}
-        for served in moved:
-            self._serve(served, now)
-        due = earliest(*(served.due for served in self._groups.values()))  # a group with members always has one
+        changed, self._changed = self._changed, {}
+        for active in changed:
+            self._serve(active, now)
+        due = earliest(*(active.due for active in self._groups.values()))  # a group with members always has one
         return earliest(due, self._pauses.next_check(needed=due is not None))
 
     def _check_pause(self, now: float) -> None:
         if pause := self._pauses.check(now, self._clock.time()):
             log.warning("the hub was paused for %.0f s: it removes no group member for %.0f s", pause, RECONNECT_TIME)
             self._reconnects_until = now + RECONNECT_TIME
-            for served in self._groups.values():
-                served.group.dispatcher.defer_expiry(self._reconnects_until)
+            for active in self._groups.values():
+                active.group.dispatcher.defer_expiry(self._reconnects_until)
 
-    def _serve(self, served: _ActiveGroup, now: float) -> None:
-        name, members = served.group, served.members
-        dealer, progress = name.dispatcher, name.progress
-        for seat in (gone := dealer.expire(now)):
-            log.warning("name %s has lost a member (%.10s): others get its events", name.name, seat.id)
-            if seat in members:
-                self._detach(members[seat])
+    def _serve(self, active: _ActiveGroup, now: float) -> None:
+        """Remove a group's expired members, dispatch its events, send due statuses, and start its next read from the
+        store."""
+        group, members = active.group, active.members
+        dispatcher, progress = group.dispatcher, group.progress
+        for state in (expired := dispatcher.expire(now)):
+            log.warning("consumer group %s: member %.10s timed out; its events are reassigned", group.name, state.id)
+            if state in members:
+                self._detach(members[state])
         for member in members.values():
             _send_unsent(member)
-        for seat, events in dealer.dispatch(now, self.store.now()).items():
-            members[seat].unsent.extend(work_frames(members[seat].id, seat.last_report, events, self._frame_bytes))
-            members[seat].idle = False
-            _send_unsent(members[seat])
-        lost, served.reported_lost = progress.lost > served.reported_lost, progress.lost
+        for state, events in dispatcher.dispatch(now, self.store.now()).items():
+            members[state].unsent.extend(work_frames(members[state].id, state.last_report, events, self._frame_bytes))
+            members[state].idle = False
+            _send_unsent(members[state])
+        lost, active.reported_lost = progress.lost > active.reported_lost, progress.lost
         for member in list(members.values()):
             member.needs_status |= lost or (member.idle and progress.waiting > 0)
             if member.needs_status and member.stored_ref and not member.unsent:
                 self._send_status(member)
-        if not served.reading and (wanted := progress.next_read(wants_more=dealer.wants_more)) is not None:
-            served.reading = True
-            self.store.read(wanted.track.topic, wanted.start, partial(self._on_read, served, wanted))
-        self._unwritten[served] = None
-        if gone or lost or dealer.dead_letters:
+        if not active.reading and (request := progress.next_read(wants_more=dispatcher.wants_more)) is not None:
+            active.reading = True
+            self.store.read(request.track.topic, request.start, partial(self._on_read, active, request))
+        self._unwritten[active] = None
+        if expired or lost or dispatcher.dead_letters:
             self.store.schedule_commit()
         waits = any(member.unsent or (member.needs_status and member.stored_ref) for member in members.values())
-        served.due = earliest(dealer.next_due(), now + SEND_RETRY_DELAY if waits else None)
+        active.due = earliest(dispatcher.next_due(), now + SEND_RETRY_DELAY if waits else None)
 
     def _send_status(self, member: _ConnectedMember) -> None:
-        name = member.active.group
-        progress, accepted, unknown = name.progress, self._accepted_for(name), self._is_unknown(name)
+        group = member.active.group
+        progress, accepted, unknown = group.progress, self._accepted_for(group), self._is_unknown(group)
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
-        if not_copied := self._missing.lacks(name.patterns, "not_copied"):
+        if not_copied := self._missing.lacks(group.patterns, "not_copied"):
             reasons.append("events at another hub are not copied from Redis to the hub that dispatches this group")
-        if name.bypassed:
-            reasons.append(NOT_DURABLE.format(name.name))
+        if group.bypassed:
+            reasons.append(NOT_DURABLE.format(group.name))
         why = "; ".join([*reasons, self._loss_reason] if accepted < self.store.last_loss else reasons)
-        said = GroupStatus(
-            member.id, member.stored_ref, self._store_id, self._rules.silence, progress.waiting, progress.lost, why,
+        status = GroupStatus(
+            member.id, member.stored_ref, self._store_id, self._rules.session_timeout,
+            progress.waiting, progress.lost, why,
             commit=member.commit, unsure=unknown or not_copied or member.lost_commit > _commit_at(accepted),
             accepted=accepted or None, skipped=member.skipped or None, removed=member.state.was_removed or None,
         )  # fmt: skip
-        member.needs_status, member.idle = not member.connection.send([said.frame()]), not said.waiting
+        member.needs_status, member.idle = not member.connection.send([status.frame()]), not status.waiting
         member.state.was_removed &= member.needs_status
         if not member.needs_status and not _is_active(member) and member.stored_ref == member.state.last_report:
             self._detach(member)
 
-    # For people.
+    # Listings.
 
     def rows(self) -> dict[str, dict[str, Any]]:
-        return {name: self._row(served) for name, served in self._groups.items()}
+        """Return each consumer group's row of the ``hub.names`` listing, by group name."""
+        return {name: self._row(active) for name, active in self._groups.items()}
 
-    def _row(self, served: _ActiveGroup) -> dict[str, Any]:
-        name, now = served.group, self.store.now()
-        progress, topics = name.progress, self.store.topics
+    def _row(self, active: _ActiveGroup) -> dict[str, Any]:
+        group, now = active.group, self.store.now()
+        progress, topics = group.progress, self.store.topics
         ages = {
-            topic: max(now - at, 0.0) for topic, at in name.dispatcher.oldest_unsettled().items() if topic in topics
+            topic: max(now - at, 0.0) for topic, at in group.dispatcher.oldest_unsettled().items() if topic in topics
         }
-        shares = [age / most for topic, age in ages.items() if (most := topics[topic].policy.age)]
-        members = [member.connection.label for member in served.members.values() if _is_active(member)]
-        out = sum(len(seat.in_flight) for seat in name.dispatcher.members.values())
+        shares = [age / max_age for topic, age in ages.items() if (max_age := topics[topic].policy.age)]
+        members = [member.connection.label for member in active.members.values() if _is_active(member)]
+        out = sum(len(state.in_flight) for state in group.dispatcher.members.values())
         return {
-            "name": name.name,
-            "patterns": name.patterns,
-            "inOrder": name.dispatcher.in_order,
+            "name": group.name,
+            "patterns": group.patterns,
+            "inOrder": group.dispatcher.in_order,
             "members": members[:MAX_LISTED_MEMBERS],
             "connected": len(members),
             "waiting": max(progress.waiting - out, 0),
             "out": out,
             "failed": progress.failed,
-            "dead": name.dead_count,
+            "dead": group.dead_count,
             "lost": progress.lost,
             "losses": [loss._asdict() for loss in progress.losses],
-            "unknown": self._is_unknown(name),
+            "unknown": self._is_unknown(group),
             "oldest": round(max(ages.values(), default=0.0), 3),
             "aged": round(max(shares, default=0.0), 3),
         }
@@ -599,12 +637,12 @@ def _commit_at(loss: float) -> int:
     return math.ceil(loss * 1e6)
 
 
-def _consumes(name: ConsumerGroup, topic: str) -> bool:
-    return topic != DEAD_LETTER_PREFIX + name.name and any(matches(pattern, topic) for pattern in name.patterns)
+def _consumes(group: ConsumerGroup, topic: str) -> bool:
+    return topic != DEAD_LETTER_PREFIX + group.name and any(matches(pattern, topic) for pattern in group.patterns)
 
 
 def _is_active(member: _ConnectedMember) -> bool:
-    """False for one that has left, and waits for the answer to that."""
+    """Return whether a member still belongs to its group. One that has left stays attached until that is confirmed."""
     return member.active.group.dispatcher.members.get(member.state.id) is member.state
 
 
@@ -619,8 +657,8 @@ def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:
 
 
 def _truncated_dead_letters(runs: list[StoredRun]) -> Iterator[int]:
-    """The places of dead letters that had no room for their event."""
+    """Yield the indexes of dead letters whose payload was left out because it did not fit."""
     for run in runs:
-        for place, frame in enumerate(run.frames, run.start):
+        for index, frame in enumerate(run.frames, run.start):
             if "cut" in (decode(frame).meta or {}).get("dead", ()):
-                yield place
+                yield index

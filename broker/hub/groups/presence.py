@@ -1,9 +1,9 @@
-"""Who is online, of the spokes that want that known, and their wills.
+"""Tracks whether the spokes that ask for it are online, and publishes their presence events and wills.
 
-One rule: a NodeId is offline when the last of its connections that said ``hub.presence`` has said goodbye, or has been
-gone for ``after`` seconds; then, and without a goodbye only, its will is published. After its own start or pause the
-hub waits at least until every live spoke has had time to reconnect. Other hubs of the realm are asked first: who has
-moved to one of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and
+A NodeId is offline when the last of its connections that sent ``hub.presence`` has said goodbye, or has been closed for
+``after`` seconds. Only in the second case is its will published. After its own start or pause, the hub waits at least
+until every live spoke has had time to reconnect. The other hubs of the cluster are asked first: a spoke that has moved
+to one of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and
 ``since="last"`` leaves out the presence of its past runs.
 """
 
@@ -38,19 +38,22 @@ log = logging.getLogger("broker.hub")
 
 KIND: Final = "presence"
 LAST_RUN: Final = "last_run"
-"""The kind of the records that name, by identity, the NodeId of a program that is offline."""
+"""The kind of the store's records that map the identity of an offline program to its last NodeId."""
 MAX_PRESENT: Final = 20_000
-"""NodeIds that are online or waited for: as many as there can be connections."""
+"""The most NodeIds that are tracked as online or expected back: as many as there can be connections."""
 CLUSTER_QUERY_TIMEOUT: Final = 1.0
-"""Seconds for other hubs to say that a spoke is with them."""
+"""Seconds for other hubs to answer that a missing spoke is connected to them."""
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks for a sign of life of a spoke that may have been restarted."""
+NO_CAPACITY: Final = "presence and will are refused: the hub tracks too many spokes, or its store is full"
 TIMED_OUT: Final = "idle timeout"
-"""The reason that all transports give for a connection that ended in silence."""
+"""The close reason that all transports give for a connection that timed out."""
 
 
 @dataclass(slots=True)
 class _PresenceState:
+    """The name, will and connections of a spoke that is online or expected back."""
+
     name: str
     after: float
     will: str | None
@@ -60,7 +63,7 @@ class _PresenceState:
 
 
 class PresenceTracker(Component):
-    """See the module."""
+    """The hub component that publishes ``hub.presence.NODEID`` events, and the wills of spokes that disappear."""
 
     def __init__(
         self,
@@ -76,10 +79,11 @@ class PresenceTracker(Component):
         self._topics, self._transport, self._clock = topics, transport, clock
         self._present: dict[str, _PresenceState] = {}
         self._disconnected: dict[str, float] = {}
+        """The time at which each disconnected spoke will be declared offline."""
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
         self._restarts = RestartDetector()
         self._watched: dict[str, list[tuple[int, float]]] = {}
-        """Connected spokes that have a successor, with the readings of their connections when it arrived."""
+        """Connected spokes that a newer NodeId may replace, with their connection statistics when that one arrived."""
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
         for node_id, (name, after, will) in self._store.records(KIND).items():
             identity = _identity(node_id, name, will)
@@ -94,32 +98,32 @@ class PresenceTracker(Component):
     def _on_presence(self, session: Session, detail: Any) -> None:
         if session.is_hub:
             self._on_hub_message(session, detail)
-        elif (said := Presence.read(detail)).online:
-            self._set_online(session, said)
+        elif (presence := Presence.read(detail)).online:
+            self._set_online(session, presence)
         elif self._remove_connection(session):
             self._on_alive(session.node_id)
             self._set_offline(session.node_id, will=False)
 
-    def _set_online(self, session: Session, said: Presence) -> None:
+    def _set_online(self, session: Session, presence: Presence) -> None:
         node_id, before = session.node_id, self._present.get(session.node_id)
         if before is None and (len(self._present) >= MAX_PRESENT or self._store.full):
-            self._sessions.send_error(session.peer, "LIMIT", "no room for this spoke's presence and will", None)
+            self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
             return
-        will = said.will if said.will is not None and self._check_will(session, said.will) else None
+        will = presence.will if presence.will is not None and self._check_will(session, presence.will) else None
         connections = {session.peer, *(before.connections if before else ())}
         identity = _identity(node_id, session.name, will)
         if before is not None:
             self._on_alive(node_id)
             if before.identity not in (None, identity):
                 self._restarts.remove(before.identity, node_id, disconnected=self._disconnected)
-        self._present[node_id] = _PresenceState(session.name, said.after, will, identity, connections)
+        self._present[node_id] = _PresenceState(session.name, presence.after, will, identity, connections)
         self._disconnected.pop(node_id, None)
-        self._store.put(KIND, node_id, [session.name, said.after, will])
+        self._store.put(KIND, node_id, [session.name, presence.after, will])
         if identity is not None:
             first_seen = before is None and PRESENCE_PREFIX + node_id not in self._topics.by_name
             self._replace_past_run(identity, node_id, first_seen=first_seen)
         if before is None:
-            session.batch_events += 1  # it counts against its rate, as what it publishes itself does
+            session.batch_events += 1  # the presence event counts against the spoke's publish rate
             self._publish_presence(node_id, session.name, online=True)
 
     def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
@@ -137,7 +141,8 @@ class PresenceTracker(Component):
                 self._sessions.send(peer, "hub.pong", {"n": None})  # spokes ignore it, and QUIC acknowledges it
 
     def _readings(self, node_id: str) -> list[tuple[int, float]]:
-        """Return values that change whenever a spoke is heard. Of a WebSocket's pong only the round trip shows."""
+        """Return connection statistics that change whenever a spoke sends anything. A WebSocket pong changes only the
+        round-trip time."""
         stats = map(self._transport.stats, sorted(self._present[node_id].connections))
         return [(one.bytes_received, one.rtt) for one in stats if one is not None]
 
@@ -155,11 +160,11 @@ class PresenceTracker(Component):
         try:
             check_topic(topic)
             if len(encode(topic, detail)) > MAX_WILL_BYTES:
-                raise TopicError(f"it has more than {MAX_WILL_BYTES} bytes", code="LIMIT")
+                raise TopicError(f"it exceeds the limit of {MAX_WILL_BYTES} bytes", code="LIMIT")
             if not session.grant.may("publish", topic):
                 raise TopicError(session.grant.denial("publish", topic), code="ACCESS_DENIED")
         except TopicError as error:
-            self._sessions.send_error(session.peer, error.code, f"the will is not taken: {error}", None)
+            self._sessions.send_error(session.peer, error.code, f"the will is refused: {error}", None)
             return False
         return True
 
@@ -183,16 +188,16 @@ class PresenceTracker(Component):
             self._disconnected[node_id] = self._clock.monotonic() + self._present[node_id].after
 
     def _remove_connection(self, session: Session) -> bool:
-        """It counts no more. Whether it was the last that did."""
-        one = self._present.get(session.node_id)
-        if one is None or session.peer not in one.connections:
+        """Stop counting a connection towards its spoke's presence, and return whether it was the last one."""
+        state = self._present.get(session.node_id)
+        if state is None or session.peer not in state.connections:
             return False
-        one.connections.remove(session.peer)
-        return not one.connections
+        state.connections.remove(session.peer)
+        return not state.connections
 
     def tick(self, now: float) -> None:
         for node_id, before in list(self._watched.items()):
-            if self._readings(node_id) not in (before, []):  # none: its end is about to be reported
+            if self._readings(node_id) not in (before, []):  # empty: the disconnect is about to be reported
                 self._on_alive(node_id)
         self._check_pause(now)
         overdue = [node_id for node_id, due in self._disconnected.items() if max(due, self._no_expiry_until) <= now]
@@ -219,21 +224,21 @@ class PresenceTracker(Component):
             self._no_expiry_until = now + RECONNECT_TIME
 
     def _set_offline(self, node_id: str, *, will: bool) -> None:
-        one = self._present.pop(node_id)
+        state = self._present.pop(node_id)
         self._disconnected.pop(node_id, None)
         self._store.put(KIND, node_id, None)
-        if will and one.will is not None and node_id not in self._admission.policy.deny:
-            topic, detail, _ = decode(one.will.encode())
+        if will and state.will is not None and node_id not in self._admission.policy.deny:
+            topic, detail, _ = decode(state.will.encode())
             if self._admission.permissions_of(node_id).may("publish", topic):
                 self._publish(topic, detail, will=node_id)
-        self._publish_presence(node_id, one.name, online=False)
-        if one.identity is None:
+        self._publish_presence(node_id, state.name, online=False)
+        if state.identity is None:
             return
-        if self._restarts.has_successor(one.identity, node_id):
+        if self._restarts.has_successor(state.identity, node_id):
             self._hide(node_id)
-        elif not self._restarts.is_fleet(one.identity):
-            self._remember_last_run(one.identity, node_id)
-        self._restarts.remove(one.identity, node_id, disconnected=self._disconnected)
+        elif not self._restarts.is_fleet(state.identity):
+            self._remember_last_run(state.identity, node_id)
+        self._restarts.remove(state.identity, node_id, disconnected=self._disconnected)
 
     def _remember_last_run(self, identity: str, node_id: str) -> None:
         if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
@@ -244,7 +249,8 @@ class PresenceTracker(Component):
         self._store.put(LAST_RUN, identity, node_id)
 
     def _hide(self, node_id: str) -> None:
-        """Leave a past run out of ``since="last"``. Live subscribers and replays still get its events."""
+        """Leave the presence of a program's past run out of ``since="last"``. Live subscribers and replays still get
+        its events."""
         self._store.when_stored(partial(self._clear_if_offline, PRESENCE_PREFIX + node_id))
 
     def _clear_if_offline(self, topic: str) -> None:
@@ -253,7 +259,8 @@ class PresenceTracker(Component):
             self._store.mark_changed(stored)
 
     def _publish_presence(self, node_id: str, name: str, *, online: bool) -> None:
-        """Presence takes no scope, so it ends no topic of users: only that of somebody who is offline."""
+        """Publish that a spoke is online or offline. Presence needs no scope, so it never evicts a user's topic, only
+        the presence topic of an offline spoke."""
         if self._publisher.ensure_capacity(PRESENCE_PREFIX + node_id, self._is_offline):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
 
@@ -266,5 +273,6 @@ class PresenceTracker(Component):
 
 
 def _identity(node_id: str, name: str, will: str | None) -> str | None:
-    """A spoke without a name is shown, and stored, under the beginning of its NodeId."""
+    """Return the digest that all runs of a spoke's program share. A spoke without a name is stored under a prefix of
+    its NodeId, which is ignored here."""
     return identity_of(None if name == node_id[:10] else name, will)

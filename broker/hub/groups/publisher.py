@@ -1,4 +1,4 @@
-"""The hub as an author: it numbers dead letters, presence and wills as a spoke numbers its events."""
+"""Publishes the hub's own events (dead letters, presence and wills), with sequence numbers like a spoke's."""
 
 from __future__ import annotations
 
@@ -12,14 +12,20 @@ __all__ = ["HubPublisher"]
 
 
 class HubPublisher:
-    """It counts on ``most`` topics; in one that it has forgotten it begins a new epoch."""
+    """Numbers and publishes the hub's own events.
+
+    It remembers the sequence numbers of ``max_topics`` topics, and starts a new epoch in a topic that it has forgotten.
+    """
 
     def __init__(self, node_id: str, topics: Topics, rng: Random, max_topics: int) -> None:
         self._node_id, self._topics, self._rng, self._max_topics = node_id, topics, rng, max_topics
         self._next_seqs: dict[str, tuple[str, int]] = {}
 
     def publish(self, topic: str, write: Callable[[dict[str, Any]], bytes | None]) -> None:
-        """``write`` makes the frame of author, epoch and seq. It is stored with what is put in this turn."""
+        """Publish the frame that ``write`` builds from the event's author, epoch and seq, unless it returns None.
+
+        The event is committed together with the records that are put into the store in this turn of the event loop.
+        """
         epoch, seq = self._next_seqs.get(topic) or (self._rng.randbytes(8).hex(), 1)
         if (frame := write({"author": self._node_id, "epoch": epoch, "seq": seq})) is None:
             return
@@ -29,5 +35,6 @@ class HubPublisher:
         self._topics.publish_own(topic, epoch, seq, frame)
 
     def ensure_capacity(self, topic: str, may_evict: Callable[[str], bool]) -> bool:
-        """Whether there can be this topic, at worst in place of one that is ``spare``."""
+        """Return whether the hub has or can create a topic, if necessary by evicting one for which ``may_evict`` is
+        true."""
         return topic in self._topics.by_name or self._topics.ensure_capacity(may_evict)

@@ -2,7 +2,7 @@
 
 Spokes have the same identity if they have the same name and will topic; spokes without a name, if they have the same
 will. A new NodeId replaces the previous one of its identity, unless two of them were alive at the same time: then they
-are a fleet, and none replaces another. Not here: signs of life, and what a replacement does (presence.py).
+are a fleet, and none replaces another. presence.py watches for signs of life and acts on a replacement.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def identity_of(name: str | None, will: str | None) -> str | None:
 
 @dataclass(slots=True)
 class _Runs:
-    """The NodeIds of one identity that are online or waited for, oldest first."""
+    """The NodeIds that may be runs of one program and are online or expected back, oldest first."""
 
     node_ids: dict[str, None] = field(default_factory=dict)
     succeeded: set[str] = field(default_factory=set)
@@ -41,7 +41,7 @@ class _Runs:
 
 
 class RestartDetector:
-    """The identities of all spokes that are online or waited for."""
+    """Groups spokes by program identity, to decide whether a new NodeId replaces an earlier one."""
 
     def __init__(self) -> None:
         self._runs: dict[str, _Runs] = {}
@@ -55,14 +55,14 @@ class RestartDetector:
         runs.node_ids[node_id] = None
         if previous is None or runs.is_fleet:
             return None
-        if not first_seen:  # it keeps its key, so it is no new run of another NodeId
+        if not first_seen:  # a known NodeId has a persistent key, so it is not a new run of another one
             runs.mark_as_fleet()
             return None
         runs.succeeded.add(previous)
         return previous
 
     def on_alive(self, identity: str, node_id: str) -> None:
-        """Record a sign of life."""
+        """Record that a spoke is still alive, which shows that a newer NodeId of its identity is another device."""
         if self.has_successor(identity, node_id):
             self._runs[identity].mark_as_fleet()
 
@@ -75,7 +75,8 @@ class RestartDetector:
         return self._runs[identity].is_fleet
 
     def remove(self, identity: str, node_id: str, *, disconnected: Container[str]) -> None:
-        """Forget a spoke. A fleet ends when one spoke is left and that one is connected."""
+        """Forget a spoke. Its identity stops counting as a fleet of devices when one spoke is left and that one is
+        connected."""
         runs = self._runs[identity]
         del runs.node_ids[node_id]
         runs.succeeded.discard(node_id)

@@ -1,8 +1,9 @@
-"""Subscriptions with a name, as machines without IO: the hub remembers what was handled, members share the rest.
+"""Consumer groups as state machines without I/O: members share a group's events, and the hub stores its progress.
 
-messages     what hub and member say to each other
-progress     what a name has settled in each topic, and what it reads next
-dealing      the hub's side: who gets which event, tries, dead letters
-name         the two together, as they are stored
-member       the spoke's side: what may begin, what is to be reported
+messages     the messages between a hub and a member
+progress     which events of each topic are settled, and which to read from the store next
+dispatcher   the hub's side: assigns events to members, retries them, and makes dead letters
+group        progress and dispatcher together, and their records in the store
+member       the spoke's side: which event may start, and what to report
+durability   whether a change of retention policies hides events from a group
 """

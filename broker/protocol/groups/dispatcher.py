@@ -1,19 +1,20 @@
-"""One name in the hub: which member gets which event, and what becomes of those that fail.
+"""The hub's dispatcher for one consumer group: it assigns events to members, and retries or dead-letters failed ones.
 
 Rules:
-1. Events of one key are a *line*: at one member at a time, in order. One that has failed holds up its line and no
-   other. An event without a key is a line by itself; with ``in_order`` all are one, and the oldest member has it.
-2. A member gets ``at_once`` lines, and as many events beyond that as it says it takes. It keeps them while it is heard.
-3. Of a member that is lost, the first event of its ``at_once`` oldest lines has failed: the others had not begun.
-   These events are *suspects*: one of them may have crashed the member. A member holds one suspect at a time. From its
-   third attempt on, and for its last, a suspect is *isolated*: its member holds nothing else.
-4. After its last try an event is a dead letter, and settled. A lost member uses up an event's last try only if it held
-   no other event.
-5. A restarted hub deals nothing until the members that it had have said what they hold, or their grace is over.
-   While one may still be reconnecting, the keys that it may hold stay reserved: see `Dealer.expect`.
-6. After a pause of the hub itself no member is lost until all have had time to reconnect: see `Dealer.defer_expiry`.
+1. Events with the same key form a *key queue*, which is at one member at a time, in order. A failed event blocks its
+   own queue and no other. An event without a key is a queue by itself. With ``in_order`` all events form one queue,
+   which the oldest member gets.
+2. A member gets ``concurrency`` queues, plus as many events as it asks to prefetch. It keeps them while it reports.
+3. When a member is lost, the first event of each of its ``concurrency`` oldest queues fails; the others had not
+   started. These events are *suspects*: one of them may have crashed the member. A member holds one suspect at a time.
+   From its third attempt on, and for its last, a suspect is *isolated*: its member holds nothing else.
+4. After its last attempt an event becomes a dead letter, and is settled. A lost member uses up an event's last attempt
+   only if it held no other event.
+5. A restarted hub dispatches nothing until its previous members have reported what they hold, or their grace is over.
+   While one may still be reconnecting, the keys that it may hold stay reserved: see `Dispatcher.expect`.
+6. After a pause of the hub, no member is lost until all have had time to reconnect: see `Dispatcher.defer_expiry`.
 
-``now`` is for deadlines, ``wall`` is seconds since 1970. Not here: places and reading (progress.py), connections.
+``now`` is monotonic time, for deadlines; ``wall`` is seconds since 1970.
 """
 
 from __future__ import annotations
@@ -34,29 +35,37 @@ from broker.protocol.groups.progress import Attempts, GroupProgress, TopicProgre
 __all__ = ["DeadLetter", "Dispatcher", "GroupRules", "MemberState"]
 
 MAX_OPEN_EVENTS: Final = 16_384
+"""The most events of a group that are held in memory: in flight, waiting for a retry, or queued behind those."""
 MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
-"""Events of a name that are with members, wait for their next try, or stand behind such; and one run. Later ones wait
-in the store."""
+"""The most bytes of a group's events that are held in memory, plus one run. Later events wait in the store."""
 BACKOFF_FACTOR: Final = 5
 MAX_RETRY_DELAY: Final = 3_600.0
 MEMBER_LOST: Final = "its member was lost"
-"""The failure reason that marks a suspect. It is stored with the attempt, so the mark survives a restart."""
+"""The failure reason that marks an event as suspected of crashing its member. It is stored, so its text must not
+change."""
 ISOLATE_AFTER: Final = 2
-"""Failed attempts after which a suspect is isolated. Isolation idles a member, which one crash does not justify."""
+"""Failed attempts after which an event suspected of crashes runs alone. That idles a member, which one crash does not
+justify."""
 
 _NO_ATTEMPTS: Final = Attempts()
 
 
 class GroupRules(NamedTuple):
-    """``delay``: seconds after the first failure. A member is lost after ``silence``, or away for ``grace``."""
+    """Retry and timeout settings of consumer groups.
 
-    tries: int = 5
+    An event is attempted ``max_attempts`` times, and first retried ``delay`` seconds after it failed. A member is
+    removed after ``session_timeout`` seconds without a report, or ``grace`` seconds after it disconnected.
+    """
+
+    max_attempts: int = 5
     delay: float = 1.0
-    silence: float = 30.0
+    session_timeout: float = 30.0
     grace: float = 10.0
 
 
 class DeadLetter(NamedTuple):
+    """An event whose last attempt has failed, with the number of attempts and the reason for the last failure."""
+
     frame: bytes
     attempts: int
     reason: str
@@ -64,49 +73,54 @@ class DeadLetter(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class MemberState:
-    """What the hub knows of a member."""
+    """The hub's record of one member of a consumer group, including the events assigned to it."""
 
     id: str
     expires_at: float
     concurrency: int = 1
     prefetch: int = 0
     last_report: int = 0
-    """Its last report."""
+    """The ``ref`` of the member's latest complete report."""
     ready: bool = False
-    """It is connected, has said what it holds, and takes more."""
+    """Whether the member is connected, has reported which events it holds, and accepts more."""
     is_congested: bool = False
-    """Its connection takes nothing now; set by the shell."""
+    """Whether the member's connection is too full to take more events; set by the dispatcher's owner."""
     last_served: int = 0
     in_flight: dict[EventId, _OpenEvent] = field(default_factory=dict)
     queue_count: int = 0
     extendable: dict[_KeyQueue, None] = field(default_factory=dict)
-    """Its lines in which more wait."""
+    """The member's key queues that have further events which may be sent to it."""
     claimed: set[EventId] = field(default_factory=set)
-    """What it holds, by the parts of a report so far."""
+    """The events that the member says it holds, collected from the chunks of its current report."""
     suspects: dict[EventId, bool] = field(default_factory=dict)
-    """The suspects in ``out``, and whether each is isolated."""
+    """The in-flight events that are suspected of crashing a member, and whether each must run alone."""
     was_removed: bool = False
-    """The member has returned after it was lost, and has not been told yet; set and cleared by the shell."""
+    """Whether the member has returned after its removal and has not been told yet; maintained by the dispatcher's
+    owner."""
 
     @property
     def can_prefetch(self) -> bool:
-        """Whether it takes an event that it cannot begin yet."""
+        """Whether the member accepts another event that it cannot start yet."""
         return len(self.in_flight) - min(self.queue_count, self.concurrency) < self.prefetch
 
 
 @dataclass(slots=True, eq=False)
 class _KeyQueue:
+    """The unsettled events of one ordering key, which only one member holds at a time."""
+
     key: str | None
     waiting: deque[_OpenEvent] = field(default_factory=deque)
     member: MemberState | None = None
     in_flight: int = 0
     is_retrying: bool = False
-    """What is out has failed before. Nothing follows it, so that it is not blamed for a crash that the next causes."""
+    """Whether the event in flight has failed before. No event is sent behind it, so that it is not blamed for a crash
+    that the next one causes."""
 
 
 @dataclass(slots=True, eq=False)
 class _OpenEvent:
-    """Without a frame while it is known only by the word of the member that holds it."""
+    """An unsettled event in memory. ``frame`` is empty while the event is known only from the report of a member that
+    holds it."""
 
     id: EventId
     track: TopicProgress
@@ -131,33 +145,40 @@ class _OpenEvent:
 
 
 class Dispatcher:
-    """See the module. Call `deal` after whatever happened; ``dead`` is to be published and cleared in the transaction
-    that stores the progress."""
+    """Assigns the events of one consumer group to its members, and handles their acknowledgements and failures.
+
+    Call `dispatch` after every change. Publish and clear ``dead_letters`` in the transaction that stores the progress.
+    """
 
     def __init__(self, progress: GroupProgress, rules: GroupRules, *, in_order: bool) -> None:
         self.progress, self.in_order, self._rules = progress, in_order, rules
         self.members: dict[str, MemberState] = {}
         self.dead_letters: list[DeadLetter] = []
         self.wants_more = False
-        """A member would take more than is at hand."""
+        """Whether a member would accept more events than have been read from the store."""
         self._expected: set[str] = set()
         self._paused_until: float | None = None
         self._reserved_until = 0.0
         self._no_expiry_until = -math.inf
         self._reserved: dict[TopicProgress, int] = {}
-        """While members are expected: where each topic ended at the restart."""
+        """Each topic's end index at the hub's restart, while members from before it are expected back."""
         self._claimed_keys: set[str | None] = set()
-        """While members are expected: the keys that others hold."""
+        """The keys held by members that have returned after the hub's restart, while others are still expected."""
         self._open: dict[EventId, _OpenEvent] = {}
         self._bytes = self._counter = 0
         self._key_queues: dict[str, _KeyQueue] = {}
         self._free: list[tuple[int, _OpenEvent]] = []
+        """A heap of the first events of unassigned key queues, oldest first. Entries may be stale and are checked when
+        taken."""
         self._delayed: list[tuple[float, _OpenEvent]] = []
-        """The first events of lines that no member has, by their order and by their next try. Checked when taken."""
+        """A heap of the first events of unassigned key queues that are not due yet, by due time. Entries
+        may be stale."""
         self._suspects: list[tuple[int, _OpenEvent]] = []
-        """Like ``_free``, for suspects that are due: they wait for a suitable member without blocking other events."""
+        """A heap of due events that are suspected of crashing a member. They wait for a suitable member without
+        blocking others."""
         self._emptying = False
-        """In this call of `deal`, one member already gets nothing so that it becomes free for an isolated suspect."""
+        """Whether the current `dispatch` call is already withholding events from one member, to free it for an isolated
+        suspect."""
 
     # Members.
 
@@ -174,13 +195,13 @@ class Dispatcher:
         for track in self.progress.tracks.values() if self._expected else ():
             track.dispatched = self._reserved[track] = track.end
 
-    def _stop_expecting(self, seat: MemberState) -> None:
-        if self._expected == {seat.id}:
+    def _stop_expecting(self, member: MemberState) -> None:
+        if self._expected == {member.id}:
             self._paused_until, self._reserved, self._claimed_keys = None, {}, set()
             while self._delayed:
                 item = self._delayed.pop()[1]
                 heapq.heappush(self._free, (item.order, item))
-        self._expected.discard(seat.id)
+        self._expected.discard(member.id)
 
     def _dispatch_time(self, item: _OpenEvent) -> float:
         """Return when the first event of a key queue may be dispatched."""
@@ -189,46 +210,43 @@ class Dispatcher:
         return max(item.attempts.due, self._reserved_until) if reserved else item.attempts.due
 
     def join(self, id: str, concurrency: int, now: float) -> MemberState:
-        """For the first time, or again."""
-        seat = self.members.setdefault(id, MemberState(id, now))
-        seat.expires_at, seat.concurrency, seat.ready, seat.is_congested = (
-            now + self._rules.silence,
-            concurrency,
-            False,
-            False,
-        )
-        seat.claimed.clear()
-        return seat
+        """Add a member, or register it again after a reconnect. It gets no events until it has reported
+        what it holds."""
+        member = self.members.setdefault(id, MemberState(id, now))
+        member.expires_at, member.concurrency = now + self._rules.session_timeout, concurrency
+        member.ready = member.is_congested = False
+        member.claimed.clear()
+        return member
 
-    def on_report(self, seat: MemberState, report: MemberReport, now: float) -> None:
-        seat.expires_at = now + self._rules.silence
+    def on_report(self, member: MemberState, report: MemberReport, now: float) -> None:
+        """Apply a member's report: its acknowledgements, failures, and the events that it still holds."""
+        member.expires_at = now + self._rules.session_timeout
         for id in report.done:
             if (track := self._reportable_track(id)) is not None:
                 self.progress.settle(track, id[2])
-            self._on_outcome(seat, id)
-        for id, tries, why, after in report.failed:
-            if (track := self._reportable_track(id)) is not None and track.attempts.get(
-                id[2], _NO_ATTEMPTS
-            ).failures == tries:
-                self._fail(track, id, why, after, now)
-            self._on_outcome(seat, id)
+            self._on_outcome(member, id)
+        for id, failures, reason, after in report.failed:
+            track = self._reportable_track(id)
+            if track is not None and track.attempts.get(id[2], _NO_ATTEMPTS).failures == failures:
+                self._fail(track, id, reason, after, now)
+            self._on_outcome(member, id)
         for id, key in report.holds:
-            self._claim(seat, id, key)
+            self._claim(member, id, key)
         if report.more:
             return
-        seat.last_report, seat.prefetch = report.ref, report.ahead
+        member.last_report, member.prefetch = report.ref, report.ahead
         if report.only:
-            self._take_back([item for id, item in seat.in_flight.items() if id not in seat.claimed])
-            seat.ready = not report.drains
-            self._stop_expecting(seat)
-        seat.claimed.clear()
+            self._take_back([item for id, item in member.in_flight.items() if id not in member.claimed])
+            member.ready = not report.drains
+            self._stop_expecting(member)
+        member.claimed.clear()
         if report.leaves:
-            self._remove_member(seat)
+            self._remove_member(member)
 
-    def on_disconnected(self, seat: MemberState, now: float) -> None:
-        """Its connection has ended. It may be back."""
-        seat.ready = False
-        seat.expires_at = min(seat.expires_at, now + self._rules.grace)
+    def on_disconnected(self, member: MemberState, now: float) -> None:
+        """Start the grace period of a member whose connection has ended. It keeps its events until then."""
+        member.ready = False
+        member.expires_at = min(member.expires_at, now + self._rules.grace)
 
     def defer_expiry(self, until: float) -> None:
         """Declare no member lost before ``until``. Members keep what they hold, and other events are dispatched."""
@@ -236,54 +254,60 @@ class Dispatcher:
         if self._expected:
             self._reserved_until = max(self._reserved_until, until)
 
-    def _expiry(self, seat: MemberState) -> float:
-        return max(seat.expires_at, self._no_expiry_until)
+    def _expiry(self, member: MemberState) -> float:
+        return max(member.expires_at, self._no_expiry_until)
 
     def expire(self, now: float) -> list[MemberState]:
-        """Members that are lost by now."""
-        lost = [seat for seat in self.members.values() if self._expiry(seat) <= now]
-        for seat in lost:
+        """Remove and return the members that have timed out, and fail the events that they are presumed to have
+        started."""
+        lost = [member for member in self.members.values() if self._expiry(member) <= now]
+        for member in lost:
             firsts: dict[_KeyQueue, _OpenEvent] = {}
-            for item in seat.in_flight.values():
+            for item in member.in_flight.values():
                 firsts.setdefault(item.queue, item)
-            for item in islice(firsts.values(), seat.concurrency):
-                counts = len(seat.in_flight) == 1 or item.attempts.failures + 1 < self._rules.tries
+            for item in islice(firsts.values(), member.concurrency):
+                counts = len(member.in_flight) == 1 or item.attempts.failures + 1 < self._rules.max_attempts
                 self._fail(item.track, item.id, MEMBER_LOST, None, now, counts=counts)
-            self._remove_member(seat)
+            self._remove_member(member)
         return lost
 
     def next_due(self) -> float | None:
-        """When `expire` or `deal` has something to do."""
+        """Return when `expire` or `dispatch` next has work to do, or None."""
         dues = [*map(self._expiry, self.members.values()), *(due for due, _ in self._delayed[:1])]
         return min(dues if self._paused_until is None else [*dues, self._paused_until], default=None)
 
-    def _remove_member(self, seat: MemberState) -> None:
-        for item in seat.in_flight.values():
+    def _remove_member(self, member: MemberState) -> None:
+        for item in member.in_flight.values():
             item.redelivered = True
-        self._take_back(list(seat.in_flight.values()))
-        del self.members[seat.id]
-        self._stop_expecting(seat)
-        if not self.members:  # a name that nobody attends holds no events in memory
+        self._take_back(list(member.in_flight.values()))
+        del self.members[member.id]
+        self._stop_expecting(member)
+        if not self.members:  # a group without members holds no events in memory
             self._open, self._key_queues, self._bytes = {}, {}, 0
             self._free, self._delayed, self._suspects = [], [], []
             self.progress.unload()
 
     def _reportable_track(self, id: EventId) -> TopicProgress | None:
-        """Of an event that a member may speak of. What a member can make the hub remember is bounded."""
-        topic, generation, place = id
-        track = self.progress.tracks.get(topic)
-        if track is None or track.generation != generation or place >= track.dispatched:
-            return None
-        return (
-            track if id in self._open or len(track.settled.edges) + self.progress.failed < 4 * MAX_OPEN_EVENTS else None
-        )
+        """Return the topic progress for an event in a member's report, or None if the report about it must be ignored.
 
-    def _on_outcome(self, seat: MemberState, id: EventId) -> None:
-        """If another member has it by now, its line stays there until that one is through with it."""
+        That is so if the event was never dispatched, or if recording it would exceed the bound on what members can make
+        the hub remember.
+        """
+        topic, generation, index = id
+        track = self.progress.tracks.get(topic)
+        if track is None or track.generation != generation or index >= track.dispatched:
+            return None
+        if id in self._open or len(track.settled.edges) + self.progress.failed < 4 * MAX_OPEN_EVENTS:
+            return track
+        return None
+
+    def _on_outcome(self, member: MemberState, id: EventId) -> None:
+        """Release an event whose outcome a member has reported. If another member holds it by now, its key stays there
+        until that member has finished it too."""
         if (item := self._open.get(id)) is None:
             return
         item.redelivered = True
-        if item.member is seat:
+        if item.member is member:
             self._take_back([item])
         elif item.member is None and self._settle_if_finished(item):
             item.queue.waiting.remove(item)
@@ -291,88 +315,92 @@ class Dispatcher:
             self._schedule(item.queue)
 
     def _fail(
-        self, track: TopicProgress, id: EventId, why: str, after: float | None, now: float, *, counts: bool = True
+        self, track: TopicProgress, id: EventId, reason: str, after: float | None, now: float, *, counts: bool = True
     ) -> None:
+        """Record a failed attempt and schedule the retry, ``after`` seconds from now or by exponential backoff."""
         if id[2] not in track.settled:
-            tries = track.attempts.get(id[2], _NO_ATTEMPTS).failures
-            delay = (
-                min(self._rules.delay * BACKOFF_FACTOR ** min(tries, 20), MAX_RETRY_DELAY) if after is None else after
-            )
-            self.progress.fail(track, id[2], Attempts(tries + counts, now + delay, delay, why))
+            failures = track.attempts.get(id[2], _NO_ATTEMPTS).failures
+            backoff = min(self._rules.delay * BACKOFF_FACTOR ** min(failures, 20), MAX_RETRY_DELAY)
+            delay = backoff if after is None else after
+            self.progress.fail(track, id[2], Attempts(failures + counts, now + delay, delay, reason))
 
-    def _claim(self, seat: MemberState, id: EventId, key: str | None) -> None:
-        """It has begun this one, perhaps before a restart or before it was taken for lost."""
-        if id not in seat.in_flight:
+    def _claim(self, member: MemberState, id: EventId, key: str | None) -> None:
+        """Assign to a member an event that it has already started, perhaps before a hub restart or before
+        its removal."""
+        if id not in member.in_flight:
             if (
                 (track := self._reportable_track(id)) is None
-                or len(seat.claimed) >= seat.concurrency
+                or len(member.claimed) >= member.concurrency
                 or len(self._open) > 2 * MAX_OPEN_EVENTS
             ):
                 return
             item = self._open.get(id) or _OpenEvent(id, track, self._queue_for(key), redelivered=True)
-            if item.queue.member not in (None, seat):
+            if item.queue.member not in (None, member):
                 return
             if item.frame:
                 item.queue.waiting.remove(item)
             self._open[id] = item
-            self._assign(item, seat)
+            self._assign(item, member)
             if self._expected and len(self._claimed_keys) < MAX_OPEN_EVENTS:
                 self._claimed_keys.add(item.queue.key)
-        seat.claimed.add(id)
+        member.claimed.add(id)
 
     # Events.
 
     def dispatch(self, now: float, wall: float) -> dict[MemberState, list[Delivery]]:
-        """The member with the least to do is served first."""
+        """Assign all events that are due, to the least loaded member first, and return the deliveries for
+        each member."""
         while self._delayed and self._delayed[0][0] <= now:
             item = heapq.heappop(self._delayed)[1]
             heapq.heappush(self._free, (item.order, item))
         self.wants_more = self._emptying = False
-        dealt: dict[MemberState, list[Delivery]] = {}
+        deliveries: dict[MemberState, list[Delivery]] = {}
         if self._paused_until is not None and self._paused_until <= now:
             self._paused_until = None
-        seats = [] if self._paused_until is not None else [seat for seat in self.members.values() if seat.ready]
-        queue = sorted(_rank(seat) for seat in (seats[:1] if self.in_order else seats) if not seat.is_congested)
-        while queue:
-            seat = self.members[heapq.heappop(queue)[-1]]
-            if (line := self._next_queue(seat, now, wall)) is None:
+        members = [] if self._paused_until is not None else [member for member in self.members.values() if member.ready]
+        ranking = sorted(
+            _rank(member) for member in (members[:1] if self.in_order else members) if not member.is_congested
+        )
+        while ranking:
+            member = self.members[heapq.heappop(ranking)[-1]]
+            if (queue := self._next_queue(member, now, wall)) is None:
                 continue
-            item = line.waiting.popleft()
+            item = queue.waiting.popleft()
             if 0 < item.expires <= wall:
                 self.progress.lose(item.track, item.id[2], item.id[2] + 1, "expired")
                 self._close(item)
-                self._schedule(line)
+                self._schedule(queue)
             else:
-                self._assign(item, seat)
-                dealt.setdefault(seat, []).append(
+                self._assign(item, member)
+                deliveries.setdefault(member, []).append(
                     Delivery(item.id, item.attempts.failures, item.redelivered, item.frame.decode())
                 )
-            heapq.heappush(queue, _rank(seat))
-        return dealt
+            heapq.heappush(ranking, _rank(member))
+        return deliveries
 
     def drop_lost(self) -> None:
-        """After the store has removed something: what is lost holds up nothing."""
-        for line in dict.fromkeys(item.queue for item in self._open.values() if item.id[2] < item.track.first):
-            waiting, line.waiting = line.waiting, deque()
+        """Discard waiting events that the store has removed, so that they block no key."""
+        for queue in dict.fromkeys(item.queue for item in self._open.values() if item.id[2] < item.track.first):
+            waiting, queue.waiting = queue.waiting, deque()
             for item in waiting:
-                (self._close if self._settle_if_finished(item) else line.waiting.append)(item)
-            if len(line.waiting) < len(waiting):
-                self._schedule(line)
+                (self._close if self._settle_if_finished(item) else queue.waiting.append)(item)
+            if len(queue.waiting) < len(waiting):
+                self._schedule(queue)
 
     def oldest_unsettled(self) -> dict[str, float]:
-        """By topic, when its oldest event that is not settled was stored."""
+        """Return, for each topic, the time at which its oldest unsettled event was stored."""
         return self.progress.behind | {id[0]: item.stored_at for id, item in reversed(self._open.items()) if item.frame}
 
-    def _next_queue(self, seat: MemberState, now: float, wall: float) -> _KeyQueue | None:
-        """The one with the oldest event that this member may have."""
-        if any(seat.suspects.values()):
+    def _next_queue(self, member: MemberState, now: float, wall: float) -> _KeyQueue | None:
+        """Return the key queue with the oldest event that this member may receive, or None."""
+        if any(member.suspects.values()):
             return None
-        spare = seat.can_prefetch
-        while spare or seat.queue_count < seat.concurrency:
-            own = next(iter(seat.extendable), None) if spare else None
+        can_prefetch = member.can_prefetch
+        while can_prefetch or member.queue_count < member.concurrency:
+            own = next(iter(member.extendable), None) if can_prefetch else None
             free = self._first_due(self._free, now)
-            if not seat.suspects and (suspect := self._first_due(self._suspects, now)) is not None:
-                if not seat.in_flight or not self._must_isolate(suspect.waiting[0]):
+            if not member.suspects and (suspect := self._first_due(self._suspects, now)) is not None:
+                if not member.in_flight or not self._must_isolate(suspect.waiting[0]):
                     return suspect
                 if not self._emptying:
                     self._emptying = True
@@ -381,12 +409,13 @@ class Dispatcher:
                 return free
             if own is not None:
                 return own
-            if (self.in_order and len(self._open) > len(seat.in_flight)) or not self._open_next_run(wall):
+            if (self.in_order and len(self._open) > len(member.in_flight)) or not self._open_next_run(wall):
                 break
         return None
 
     def _first_due(self, heap: list[tuple[int, _OpenEvent]], now: float) -> _KeyQueue | None:
-        """Return the first line of ``_free`` or ``_suspects``, after moving entries that belong in another heap."""
+        """Return the first due key queue of ``_free`` or ``_suspects``, after moving entries that belong in another
+        heap."""
         while heap:
             item = heap[0][1]
             if item.queue.member is None and item.queue.waiting and item.queue.waiting[0] is item:
@@ -400,9 +429,10 @@ class Dispatcher:
         return None
 
     def _must_isolate(self, suspect: _OpenEvent) -> bool:
-        return suspect.attempts.failures >= min(ISOLATE_AFTER, self._rules.tries - 1)
+        return suspect.attempts.failures >= min(ISOLATE_AFTER, self._rules.max_attempts - 1)
 
     def _open_next_run(self, wall: float) -> bool:
+        """Add the next batch of stored events to the key queues. Return False if none is at hand or memory is full."""
         if len(self._open) >= MAX_OPEN_EVENTS or self._bytes >= MAX_OPEN_BYTES:
             return False
         if (found := self.progress.next_run()) is None:
@@ -411,14 +441,14 @@ class Dispatcher:
         track, run = found
         if 0 < run.expires <= wall:
             self.progress.lose(track, run.start, run.start + len(run.frames), "expired")
-        for place, frame in enumerate(run.frames, run.start):
-            if place in track.settled:
+        for index, frame in enumerate(run.frames, run.start):
+            if index in track.settled:
                 continue
-            id = track.topic, track.generation, place
+            id = track.topic, track.generation, index
             if (item := self._open.get(id)) is None:
                 key = None if self.in_order else key_of(decode(frame).meta)
                 item = self._open[id] = _OpenEvent(
-                    id, track, self._queue_for(key), redelivered=place < track.dispatched
+                    id, track, self._queue_for(key), redelivered=index < track.dispatched
                 )
             self._counter += 1
             self._bytes += len(frame)
@@ -436,78 +466,79 @@ class Dispatcher:
             return _KeyQueue(None)
         return self._key_queues.get(key) or self._key_queues.setdefault(key, _KeyQueue(key))
 
-    def _assign(self, item: _OpenEvent, seat: MemberState) -> None:
-        line, track, place = item.queue, item.track, item.id[2]
-        seat.queue_count += not line.in_flight
-        item.member = line.member = seat
-        line.in_flight += 1
-        line.is_retrying = place in track.attempts
-        seat.in_flight[item.id] = item
-        if line.is_retrying and item.is_suspect:
-            seat.suspects[item.id] = self._must_isolate(item)
-        self._counter = seat.last_served = self._counter + 1
-        track.in_flight.add(place)
-        if place >= track.dispatched:
-            track.dispatched = place + 1
+    def _assign(self, item: _OpenEvent, member: MemberState) -> None:
+        queue, track, index = item.queue, item.track, item.id[2]
+        member.queue_count += not queue.in_flight
+        item.member = queue.member = member
+        queue.in_flight += 1
+        queue.is_retrying = index in track.attempts
+        member.in_flight[item.id] = item
+        if queue.is_retrying and item.is_suspect:
+            member.suspects[item.id] = self._must_isolate(item)
+        self._counter = member.last_served = self._counter + 1
+        track.in_flight.add(index)
+        if index >= track.dispatched:
+            track.dispatched = index + 1
             self.progress.changed_topics[track.topic] = None
-        self._update_extendable(line, seat)
+        self._update_extendable(queue, member)
 
     def _take_back(self, items: list[_OpenEvent]) -> None:
         for item in items:
-            seat, line = item.member, item.queue
-            assert seat is not None
-            del seat.in_flight[item.id]
-            seat.suspects.pop(item.id, None)
+            member, queue = item.member, item.queue
+            assert member is not None
+            del member.in_flight[item.id]
+            member.suspects.pop(item.id, None)
             item.member = None
             item.track.in_flight.discard(item.id[2])
-            line.in_flight -= 1
-            if not line.in_flight:
-                seat.queue_count -= 1
-                seat.extendable.pop(line, None)
-                line.member = None
+            queue.in_flight -= 1
+            if not queue.in_flight:
+                member.queue_count -= 1
+                member.extendable.pop(queue, None)
+                queue.member = None
             if self._settle_if_finished(item) or not item.frame:
                 self._close(item)
             else:
-                insort(line.waiting, item)
-        for line in dict.fromkeys(item.queue for item in items):
-            self._schedule(line)
+                insort(queue.waiting, item)
+        for queue in dict.fromkeys(item.queue for item in items):
+            self._schedule(queue)
 
     def _settle_if_finished(self, item: _OpenEvent) -> bool:
-        """Whether an event that no member has is settled, by now or as lost or dead."""
-        track, place = item.track, item.id[2]
-        if place in track.settled:
+        """Return whether an unassigned event is settled, after settling it as a dead letter or as lost if
+        that is due."""
+        track, index = item.track, item.id[2]
+        if index in track.settled:
             return True
-        if item.frame and (tried := item.attempts).failures >= self._rules.tries:
-            self.dead_letters.append(DeadLetter(item.frame, tried.failures, tried.reason))
-            self.progress.settle(track, place)
-        elif place < track.first:
-            self.progress.lose(track, place, place + 1, track.removal_reason)
-        elif not item.frame and place < track.read:
-            self.progress.lose(track, place, place + 1, "damaged")
-        return place in track.settled
+        if item.frame and (attempts := item.attempts).failures >= self._rules.max_attempts:
+            self.dead_letters.append(DeadLetter(item.frame, attempts.failures, attempts.reason))
+            self.progress.settle(track, index)
+        elif index < track.first:
+            self.progress.lose(track, index, index + 1, track.removal_reason)
+        elif not item.frame and index < track.read:
+            self.progress.lose(track, index, index + 1, "damaged")
+        return index in track.settled
 
     def _close(self, item: _OpenEvent) -> None:
         del self._open[item.id]
         self._bytes -= len(item.frame)
-        item.frame = b""  # a heap may name it for a while
+        item.frame = b""  # a heap may still refer to the event for a while
 
-    def _schedule(self, line: _KeyQueue) -> None:
-        """Its first event is another, or it has left its member."""
-        if line.member is not None:
-            self._update_extendable(line, line.member)
-        elif line.waiting:
-            heapq.heappush(self._free, (line.waiting[0].order, line.waiting[0]))
+    def _schedule(self, queue: _KeyQueue) -> None:
+        """Make a key queue available for dispatch after its first event has changed or its member has released it."""
+        if queue.member is not None:
+            self._update_extendable(queue, queue.member)
+        elif queue.waiting:
+            heapq.heappush(self._free, (queue.waiting[0].order, queue.waiting[0]))
             if len(self._free) + len(self._delayed) + len(self._suspects) > 4 * MAX_OPEN_EVENTS:
                 self._free = sorted((item.order, item) for item in self._open.values())
                 self._delayed, self._suspects = [], []
-        elif line.key is not None:
-            del self._key_queues[line.key]
+        elif queue.key is not None:
+            del self._key_queues[queue.key]
 
-    def _update_extendable(self, line: _KeyQueue, seat: MemberState) -> None:
-        seat.extendable.pop(line, None)
-        if line.waiting and not line.is_retrying and line.waiting[0].attempts is _NO_ATTEMPTS:
-            seat.extendable[line] = None
+    def _update_extendable(self, queue: _KeyQueue, member: MemberState) -> None:
+        member.extendable.pop(queue, None)
+        if queue.waiting and not queue.is_retrying and queue.waiting[0].attempts is _NO_ATTEMPTS:
+            member.extendable[queue] = None
 
 
-def _rank(seat: MemberState) -> tuple[float, int, str]:
-    return len(seat.in_flight) / seat.concurrency, seat.last_served, seat.id
+def _rank(member: MemberState) -> tuple[float, int, str]:
+    return len(member.in_flight) / member.concurrency, member.last_served, member.id

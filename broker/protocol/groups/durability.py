@@ -12,7 +12,7 @@ from broker.protocol.wire import HUB_TOPIC_PREFIXES
 __all__ = ["hides_events", "rules_for"]
 
 OTHER_TOKEN: Final = " "
-"""Stands for any token that no pattern names."""
+"""A placeholder topic token that stands for any token which no pattern names."""
 
 DurabilityRules = Mapping[str, bool]
 

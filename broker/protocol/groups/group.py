@@ -1,7 +1,5 @@
-"""A name as the store keeps it: one record for itself, one for each topic, one for each event with a failed try.
-
-Not here: what it does (dealing.py, progress.py).
-"""
+"""A consumer group's state and its records in the store: one for the group, each topic, and each event that
+has failed."""
 
 from __future__ import annotations
 
@@ -18,7 +16,10 @@ KIND: Final = "name"
 
 
 class ConsumerGroup:
-    """``generation``: a number by chance, so that reports to an earlier name of this spelling name nothing."""
+    """The progress and dispatcher of one consumer group, and their conversion to store records.
+
+    ``generation`` is a random number, so that reports meant for an earlier group of the same name match no event.
+    """
 
     def __init__(
         self, name: str, patterns: Sequence[str], rules: GroupRules, generation: int, *, in_order: bool
@@ -31,45 +32,50 @@ class ConsumerGroup:
         """The latest loss of the store that an operator accepted for this group alone, or rewound it after. A new
         group has none: it may be one that was lost."""
         self.durability_rules: dict[str, bool] | None = None
-        """The retention rules that it last ran with (`durability.rules_for`); None if an earlier release stored it."""
+        """The retention rules that the group last ran with (`durability.rules_for`); None if an earlier release stored
+        it."""
         self.bypassed = False
         """Whether the group's topics were not durable for some time, and no operator has accepted that."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> TopicProgress:
-        """Its track in a topic, a new one if it had none."""
+        """Return the group's progress in a topic, creating it if necessary."""
         if topic not in self.progress.tracks:
             self.progress.add(TopicProgress(topic, self._generation, IndexRanges()))
         return self.progress.tracks[topic]
 
-    def on_events_removed(self, topic: str, first: int, why: str) -> None:
+    def on_events_removed(self, topic: str, first: int, reason: str) -> None:
+        """Count as lost the unsettled events before index ``first``, which the store has removed from a topic."""
         track, lost = self.track(topic), self.progress.lost
-        self.progress.remove(track, first, why)
+        self.progress.remove(track, first, reason)
         if self.progress.lost > lost:
             self.dispatcher.drop_lost()
 
     def on_topic_deleted(self, topic: str) -> None:
-        """If it comes again, its places begin anew."""
+        """Forget a deleted topic and count its unsettled events as lost. If the topic returns, its indexes restart at
+        0."""
         self._generation += 1
         self.progress.drop(self.track(topic))
         self.dispatcher.drop_lost()
 
     def mark_restored(self, generation: int) -> None:
-        """Members may have begun any of its events, and others at places that will now be given again."""
+        """Treat the group as restored from a backup: mark all its events as redelivered, and change the generation,
+        because members may hold other events under indexes that will now be used again."""
         self._generation = generation
         for track in self.progress.tracks.values():
             track.generation, track.dispatched = generation, track.end
 
     def record_keys(self) -> Iterator[str]:
-        """Of all records that it may have."""
+        """Yield the keys of all records that the group may have in the store."""
         progress = self.progress
-        tried = [(topic, place) for topic, track in progress.tracks.items() for place in track.attempts]
+        attempts = [(topic, index) for topic, track in progress.tracks.items() for index in track.attempts]
         yield self.name
         yield from (f"{self.name} {topic}" for topic in (*progress.tracks, *progress.changed_topics))
-        yield from (f"{self.name} {topic} {place}" for topic, place in (*tried, *progress.changed_attempts))
+        yield from (f"{self.name} {topic} {index}" for topic, index in (*attempts, *progress.changed_attempts))
 
     def take_changes(self, now: float, wall: float) -> Iterator[tuple[str, Any]]:
-        """The records that are others than at the last call, by key. None: it goes."""
+        """Yield the key and value of each record that has changed since the last call. None as a value deletes the
+        record."""
         progress = self.progress
         head = {
             "patterns": self.patterns,
@@ -98,28 +104,34 @@ class ConsumerGroup:
                 f"{self.name} {topic}",
                 track and [track.generation, list(track.settled.edges), track.end, track.dispatched],
             )
-        for topic, place in retried:
-            tried = progress.tracks[topic].attempts.get(place) if topic in progress.tracks else None
-            yield f"{self.name} {topic} {place}", tried and list(tried._replace(due=tried.due - now + wall))
+        for topic, index in retried:
+            attempts = progress.tracks[topic].attempts.get(index) if topic in progress.tracks else None
+            yield f"{self.name} {topic} {index}", attempts and list(attempts._replace(due=attempts.due - now + wall))
 
 
 def restore(
     records: Mapping[str, Any], rules: GroupRules, now: float, wall: float
 ) -> list[tuple[ConsumerGroup, list[str]]]:
-    """All names, each with the members to `Dealer.expect` once its tracks have grown to what the store has."""
-    names: dict[str, ConsumerGroup] = {}
+    """Rebuild all consumer groups from the store's records, each with the ids of its previous members.
+
+    Pass those ids to `Dispatcher.expect` once the group's progress has caught up with the store.
+    """
+    groups: dict[str, ConsumerGroup] = {}
     for key in sorted(records):
         match key.split(), records[key]:
             case [name], head:
-                one = names[name] = ConsumerGroup(
+                group = groups[name] = ConsumerGroup(
                     name, head["patterns"], rules, head["generation"], in_order=head["inOrder"]
                 )
-                one.dead_count, one.progress.lost, one.accepted_loss = head["dead"], head["lost"], head["accepted"]
-                one.durability_rules, one.bypassed = head.get("durable"), head.get("bypassed", False)
-                one.progress.losses.extend(Loss(*loss) for loss in head["losses"])
-            case [name, topic], [generation, edges, end, dealt]:
-                names[name].progress.add(TopicProgress(topic, generation, IndexRanges(edges), end, dealt))
-            case [name, topic, place], [tries, due, delay, why]:
+                group.dead_count, group.progress.lost = head["dead"], head["lost"]
+                group.accepted_loss = head["accepted"]
+                group.durability_rules, group.bypassed = head.get("durable"), head.get("bypassed", False)
+                group.progress.losses.extend(Loss(*loss) for loss in head["losses"])
+            case [name, topic], [generation, edges, end, dispatched]:
+                groups[name].progress.add(TopicProgress(topic, generation, IndexRanges(edges), end, dispatched))
+            case [name, topic, index], [failures, due, delay, reason]:
                 rest = min(due - wall, delay)  # the clock may have been set back
-                names[name].progress.fail(names[name].track(topic), int(place), Attempts(tries, now + rest, delay, why))
-    return [(one, records[name]["members"]) for name, one in names.items()]
+                groups[name].progress.fail(
+                    groups[name].track(topic), int(index), Attempts(failures, now + rest, delay, reason)
+                )
+    return [(group, records[name]["members"]) for name, group in groups.items()]

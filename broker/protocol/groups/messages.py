@@ -1,7 +1,4 @@
-"""What a hub and its spokes say of names and presence, and the form of a dead letter. Each is checked on reading.
-
-Not here: when it is said (dealing.py, member.py).
-"""
+"""The messages between a hub and its spokes for consumer groups and presence, and the format of a dead letter."""
 
 from __future__ import annotations
 
@@ -46,20 +43,21 @@ __all__ = [
 
 MAX_CONCURRENCY: Final = 1_000
 MAX_PREFETCH: Final = 1_000
-"""Events that wait at a member for their turn."""
+"""The most events that may wait at a group member beyond those that it can start."""
 MAX_PATTERNS: Final = 64
-"""Of one name."""
+"""The most topic patterns of one consumer group."""
 MAX_DELAY: Final = 7 * 86_400.0
-"""Seconds by which a member may put off the next try: as long as a topic is kept by default."""
+"""The longest delay of a retry or a will, in seconds. It equals the default retention of a topic."""
 MAX_REASON_LENGTH: Final = 300
-"""Characters of the reason for a failure."""
+"""The most characters in the reason for a failed attempt."""
 MAX_WILL_BYTES: Final = 1_536
-"""Bytes of a will as an event: the hub holds one for each NodeId, and as a text it fits the smallest frame."""
+"""The largest encoded will. The hub holds one for each NodeId, and escaped as a string it fits the smallest frame."""
 REJOIN: Final = "REJOIN"
+"""The status code by which the hub asks a group member to join again."""
 MAX_WORK_BYTES: Final = 262_144
-"""Of one ``topic.work``: a quarter of a connection's lane."""
+"""The largest ``topic.work`` message: a quarter of a connection's send queue."""
 WORK_OVERHEAD_BYTES: Final = 512
-"""More bytes than a ``topic.work`` has besides the text of its one event."""
+"""An upper bound on the bytes of a ``topic.work`` message besides the text of its one event."""
 
 _GROUP_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -68,12 +66,15 @@ ShortId = Annotated[str, Field(max_length=64)]
 Key = Annotated[str, Field(max_length=MAX_KEY_CHARS)]
 
 EventId = tuple[str, Count, Count]
-"""An event to a name: topic, generation, place. Where places begin anew the generation is another, so that a late
-report is never taken for one about another event."""
+"""Identifies an event within a consumer group by topic, generation and topic index.
+
+The generation changes whenever indexes restart, so that a late report is never applied to another event.
+"""
 
 
 class Delivery(NamedTuple):
-    """An event for a member. ``tries`` have failed before; ``again``: somebody may have begun it."""
+    """An event that the hub dispatches to a group member. ``redelivered`` means that some member may have started it
+    before."""
 
     id: EventId
     failed_attempts: Count
@@ -82,7 +83,10 @@ class Delivery(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """``tries``: as it was dealt, so that a failure that is reported twice counts once."""
+    """A failed attempt that a member reports, to be retried ``after`` seconds later or by the hub's backoff.
+
+    ``failed_attempts`` is copied from the delivery, so that a failure that is reported twice counts once.
+    """
 
     id: EventId
     failed_attempts: Count
@@ -92,7 +96,10 @@ class Failure(NamedTuple):
 
 @dataclass(frozen=True)
 class GroupJoin(Schema):
-    """``store``, ``commit``: from `Standing`, of who has been a member before."""
+    """A spoke's request to add a member to the consumer group ``name``, which is created if necessary.
+
+    A returning member copies ``store`` and ``commit`` from its last `GroupStatus`.
+    """
 
     TYPE = "topic.join"
     member: ShortId
@@ -107,8 +114,19 @@ class GroupJoin(Schema):
 
 @dataclass(frozen=True)
 class MemberReport(Schema):
-    """``holds``: events that it has begun, with their keys; ``only``: it gives back all others.
-    ``ahead``: how many it takes beyond those that it can begin; ``drains``: it takes none at all."""
+    """A group member's report to the hub, which is also its heartbeat.
+
+    Attributes:
+        ref: The report's number.
+        done: Acknowledged events.
+        failed: Failed attempts.
+        holds: Events that the member has started, with their keys.
+        only: The member releases all events that are not in ``holds``.
+        ahead: The number of events to prefetch.
+        drains: The member accepts no further events.
+        leaves: The member leaves the group.
+        more: Further chunks of this report follow.
+    """
 
     TYPE = "topic.handled"
     member: ShortId
@@ -129,7 +147,10 @@ class MemberReport(Schema):
 
 @dataclass(frozen=True)
 class Work(Schema):
-    """``heard``: the member's last report when it was dealt. ``part``: of the next event's text."""
+    """Events that the hub dispatches to a group member.
+
+    ``heard`` is the ``ref`` of the member's latest report at that time. ``part`` is a chunk of the next event's text.
+    """
 
     TYPE = "topic.work"
     member: str
@@ -140,12 +161,23 @@ class Work(Schema):
 
 @dataclass(frozen=True)
 class GroupStatus(Schema):
-    """Reports up to ``ref`` are stored, and so the name stands. With a ``code`` it is no member:
-    ``REJOIN`` may be one again, every other is a refusal. The empty ``member`` means all of the connection.
-    ``commit``: how far the store is; ``unsure``: it has lost what nobody can name.
-    ``accepted``: when the hub found the latest loss of the store that an operator has accepted for this group.
-    ``skipped``: stored events that the group left out when this member created it.
-    ``removed``: the hub had dropped this member before it joined again, and released its events to others."""
+    """The status of a consumer group, which the hub sends to a member to confirm its reports or to refuse it.
+
+    Attributes:
+        member: The member's id; empty for all members on the connection.
+        ref: Reports up to this number are stored.
+        store: The id of the hub's store.
+        silence: The session timeout, in seconds.
+        waiting: The number of unsettled events.
+        lost: The number of lost events.
+        why: The reason for losses, for unknown history, or for a refusal.
+        code: If set, the receiver is not a member. ``REJOIN`` asks it to join again; any other code is a refusal.
+        commit: The store's commit number.
+        unsure: The hub cannot tell whether the group has missed events.
+        accepted: When the hub found the latest loss of the store that an operator has accepted for this group.
+        skipped: The number of stored events that the group left out when this member created it.
+        removed: The hub had removed this member before it joined again, and released its events to others.
+    """
 
     TYPE = "topic.standing"
     member: str
@@ -165,7 +197,10 @@ class GroupStatus(Schema):
 
 @dataclass(frozen=True)
 class Presence(Schema):
-    """``will``: the text of an event. Not ``online``: a goodbye."""
+    """A spoke's announcement that it is online or, with ``online`` false, that it is closing normally.
+
+    ``will`` is an encoded event, which the hub publishes when the spoke has been disconnected for ``after`` seconds.
+    """
 
     TYPE = "hub.presence"
     online: bool = True
@@ -174,65 +209,78 @@ class Presence(Schema):
 
 
 def check_group_name(name: object) -> None:
-    """It is one token of a topic, since its dead letters have one."""
+    """Raise TopicError unless a consumer group's name is valid. It must be one topic token, for ``hub.dead.NAME``."""
     if not isinstance(name, str) or not _GROUP_NAME.fullmatch(name):
-        raise TopicError(f"name {name!r:.80}: 1 to 64 letters, digits, '_' and '-'", code="BAD_NAME")
+        raise TopicError(
+            f"a consumer group's name must be 1 to 64 letters, digits, '_' or '-'; got {name!r:.80}", code="BAD_NAME"
+        )
 
 
 def describe_skipped(group: str, count: int) -> str:
     """Return the warning, logged by hub and member, that a new consumer group starts after stored events."""
     return (
         f'new consumer group {group} skips {count} stored events; since="start" (--since start) includes them. '
-        f"To get them now, stop its members and run `broker name TICKET {group} --rewind start`"
+        f"To get them now, stop its members and run `broker group TICKET {group} --rewind start`"
     )
 
 
 def key_of(meta: dict[str, Any] | None) -> str | None:
+    """Return the ordering key in an event's metadata, truncated to the limit, or None if it is absent or
+    not a string."""
     key = meta.get("key") if meta else None
     return key[:MAX_KEY_CHARS] if isinstance(key, str) else None
 
 
 def work_frames(member: str, last_report: int, events: Iterable[Delivery], max_bytes: int) -> Iterator[bytes]:
-    """Events travel as texts, in parts if need be: one may be as large and as deep as a message can be."""
+    """Yield the ``topic.work`` frames that deliver events to a member.
+
+    Events travel as strings, in chunks if necessary, because one may be as large and as deeply nested as a whole
+    message.
+    """
 
     def frame(**what: Any) -> bytes:
         return compact(orjson.dumps({"type": Work.TYPE, "detail": {"member": member, "heard": last_report, **what}}))
 
-    room = (
+    max_chars = (
         min(max_bytes, MAX_WORK_BYTES) - WORK_OVERHEAD_BYTES
     ) // 4  # a character of JSON text takes 4 bytes at most inside a string
     rows: list[tuple[Any, ...]] = []
     size = 0
-    for id, tries, again, text in events:
-        if rows and size + len(text) > room:
+    for id, failed_attempts, redelivered, text in events:
+        if rows and size + len(text) > max_chars:
             yield frame(events=rows)
             rows, size = [], 0
-        cuts = range(0, len(text), room)
-        yield from (frame(part=text[at : at + room]) for at in cuts[:-1])
-        rows.append((id, tries, again, text[cuts[-1] :]))
+        cuts = range(0, len(text), max_chars)
+        yield from (frame(part=text[at : at + max_chars]) for at in cuts[:-1])
+        rows.append((id, failed_attempts, redelivered, text[cuts[-1] :]))
         size += len(text) + WORK_OVERHEAD_BYTES // 4
     if rows:
         yield frame(events=rows)
 
 
-def dead_letter(name: str, frame: bytes, tries: int, why: str, own: dict[str, Any], most: int) -> bytes | None:
-    """The event once more, on the name's topic of dead letters and with the hub's ``own`` author, epoch and seq. None
-    for another name's dead letter: two names would hand it to and fro."""
+def dead_letter(
+    name: str, frame: bytes, attempts: int, reason: str, own: dict[str, Any], max_bytes: int
+) -> bytes | None:
+    """Return a failed event encoded for the topic ``hub.dead.NAME``, with the hub's author, epoch and seq from ``own``.
+
+    The payload is left out if the result would exceed ``max_bytes``. Returns None for another group's dead letter,
+    which two groups would otherwise pass back and forth.
+    """
     topic, detail, meta = unwrap_dead_letter(name, decode(frame))
     if topic.startswith(DEAD_LETTER_PREFIX):
         return None
     rest = {key: value for key, value in (meta or {}).items() if key != "ttl"}
-    dead = {"topic": topic, **{key: rest.get(key) for key in own}, "tries": tries, "why": why}
+    dead = {"topic": topic, **{key: rest.get(key) for key in own}, "tries": attempts, "why": reason}
     letter = encode(DEAD_LETTER_PREFIX + name, detail, {**rest, **own, "dead": dead})
     return (
         letter
-        if len(letter) <= most
+        if len(letter) <= max_bytes
         else encode(DEAD_LETTER_PREFIX + name, None, {**own, "dead": {**dead, "cut": True}})
     )
 
 
 def unwrap_dead_letter(name: str, event: Message) -> Message:
-    """A dead letter of this name as the event that it was; any other event as it is."""
+    """Return the original event if ``event`` is a dead letter of the group ``name``, and otherwise ``event`` itself."""
     if event.type == DEAD_LETTER_PREFIX + name:
         rest = dict(event.meta or {})
         match rest.pop("dead", None):

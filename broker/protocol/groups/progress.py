@@ -1,11 +1,12 @@
-"""How far a name is in each of its topics, and which stored events it looks at next.
+"""A consumer group's progress in each of its topics, and which stored events it reads next.
 
 Rules:
-1. A place is settled once, as handled, dead or lost. Only that, and failed tries, are stored; deliveries are not.
-2. A topic is read in the order of its places. Of several topics the run comes first that was stored first.
-3. What the store no longer has is lost, unless a member has it: then the member's word decides.
+1. An event is settled once: acknowledged, dead-lettered or lost. Only that and failed attempts are stored, not
+   deliveries.
+2. A topic is read in the order of its indexes. Among topics, the run of events that was stored first is read first.
+3. An event that the store no longer has is lost, unless a member holds it: then the member's report decides.
 
-Not here: members (dealing.py), and the store: the shell reads what `Progress.wanted` says.
+The caller reads from the store what `GroupProgress.next_read` asks for.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ from broker.protocol.topics.retention import ttl_of
 __all__ = ["Attempts", "EventRun", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "TopicProgress"]
 
 READ_AHEAD_BYTES: Final = 8 * 1024 * 1024
-"""Bytes that a name has read and not yet looked at, shared among the topics that it is behind in; and one run."""
+"""The most bytes that a group has read from the store and not yet queued, shared among its topics; plus one run."""
 MAX_LOSSES: Final = 8
-"""The newest losses are kept by topic and reason; all are counted."""
+"""How many of a group's latest losses are listed with topic and reason. All losses are counted."""
 
 
 class EventRun(NamedTuple):
-    """Events that follow each other from ``place`` on. ``at``, ``expires``: seconds since 1970; 0 for never."""
+    """Consecutive stored events of a topic, from index ``start`` on.
+
+    ``at`` is when they were stored and ``expires`` when they expire (0 for never), in seconds since 1970.
+    """
 
     start: int
     at: float
@@ -38,7 +42,7 @@ class EventRun(NamedTuple):
 
 
 class Attempts(NamedTuple):
-    """``due``: when the next try is, ``delay`` seconds after the last."""
+    """An event's failed attempts. The next attempt is at ``due``, which is ``delay`` seconds after the last one."""
 
     failures: int = 0
     due: float = 0.0
@@ -47,34 +51,37 @@ class Attempts(NamedTuple):
 
 
 class Loss(NamedTuple):
+    """A number of events that a consumer group lost in one topic for one reason."""
+
     topic: str
     why: str
     events: int
 
 
 class IndexRanges:
-    """A set of numbers as the edges of its ranges: it has those from ``edges[0]`` to before ``edges[1]``, and so on."""
+    """A set of integers, stored as the edges of half-open ranges: from ``edges[0]`` to before ``edges[1]``,
+    and so on."""
 
     __slots__ = ("edges",)
 
     def __init__(self, edges: Iterable[int] = ()) -> None:
         self.edges = list(edges)
 
-    def __contains__(self, place: int) -> bool:
-        return bisect_right(self.edges, place) % 2 == 1
+    def __contains__(self, index: int) -> bool:
+        return bisect_right(self.edges, index) % 2 == 1
 
     def add(self, begin: int, end: int) -> None:
         if begin < end:
             low, high = bisect_left(self.edges, begin), bisect_right(self.edges, end)
             self.edges[low:high] = [edge for edge, at in ((begin, low), (end, high)) if at % 2 == 0]
 
-    def first_missing(self, place: int) -> int:
-        """The first number from ``place`` on that it lacks."""
-        at = bisect_right(self.edges, place)
-        return self.edges[at] if at % 2 else place
+    def first_missing(self, index: int) -> int:
+        """Return the first number from ``index`` on that is not in the set."""
+        at = bisect_right(self.edges, index)
+        return self.edges[at] if at % 2 else index
 
     def count_missing(self, begin: int, end: int) -> int:
-        """How many from ``begin`` to before ``end``."""
+        """Return how many numbers from ``begin`` to before ``end`` are not in the set."""
         if begin >= end:
             return 0
         low, high = bisect_right(self.edges, begin), bisect_left(self.edges, end)
@@ -84,29 +91,29 @@ class IndexRanges:
 
 @dataclass(slots=True, eq=False)
 class TopicProgress:
-    """A name in one topic."""
+    """A consumer group's progress in one topic."""
 
     topic: str
     generation: int
     settled: IndexRanges
     end: int = 0
-    """The place after the last one that is due."""
+    """The index after the last event that the group has to process."""
     dispatched: int = 0
-    """No member has seen an event from this place on."""
+    """The index from which on no member has received an event."""
     first: int = 0
     removal_reason: str = ""
-    """The store has nothing before ``first``, for this reason."""
+    """The reason why the store has no events before index ``first``."""
     attempts: dict[int, Attempts] = field(default_factory=dict)
     in_flight: set[int] = field(default_factory=set)
-    """Places that members have."""
+    """The indexes of the events that members hold."""
     read: int = 0
-    """What is before it has been looked at."""
+    """The index before which all events have been passed to the dispatcher or skipped."""
     runs: deque[EventRun] = field(default_factory=deque)
     size: int = 0
 
 
 class StoreRead(NamedTuple):
-    """A read: the store has everything from ``place`` to before ``end``, or it is lost."""
+    """A request to read a topic from index ``start`` to before ``end``. Events that the store lacks there are lost."""
 
     track: TopicProgress
     start: int
@@ -114,22 +121,25 @@ class StoreRead(NamedTuple):
 
 
 class GroupProgress:
-    """See the module. ``changed`` and ``retried`` say what is to be stored; who stores it clears them."""
+    """Tracks which events of a consumer group's topics are settled, and buffers those that are read from the store.
+
+    ``changed_topics`` and ``changed_attempts`` list what has to be stored; the caller clears them when it does that.
+    """
 
     def __init__(self) -> None:
         self.tracks: dict[str, TopicProgress] = {}
         self.waiting = 0
-        """Events that are not settled."""
+        """The number of unsettled events."""
         self.failed = 0
-        """Those of them with a failed try."""
+        """The number of unsettled events that have a failed attempt."""
         self.lost = 0
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
         self.changed_topics: dict[str, None] = {}
         self.changed_attempts: dict[tuple[str, int], None] = {}
         self.behind: dict[str, float] = {}
-        """Topics with more to look at, and when the next of it was stored."""
+        """The topics with unread events, and when the next of those events was stored."""
         self._unknown: dict[str, None] = {}
-        """Those of which that takes a read to know."""
+        """The topics with unread events whose storage time is not known without a read."""
         self._order: list[tuple[float, str]] = []
         self._size = 0
 
@@ -142,11 +152,12 @@ class GroupProgress:
         self._reschedule(track)
 
     def grow(self, track: TopicProgress, end: int, runs: Sequence[EventRun] = (), *, has_members: bool = False) -> None:
-        """More is due. ``runs``: all of it, which saves a read if nothing older is to be read."""
+        """Extend a topic to the index ``end``. Passing the new events as ``runs`` saves a read if no older ones are
+        unread."""
         before, track.end = track.end, max(end, track.end)
         self.waiting += track.settled.count_missing(before, end)
         if sum(self._settle_clears(track, run) for run in runs):
-            runs = ()  # or a group without members would look behind
+            runs = ()  # otherwise a group without members would appear to lag
         following = track.runs[-1].start + len(track.runs[-1].frames) if track.runs else track.read
         if runs and runs[0].start == following:
             self._buffer(track, runs, has_members=has_members)
@@ -154,20 +165,20 @@ class GroupProgress:
             self._reschedule(track)
 
     def skip(self, track: TopicProgress, until: int) -> None:
-        """What comes after its end and before ``until`` is not due."""
+        """Extend a topic to the index ``until``, and mark the added events as settled without delivering them."""
         track.settled.add(track.end, until)
         self.grow(track, until)
         self.changed_topics[track.topic] = None
 
-    def remove(self, track: TopicProgress, first: int, why: str) -> None:
-        """The store has given up what is before ``first``."""
-        track.first, track.removal_reason = first, why
-        self.lose(track, 0, first, why)
+    def remove(self, track: TopicProgress, first: int, reason: str) -> None:
+        """Record that the store has removed a topic's events before index ``first``."""
+        track.first, track.removal_reason = first, reason
+        self.lose(track, 0, first, reason)
         if track.read < first:
             self._restart(track, first)
 
     def drop(self, track: TopicProgress) -> None:
-        """The topic has ended. Reports about it will name nothing, so what members have counts as lost too."""
+        """Forget a deleted topic. Events in flight count as lost too, because reports about them will be ignored."""
         track.in_flight.clear()
         self.remove(track, track.end, "size")
         del self.tracks[track.topic]
@@ -175,20 +186,20 @@ class GroupProgress:
 
     # Outcomes.
 
-    def settle(self, track: TopicProgress, place: int) -> None:
-        if place not in track.settled:
-            track.settled.add(place, place + 1)
+    def settle(self, track: TopicProgress, index: int) -> None:
+        if index not in track.settled:
+            track.settled.add(index, index + 1)
             self.waiting -= 1
             self.changed_topics[track.topic] = None
-            self._forget_attempts(track, place)
+            self._forget_attempts(track, index)
 
-    def fail(self, track: TopicProgress, place: int, tried: Attempts) -> None:
-        self.failed += place not in track.attempts
-        track.attempts[place] = tried
-        self.changed_attempts[track.topic, place] = None
+    def fail(self, track: TopicProgress, index: int, attempts: Attempts) -> None:
+        self.failed += index not in track.attempts
+        track.attempts[index] = attempts
+        self.changed_attempts[track.topic, index] = None
 
-    def lose(self, track: TopicProgress, begin: int, end: int, why: str) -> None:
-        """All of these places that are neither settled nor with a member."""
+    def lose(self, track: TopicProgress, begin: int, end: int, reason: str) -> None:
+        """Count as lost the events from ``begin`` to before ``end`` that are neither settled nor held by a member."""
         span, count = range(begin, min(end, track.end)), 0
         for until in [*sorted(_intersect(span, track.in_flight)), span.stop]:
             count += track.settled.count_missing(begin, until)
@@ -196,15 +207,15 @@ class GroupProgress:
             begin = until + 1
         if not count:
             return
-        for place in _intersect(span, track.attempts):
-            if place in track.settled:
-                self._forget_attempts(track, place)
+        for index in _intersect(span, track.attempts):
+            if index in track.settled:
+                self._forget_attempts(track, index)
         self.waiting -= count
         self.lost += count
         self.changed_topics[track.topic] = None
-        if self.losses and self.losses[-1][:2] == (track.topic, why):
+        if self.losses and self.losses[-1][:2] == (track.topic, reason):
             count += self.losses.pop().events
-        self.losses.append(Loss(track.topic, why, count))
+        self.losses.append(Loss(track.topic, reason, count))
 
     def _settle_clears(self, track: TopicProgress, run: EventRun) -> int:
         """Settle the events that only clear a last value (``ttl=0`` and an empty detail), and return their number.
@@ -213,33 +224,35 @@ class GroupProgress:
         if not 0 < run.expires <= run.at:
             return 0
         waiting = self.waiting
-        for place, frame in zip(range(run.start, track.end), run.frames, strict=False):
+        for index, frame in zip(range(run.start, track.end), run.frames, strict=False):
             _, detail, meta = decode(frame)
             if ttl_of(meta or {}) == 0 and detail in (None, "", [], {}):
-                self.settle(track, place)
+                self.settle(track, index)
         return waiting - self.waiting
 
-    def _forget_attempts(self, track: TopicProgress, place: int) -> None:
-        if track.attempts.pop(place, None) is not None:
+    def _forget_attempts(self, track: TopicProgress, index: int) -> None:
+        if track.attempts.pop(index, None) is not None:
             self.failed -= 1
-            self.changed_attempts[track.topic, place] = None
+            self.changed_attempts[track.topic, index] = None
 
     # Reading.
 
     def next_read(self, *, wants_more: bool) -> StoreRead | None:
-        """What to read, one at a time. ``hungry``: a member would take more."""
+        """Return the next read from the store, or None. Run one at a time. ``wants_more`` says that a member has
+        capacity."""
         track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if wants_more else None
         return None if track is None or track.runs else StoreRead(track, track.read, track.end)
 
-    def on_read(self, wanted: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
-        """What the store has from the wanted place to before ``until``."""
-        track, place, _ = wanted
-        if self.tracks.get(track.topic) is not track or place != track.read or track.runs:
+    def on_read(self, request: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
+        """Take the result of a read from the store, which covers the indexes up to before ``until``. Missing events are
+        lost."""
+        track, index, _ = request
+        if self.tracks.get(track.topic) is not track or index != track.read or track.runs:
             return
         for run in runs:
-            self.lose(track, place, run.start, "damaged")
-            place = run.start + len(run.frames)
-        self.lose(track, place, until, "damaged")
+            self.lose(track, index, run.start, "damaged")
+            index = run.start + len(run.frames)
+        self.lose(track, index, until, "damaged")
         if runs := [run for run in runs if run.start < track.end]:
             track.read = runs[0].start
             self._buffer(track, runs, has_members=has_members, needed=track.topic in self.behind)
@@ -247,7 +260,7 @@ class GroupProgress:
             self._restart(track, until)
 
     def next_run(self) -> tuple[TopicProgress, EventRun] | None:
-        """The run to look at now, if it is at hand."""
+        """Return the next run of events to dispatch with its topic's progress, or None if it has not been read yet."""
         if self._unknown or (track := self._oldest()) is None or not track.runs:
             return None
         run = track.runs.popleft()
@@ -258,7 +271,7 @@ class GroupProgress:
         return track, run._replace(frames=run.frames[: track.read - run.start])
 
     def unload(self) -> None:
-        """Whatever is not settled will be looked at again."""
+        """Drop all buffered events, so that the unsettled ones are read from the store again."""
         for track in self.tracks.values():
             self._restart(track, 0)
 
@@ -279,10 +292,10 @@ class GroupProgress:
         track.size += size
         self._size += size
 
-    def _restart(self, track: TopicProgress, place: int) -> None:
+    def _restart(self, track: TopicProgress, index: int) -> None:
         track.runs.clear()
         self._add_size(track, -track.size)
-        track.read = min(place, track.end)
+        track.read = min(index, track.end)
         self._reschedule(track)
 
     def _reschedule(self, track: TopicProgress) -> None:
@@ -312,6 +325,8 @@ class GroupProgress:
         return None
 
 
-def _intersect(span: range, places: set[int] | dict[int, Attempts]) -> list[int]:
-    """What is in both, by a look at the smaller."""
-    return [one for one in span if one in places] if len(span) < len(places) else [one for one in places if one in span]
+def _intersect(span: range, indexes: set[int] | dict[int, Attempts]) -> list[int]:
+    """Return the indexes that are in both collections, by iterating over the smaller one."""
+    if len(span) < len(indexes):
+        return [one for one in span if one in indexes]
+    return [one for one in indexes if one in span]
