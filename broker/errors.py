@@ -1,32 +1,30 @@
-"""Every error this package raises, in one tree. It says whose fault it is and whether trying again can help::
+"""The exceptions of this package. They form one tree::
 
     BrokerError
-    ├── UsageError            the caller's input: exit status 2
-    │   ├── ConfigError         a config file or option: names the key and the line
-    │   ├── TicketError         a ticket that cannot be read
-    │   ├── KeyFileError        an identity file that is missing, unreadable or open to others
-    │   ├── TopicError          a topic or pattern that breaks the naming rules, or is reserved
-    │   ├── NotJson             a value that JSON cannot carry; a ValueError too
-    │   └── DeclarationError    a spoke's name or operation that no hub takes; a ValueError too
-    ├── ConnectError          no connection: exit status 3
-    │   ├── Unreachable         nobody answered at the addresses of the ticket
-    │   ├── Refused             the peer closed the connection: its code and reason
-    │   ├── BindError           a local address that cannot be bound (in use, not ours)
-    │   └── ConnectionLost      a live connection went away; retryable
-    ├── FrameError            the peer broke the wire rules: has the close code that ends its connection
-    ├── CallError             the remote's answer to a call: exit status 1
+    ├── UsageError            the caller's input is invalid: exit status 2
+    │   ├── ConfigError         an invalid config file or option
+    │   ├── TicketError         a ticket that cannot be parsed
+    │   ├── KeyFileError        a key file that is missing, unreadable or readable by others
+    │   ├── TopicError          an invalid or reserved topic, or a refused consumer group
+    │   ├── NotJson             a value that JSON cannot represent; also a ValueError
+    │   └── DeclarationError    an invalid spoke name or operation; also a ValueError
+    ├── ConnectError          there is no connection: exit status 3
+    │   ├── Unreachable         the peer did not answer at the ticket's addresses
+    │   ├── Refused             the peer rejected the connection
+    │   ├── BindError           a local address cannot be bound
+    │   └── ConnectionLost      an established connection ended; retryable
+    ├── FrameError            the peer violated the wire protocol
+    ├── CallError             a call failed: exit status 1
     │   ├── OperationNotFound, AccessDenied, ValidationFailed, CallTimeout, CallAborted,
     │   ├── ExecutionFailed, UnknownFailure
-    │   └── HubAway             a call without a connection to the hub; an ExecutionFailed and a ConnectError
-    ├── EventTooLarge         an event over the limit of its carrier: names size and limit
-    ├── SlowConsumer          a subscription with policy ``disconnect`` fell behind
-    ├── Retry                 raised by a program: this event of a name is to come again, and when
+    │   └── HubAway             no connection to the hub; both an ExecutionFailed and a ConnectError
+    ├── EventTooLarge         an event exceeds the size limit of its delivery mode
+    ├── SlowConsumer          a subscription with the policy ``disconnect`` fell behind
+    ├── Retry                 raised by a consumer group's handler to have its event redelivered
     ├── StoreError            a hub's store cannot be used
-    └── Closed                used after close
+    └── Closed                an object was used after it was closed
 
-``code`` is the word on the wire (docs/protocol.md); ``retryable`` says whether the same request can succeed later
-without a change by the caller. The extension raises these classes too. Not here: Python's own errors for misuse of the
-API (TypeError and the like).
+The Rust extension raises these classes too. Misuse of the API raises Python's own exceptions, such as TypeError.
 """
 
 from __future__ import annotations
@@ -67,7 +65,13 @@ __all__ = [
 
 
 class BrokerError(Exception):
-    """Base of all errors here. ``str()`` is one to three lines: what happened, whose fault, what to do next."""
+    """The base class of this package's exceptions. The message says what failed and what to do, in one to three lines.
+
+    Attributes:
+        code: The error code, as on the wire (docs/protocol.md).
+        retryable: Whether the same request can succeed later without a change by the caller.
+        exit_status: The exit status of a ``broker`` command that ends with this error.
+    """
 
     code: str = "UNKNOWN_ERROR"
     retryable: bool = False
@@ -75,14 +79,20 @@ class BrokerError(Exception):
 
 
 class UsageError(BrokerError):
-    """The input is wrong; trying again without a change cannot help."""
+    """The caller's input is invalid, so retrying without a change cannot help."""
 
     code = "USAGE"
     exit_status = 2
 
 
 class ConfigError(UsageError):
-    """A config file or option is wrong. ``key`` is dotted, ``line`` counts from 1 (None when there is no file)."""
+    """A config file or option is invalid.
+
+    Attributes:
+        key: The dotted config key, or None.
+        line: The line in the file, counted from 1, or None.
+        file: The config file's path, or None.
+    """
 
     def __init__(self, message: str, *, key: str | None = None, line: int | None = None, file: str | None = None):
         where = ":".join(str(part) for part in (file, line) if part is not None)
@@ -91,16 +101,20 @@ class ConfigError(UsageError):
 
 
 class TicketError(UsageError):
-    """A ticket that cannot be read: not ours, cut off, or of a later version."""
+    """A ticket cannot be parsed: it is truncated, from a later version, or not a ticket."""
 
 
 class KeyFileError(UsageError):
-    """An identity file that is missing, unreadable, malformed, or that others can read."""
+    """A key file is missing, unreadable, malformed, or readable by other users."""
 
 
 class TopicError(UsageError):
-    """A topic or pattern against the rules. ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN`` or ``RESERVED_TOPIC``; of a
-    name that cannot be had also ``BAD_NAME``, ``NOT_KEPT``, ``NAME_TAKEN``, ``NAME_FORGOTTEN`` or ``LIMIT``."""
+    """A topic or pattern is invalid, or a consumer group cannot be joined.
+
+    ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN`` or ``RESERVED_TOPIC``. For a consumer group it can also be ``BAD_NAME``,
+    ``NOT_KEPT`` (the topics are not durable, or the hub cannot run groups), ``NAME_TAKEN`` (the group exists with other
+    settings), ``NAME_FORGOTTEN`` (the group was deleted) or ``LIMIT``.
+    """
 
     def __init__(self, message: str, *, code: str = "BAD_TOPIC"):
         super().__init__(message)
@@ -108,15 +122,16 @@ class TopicError(UsageError):
 
 
 class NotJson(UsageError, ValueError):
-    """An event, input or output with something that JSON cannot carry, or would change. The message names its place."""
+    """An event, input or output contains a value that JSON cannot represent exactly. The message gives the value's
+    path."""
 
 
 class DeclarationError(UsageError, ValueError):
-    """What a spoke says of itself and no hub takes: its name, or an operation."""
+    """A spoke's name or one of its operations is declared in a way that no hub accepts."""
 
 
 class ConnectError(BrokerError):
-    """No connection to the peer."""
+    """There is no connection to the peer."""
 
     code = "CONNECT"
     retryable = True
@@ -124,13 +139,13 @@ class ConnectError(BrokerError):
 
 
 class Unreachable(ConnectError):
-    """Nobody answered: not running, moved, or a network in between that drops packets."""
+    """The peer did not answer: it is not running, has moved, or the network drops the packets."""
 
     code = "UNREACHABLE"
 
 
 class Refused(ConnectError):
-    """The peer closed the connection. ``close_code`` and ``reason`` are its words (table in docs/protocol.md)."""
+    """The peer rejected the connection, with ``close_code`` and ``reason`` (listed in docs/protocol.md)."""
 
     code = "REFUSED"
     retryable = False
@@ -148,7 +163,7 @@ class BindError(ConnectError):
 
 
 class ConnectionLost(ConnectError):
-    """A live connection ended. ``close_code`` is None when the path died without a word."""
+    """An established connection ended. ``close_code`` is None if it timed out or broke without being closed."""
 
     code = "CONNECTION_LOST"
 
@@ -158,7 +173,8 @@ class ConnectionLost(ConnectError):
 
 
 class FrameError(BrokerError):
-    """A peer broke the wire rules. ``close_code`` ends its connection with ``str(self)`` as the reason."""
+    """A peer violated the wire protocol. Its connection is closed with ``close_code``, and the message as
+    the reason."""
 
     code = "PROTOCOL"
 
@@ -168,8 +184,13 @@ class FrameError(BrokerError):
 
 
 class CallError(BrokerError):
-    """A call ended with an error. ``details`` is JSON, or None; ``retryable=True`` is said there too, if it is a map or
-    None, since that is where the wire has it: whoever raises this in a handler tells the caller.
+    """A remote call failed. An operation's handler can raise a subclass to send that error to the caller.
+
+    Args:
+        message: The error message.
+        details: Further information, as any JSON value.
+        retryable: Whether the same call can succeed later; None uses the class's default. True reaches the caller as
+            ``details["retryable"]``, and so only if ``details`` is a dict or None.
     """
 
     message: str = ""
@@ -191,50 +212,51 @@ class OperationNotFound(CallError):
 
 
 class AccessDenied(CallError):
-    """The hub's policy does not let this NodeId do that."""
+    """The hub's access rules do not allow this NodeId to call, offer, publish or subscribe as it asked."""
 
     code = "ACCESS_DENIED"
 
 
 class ValidationFailed(CallError):
-    """The input does not fit the operation's schema; ``details`` lists where. Or the answer is not what the caller said
-    that it would be (``result``)."""
+    """A call's input does not match the operation's schema, with the fields in ``details``; or its output does not
+    match the caller's ``result`` type."""
 
     code = "VALIDATION_ERROR"
 
 
 class CallTimeout(CallError):
-    """No answer by the deadline."""
+    """No response or acknowledgement arrived before the deadline."""
 
     code = "TIMEOUT"
     retryable = True
 
 
 class CallAborted(CallError):
-    """The caller, or its parent call, gave up."""
+    """The call was cancelled by its caller, or with its parent call."""
 
     code = "ABORTED"
 
 
 class ExecutionFailed(CallError):
-    """The operation raised, or the spoke that ran it went away (then ``retryable``)."""
+    """The operation's handler raised an exception, or its spoke disconnected (which is ``retryable``)."""
 
     code = "EXECUTION_ERROR"
 
 
 class HubAway(ExecutionFailed, ConnectError):
-    """There is no connection to the hub: the call was not asked, or its answer was lost with the connection. Then the
-    operation may have been done. Not ``retryable`` when the hub has refused this spoke."""
+    """There is no connection to the hub. The call was not sent, or its response was lost, in which case the operation
+    may have run. Not ``retryable`` if the hub has refused this spoke."""
 
 
 class UnknownFailure(CallError):
-    """A code that this version does not know; ``details`` keeps what came."""
+    """A call failed with an error code that this version does not know. ``details`` holds the original code and
+    details."""
 
     code = "UNKNOWN_ERROR"
 
 
 class EventTooLarge(BrokerError):
-    """An event over its carrier's limit, refused before it is sent. ``size`` and ``limit`` are bytes."""
+    """An event exceeds the size limit of its delivery mode and was not sent. ``size`` and ``limit`` are in bytes."""
 
     code = "EVENT_TOO_LARGE"
 
@@ -254,25 +276,31 @@ class SlowConsumer(BrokerError):
 
 
 class Retry(BrokerError):
-    """Raised where an event of a name is handled: the try has failed, and the next is in ``after`` seconds (a week at
-    most; None: when the hub would make it). Unlike other exceptions it is not logged."""
+    """Raise this in a consumer group's handler to fail the attempt and have the event redelivered. It is not logged.
+
+    Args:
+        why: The failure reason that the hub stores, and puts into a dead letter.
+        after: Seconds until the next attempt, capped at a week. None uses the hub's backoff.
+    Raises:
+        ValueError: ``after`` is negative.
+    """
 
     code = "RETRY"
     retryable = True
 
-    def __init__(self, why: str = "its member asked for another try", *, after: float | None = None):
+    def __init__(self, why: str = "the handler asked for a retry", *, after: float | None = None):
         if after is not None and not after >= 0:
-            raise ValueError(f"after {after!r}: seconds, 0 or more")
+            raise ValueError(f"after must be 0 or more seconds; got {after!r}")
         super().__init__(why)
         self.after = None if after is None else float(after)
 
 
 class StoreError(BrokerError):
-    """A hub's store cannot be used now. A hub that runs tries again."""
+    """A hub's store cannot be used at present. A running hub keeps retrying."""
 
 
 class Closed(BrokerError):
-    """Used after it was closed."""
+    """A spoke, subscription or other object was used after it was closed."""
 
     code = "CLOSED"
 
@@ -284,7 +312,15 @@ _BY_CODE: dict[str, type[CallError]] = {
 
 
 def call_error(code: str, message: str, details: Any = None) -> CallError:
-    """The class for a wire ``code``; an unknown code is kept in :class:`UnknownFailure`, never dropped."""
+    """Build the exception for a failed call from the fields on the wire.
+
+    Args:
+        code: The error code.
+        message: The error message.
+        details: Further information, as any JSON value.
+    Returns:
+        An instance of the code's `CallError` subclass, or an :class:`UnknownFailure` that keeps an unknown code.
+    """
     retryable = True if isinstance(details, dict) and details.get("retryable") is True else None
     if (cls := _BY_CODE.get(code)) is not None:
         return cls(message, details=details, retryable=retryable)

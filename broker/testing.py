@@ -1,4 +1,4 @@
-"""Tests of a service of one's own: a hub and its spokes in one process, without a socket or a file."""
+"""Helpers for testing your own services: a hub and its spokes in one process, without sockets or files."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from broker.transport.memory import Network
 __all__ = ["in_memory"]
 
 CONNECT_TIMEOUT: Final = 10.0
-"""Seconds for a spoke to connect, which takes a few turns of the loop."""
+"""Seconds for an in-memory spoke to connect, which normally takes a few turns of the event loop."""
 
 
 class _StubEndpoint(NamedTuple):
-    """What a hub without gossip asks of iroh."""
+    """Stands in for the iroh endpoint of an in-memory hub, which has no addresses."""
 
     node_id: str
 
@@ -40,11 +40,17 @@ class _StubEndpoint(NamedTuple):
 
 @asynccontextmanager
 async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
-    """Runs the services at an open hub of their own, and gives one more spoke to call them and to publish to them.
+    """Run services against a private in-memory hub, for the duration of an ``async with`` block.
 
-    Hub and spokes are the real ones, without gossip and direct connections. Afterwards the services are closed, and
-    can be run again."""
-    network, chance, key = Network(), SystemRandom(), ext.generate_secret()
+    The hub and spokes are the real ones, without access control, gossip and direct connections. On exit the services
+    are closed, and can be run again.
+
+    Args:
+        *services: The spokes under test. They must not be running.
+    Yields:
+        One more connected spoke, with which the test calls operations, publishes and subscribes.
+    """
+    network, rng, key = Network(), SystemRandom(), ext.generate_secret()
     hub = network.transport(ext.node_id(key), open=True)
 
     def bind(
@@ -58,9 +64,9 @@ async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
         hub,
         cast("ext.Endpoint", _StubEndpoint(hub.node_id)),
         HubMetrics(),
-        Cluster.load(None, hub.node_id, chance),
+        Cluster.load(None, hub.node_id, rng),
         clock=network.clock,
-        rng=chance,
+        rng=rng,
         sign=partial(ext.sign, key),
         ticket=lambda secret: Ticket(hub.node_id, secret=secret),
     )

@@ -1,4 +1,5 @@
-"""The shell of a spoke: connection keeping, typed operations, calls, publishing, subscriptions."""
+"""The client library. A spoke connects to a hub, offers and calls operations, and publishes and subscribes
+to topics."""
 
 from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call

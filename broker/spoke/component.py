@@ -1,4 +1,4 @@
-"""What a feature of a spoke is to its life. One more feature is one more part in the list of life.py."""
+"""The base class of a spoke's components. To add a feature, subclass it and list the instance in runtime.py."""
 
 from __future__ import annotations
 
@@ -12,70 +12,72 @@ from broker.spoke.link.incoming import Acceptor
 __all__ = ["Component", "ConnectedHub", "Control", "HubRefusal", "merge_controls"]
 
 Control = Callable[[Any], None]
-"""Takes the detail of a message from the hub. It may raise FrameError, which ends the connection."""
+"""A handler for the detail of one type of control message from the hub. Raising FrameError closes the connection."""
 
 
 class ConnectedHub(NamedTuple):
-    """A hub that has registered."""
+    """The hub that a spoke is connected to, with its registration and the size limits that apply to the connection."""
 
     node_id: str
     registration: Registration
     max_frame_bytes: int
-    """The largest frame that this spoke may send and that hub takes."""
+    """The largest frame that both this spoke's options and the hub allow it to send."""
     max_event_bytes: int | None = None
     """The largest event that subscriptions accept from the hub; None if the program set no limit."""
 
 
 class HubRefusal(NamedTuple):
-    """A ``hub.error`` about a topic, a pattern or an operation. The connection goes on."""
+    """A ``hub.error`` message that refuses a topic, a pattern or an operation. The connection stays open."""
 
     code: str
     message: str
     about: str
     action: str | None
-    """What was refused: a topic and an operation may have one name."""
+    """The refused action, such as "publish". It is needed because a topic and an operation may have the same name."""
 
 
 class Component:
-    """A part says what it has to do with; of the rest it need not know."""
+    """One feature of a spoke, such as publishing or calls. A subclass overrides the lifecycle hooks that it needs."""
 
     controls: Mapping[str, Control] = MappingProxyType({})
-    """By the type of message."""
+    """The component's handlers for control messages from the hub, by message type."""
 
     def extend_registration(self, registration: dict[str, Any]) -> None:
-        """Adds to the detail of this spoke's ``hub.register``."""
+        """Add fields to the detail of the ``hub.register`` message that this spoke sends."""
 
     def on_started(self) -> None:
-        """The spoke has started, and has its NodeId."""
+        """Handle the start of the spoke, which now has its NodeId."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """There is a connection, to the same hub as before or to another."""
+        """Handle a new connection to a hub, which may be the same hub as before or another one."""
 
     def on_hub_disconnected(self) -> None:
-        """It is gone, with all that was under way."""
+        """Handle the end of the connection to the hub. Messages in transit are lost."""
 
     def on_hub_writable(self) -> None:
-        """A lane to the hub that refused a send has room again."""
+        """Resume sending: a queue to the hub that had refused a message has capacity again."""
 
-    def on_refusal(self, complaint: HubRefusal) -> None:
-        """It may be meant for another part."""
+    def on_refusal(self, refusal: HubRefusal) -> None:
+        """Handle the hub's refusal of a topic or operation. Every component is told, so it may concern another one."""
 
-    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        """Its reason to take an incoming connection (link/incoming.py)."""
+    def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
+        """Return the callback that takes over an incoming connection, or None if this component does not expect the
+        peer."""
         return None
 
     async def leave(self) -> None:
-        """The spoke is about to end; the hub still hears what is sent."""
+        """Prepare for the spoke's close, while messages still reach the hub."""
 
     def close(self) -> None:
-        """The spoke ends. It may be told so twice."""
+        """Release the component's resources when the spoke closes. This may be called twice."""
 
 
-def merge_controls(parts: Iterable[Component]) -> dict[str, Control]:
-    """One table of all. Parts that take the same type get it in their order."""
+def merge_controls(components: Iterable[Component]) -> dict[str, Control]:
+    """Merge the components' message handlers into one table. Handlers of the same type are called in
+    component order."""
     table: dict[str, Control] = {}
-    for part in parts:
-        for type, control in part.controls.items():
+    for component in components:
+        for type, control in component.controls.items():
             table[type] = _chain(table[type], control) if type in table else control
     return table
 

@@ -1,4 +1,4 @@
-"""What a spoke can be told about itself. Values only."""
+"""The connection and buffer settings of a spoke."""
 
 from __future__ import annotations
 
@@ -13,57 +13,69 @@ __all__ = ["SpokeOptions", "own_frame_limit", "transport_frame_limit"]
 
 
 class _Default(int):
-    """A value that the program did not set. It is a number, because programs compute with their options."""
+    """Marks an integer option that the program did not set. It is an int because programs compute with
+    their options."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpokeOptions:
-    """Times are seconds, sizes bytes."""
+    """Settings of a spoke, passed as ``options=`` to `Spoke` or `connect`. Times are in seconds and sizes in bytes."""
 
     bind: str | None = None
-    """Local UDP address ``host:port``. None: loopback when the ticket has only loopback addresses, else every
-    interface."""
+    """The local UDP address, as ``host:port``. None binds to loopback if the ticket has only loopback addresses, and
+    otherwise to all interfaces."""
     accept: bool = False
-    """Waits to be dialled, by whoever has the ticket that ``Spoke.listen`` returns, and by ``hubs``. By nobody else."""
+    """Whether a hub may dial this spoke. It needs the ticket that `Spoke.listen` returns, or must be listed in
+    ``hubs``."""
     hubs: tuple[str, ...] = ()
-    """NodeIds of hubs that may dial without the ticket's secret, such as one that knows only the specification."""
+    """The NodeIds of hubs that may dial this spoke without its ticket's secret, such as hubs of another
+    implementation."""
     address_book: Path | None = None
-    """A file in which it keeps where its hub and the realm's others were last, so that it finds them again after its
-    own restart also where its ticket does not say. None: remembered while it runs."""
+    """A file in which the spoke saves the last addresses of its hub and of the cluster's other hubs, to find them after
+    a restart even if its ticket is out of date. None keeps them in memory only."""
     lookup: str | None = None
-    """URL of a pkarr service where hubs are looked up whose addresses are not known, and where a spoke that listens
-    says where it is."""
+    """The URL of a pkarr discovery service, where the spoke looks up hubs with unknown addresses and, if it listens,
+    publishes its own."""
     max_frame_bytes: int = _Default(MAX_FRAME_BYTES)
     """The largest message that this spoke sends. Unless the program sets it, the spoke adopts the hub's
     ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it, the lower of
     the two applies, and subscriptions skip a larger event from the hub and report it as lost."""
     dial_timeout: float = 10.0
+    """Seconds after which one attempt to connect fails."""
     idle_timeout: float = 6.0
-    """A connection that is silent for so long is dead: what it takes to notice a hub that was killed. With relays, a
-    path that is silent for a third of it is left for another one."""
+    """Seconds of silence after which a connection counts as dead, and so the time it takes to notice a killed hub. With
+    relays, a network path that is silent for a third of this time is replaced by another one."""
     backoff_first: float = 0.2
-    """Full jitter: the n-th attempt waits a random time up to ``min(backoff_first * 2**n, backoff_most)``,
-    and up to 3 s while the spoke is in a swarm."""
+    """The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to ``min(backoff_first *
+    2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm."""
     backoff_most: float = 30.0
+    """The longest wait between two attempts to reconnect."""
     gossip: bool = True
-    """Joins the swarms of its topics when the hub says so, and lets their members in; nobody else."""
+    """Whether the spoke joins the gossip swarms of its topics when the hub asks it to, and accepts their members'
+    connections."""
     direct: bool | None = None
-    """False: its calls stay at the hub, and so do those to it. Else it takes shortcuts to spokes that it keeps calling.
-    Others may connect here for theirs: with None only if it accepts or gossips, which lets connections in anyway.
-    `Spoke.direct` asks for a connection whatever this says."""
+    """Whether calls may bypass the hub over automatic direct connections between spokes.
+
+    False keeps calls from and to this spoke at the hub. Otherwise it connects to spokes that it calls often. Other
+    spokes may connect to it if this is True, or if it is None and ``accept`` or ``gossip`` lets connections in anyway.
+    `Spoke.direct` requests a connection regardless of this option.
+    """
     gossip_message_bytes: int | None = None
-    """The same in the whole realm. None: what the ticket says (4,096 if nothing); 32,768 for a spoke without a ticket,
-    which a hub dials."""
+    """The largest gossip message, which must be the same in the whole cluster. None uses the ticket's value (4,096 if
+    it has none), or 32,768 for a spoke without a ticket, which a hub dials."""
     counts_gossip: bool = False
-    """Of an event that comes by gossip its place alone is told: its ``detail`` is None, and nothing of it is decoded.
-    To measure a swarm and not its reader (read it by :meth:`Subscription.runs`); order, repairs and verdicts are as
-    always, and what comes by stream has its detail."""
+    """Whether to skip decoding events that arrive by gossip, so that a benchmark measures the swarm and not its reader.
+
+    Such an event has its sequence number, and None as ``detail``; read them with :meth:`Subscription.runs`. Order,
+    repairs and verdicts are unchanged, and events that arrive by stream keep their payload.
+    """
     relays: tuple[str, ...] = ()
-    """URLs of relays to be reachable through, beside those of the ticket, which are used by themselves."""
+    """The URLs of further relays through which the spoke is reachable. The ticket's relays are used automatically."""
     relay_ca: Path | str | None = None
-    """PEM file of the authorities that sign the relays' certificates. None: those that browsers believe."""
+    """A PEM file of the certificate authorities to trust for relays. None trusts those that browsers do."""
     hub_ca: Path | str | None = None
-    """The same for a hub that is dialled by a ``wss://`` URL. None: those of the system, or of ``SSL_CERT_FILE``."""
+    """A PEM file of the certificate authorities to trust for a ``wss://`` hub. None uses the system's, or
+    ``SSL_CERT_FILE``."""
     subscription_events: int = 4_096
     """The number of unread events at which a subscription's policy applies."""
     subscription_bytes: int | None = None
@@ -71,13 +83,17 @@ class SpokeOptions:
     ``subscription_events``, and at least 64 MiB."""
 
     def message_bytes(self, ticket: Ticket | None) -> int:
-        """The size of gossip messages in the realm of this ticket, or of the hub that is still to come."""
-        told = REALM_BYTES if ticket is None else ticket.message_bytes or MESSAGE_BYTES
-        return self.gossip_message_bytes or told
+        """Return the size limit of gossip messages, in bytes.
+
+        Args:
+            ticket: The hub's ticket, or None for a spoke that waits to be dialled.
+        """
+        default = REALM_BYTES if ticket is None else ticket.message_bytes or MESSAGE_BYTES
+        return self.gossip_message_bytes or default
 
     @property
     def introduced(self) -> bool:
-        """Whether it takes introductions."""
+        """Whether other spokes may open direct connections to this one, after the hub has introduced them."""
         return self.accept or self.gossip if self.direct is None else self.direct
 
 

@@ -1,6 +1,6 @@
-"""One life of a spoke, from its start to its end: the one place where its parts are built, and the link's way to them.
+"""Builds and connects a spoke's components for one run, from its start to its close.
 
-A spoke that is started again has another life. Not here: what a program declares and keeps over all of them (spoke.py).
+A spoke that is started again gets a new runtime. What the program has declared outlives it, in spoke.py.
 """
 
 from __future__ import annotations
@@ -49,11 +49,14 @@ log = logging.getLogger("broker.spoke")
 
 CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS, PENDING)
 INVITE_BYTES: Final = 512
-"""Of a hub.register, for the secret of an invite."""
+"""Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 
 
 class SpokeRuntime:
-    """``offers``, ``listeners`` and ``ended`` are the program's, which may add to them."""
+    """Owns the components of a running spoke, and passes connection events to them.
+
+    ``offers``, ``listeners`` and ``call_observers`` belong to the `Spoke`, which may add to them at any time.
+    """
 
     def __init__(
         self,
@@ -79,12 +82,12 @@ class SpokeRuntime:
         self.answers = CallServer(
             offers, link.send, link.control, clock, call_observers, resume=self.directs.resumer.resume
         )
-        # Topics and gossip need each other: the one that is built first looks the other up when it does.
+        # Topics and gossip need each other, so the one that is built first looks the other up on use.
         self.subscriptions: SubscriptionManager = SubscriptionManager(
             link.send_topic_control,
             clock,
             swarm=lambda topic: self.swarms.join(topic),
-            ask_members=lambda hole: self.members.request(hole),
+            ask_members=lambda gap: self.members.request(gap),
             arriving=lambda: self.swarms.arriving(),
         )
         self.swarms: SpokeSwarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher)
@@ -114,19 +117,21 @@ class SpokeRuntime:
             self.shortcuts,
             self.members,
         )
-        """In the order in which they are told; that the hub is gone, in the reverse one."""
+        """The components in the order in which they are notified; of a disconnect they are notified in
+        reverse order."""
         self.controls = {**link.controls, "hub.error": self._on_hub_error, **merge_controls(self.components)}
         self.on_event, self.on_batch = self.subscriptions.on_event, self.subscriptions.on_batch
         self.on_datagram = self.datagrams.on_datagram
         self._draining = False
-        self.closing, self.closed = 0, asyncio.Event()
-        """How many are ending it; it has ended."""
+        self.closing = 0
+        """The number of `close` calls in progress."""
+        self.closed = asyncio.Event()
 
     def start(self, ticket: Ticket | None) -> None:
         self.link.bind(ticket)
         self.owner.claim()
-        for part in self.components:
-            part.on_started()
+        for component in self.components:
+            component.on_started()
 
     def announce_offers(self) -> None:
         self.link.control("hub.register", self.registration())
@@ -135,22 +140,23 @@ class SpokeRuntime:
     async def drain(self, timeout: float) -> int:
         self._draining = True
         self.link.control("hub.register", self.registration())
-        of_calls = drain(self.link, self.calls, self.answers, self.directs, timeout)
-        return sum(await asyncio.gather(of_calls, self.groups.drain(timeout)))
+        calls_drained = drain(self.link, self.calls, self.answers, self.directs, timeout)
+        return sum(await asyncio.gather(calls_drained, self.groups.drain(timeout)))
 
     async def close(self, timeout: float) -> None:
-        """The hub gets what was published, for which there are ``timeout`` seconds."""
+        """Close all components and the connection, allowing ``timeout`` seconds for published events to
+        reach the hub."""
         self.closing += 1
-        self.controls.pop("call.requested", None)  # what is asked from now on is not begun
-        heard = False
+        self.controls.pop("call.requested", None)  # start no further calls
+        flushed = False
         try:
-            for part in self.components:
-                await part.leave()
-            heard = await flush_before_close(self.link, self.calls, self.publisher, self.datagrams, timeout)
+            for component in self.components:
+                await component.leave()
+            flushed = await flush_before_close(self.link, self.calls, self.publisher, self.datagrams, timeout)
         finally:
-            for part in self.components:
-                part.close()
-            if not heard:
+            for component in self.components:
+                component.close()
+            if not flushed:
                 self.link.abort()
             try:
                 await self.link.close()
@@ -159,7 +165,7 @@ class SpokeRuntime:
                 self.closed.set()
                 self.owner.release()
 
-    # What the link asks and tells (link.Parts).
+    # Callbacks of the link.
 
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
@@ -175,35 +181,42 @@ class SpokeRuntime:
                 name=self._name(),
                 topics=self._listeners.patterns,
                 protocol=PROTOCOL_VERSION,
-                capabilities=(*CAPABILITIES, *(word for word, has in chosen.items() if has)),
+                capabilities=(*CAPABILITIES, *(capability for capability, enabled in chosen.items() if enabled)),
                 gossip=gossip,
             )
         )
-        for part in self.components:
-            part.extend_registration(detail)
+        for component in self.components:
+            component.extend_registration(detail)
         return fit_registration(detail, link.max_frame_bytes - INVITE_BYTES)
 
-    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        return next((take for part in self.components if (take := part.admit(node_id, said)) is not None), None)
+    def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
+        return next(
+            (
+                acceptor
+                for component in self.components
+                if (acceptor := component.admit(node_id, registration)) is not None
+            ),
+            None,
+        )
 
     def needs_fast_reconnect(self) -> bool:
         return self.swarms.has_swarms
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        for part in self.components:
-            part.on_hub_connected(hub)
+        for component in self.components:
+            component.on_hub_connected(hub)
 
     def on_hub_disconnected(self) -> None:
-        for part in reversed(self.components):  # the publisher asks the swarms what is open without a hub
-            part.on_hub_disconnected()
+        for component in reversed(self.components):  # the publisher asks the swarms what works without a hub
+            component.on_hub_disconnected()
 
     def on_hub_writable(self) -> None:
-        for part in self.components:
-            part.on_hub_writable()
+        for component in self.components:
+            component.on_hub_writable()
 
     def _on_hub_error(self, detail: Any) -> None:
-        said = HubError.read(detail if isinstance(detail, dict) else {})
-        log.warning("the hub says %s: %s", said.code, said.message)
-        if said.about is not None:
-            for part in self.components:
-                part.on_refusal(HubRefusal(said.code, said.message, said.about, said.action))
+        error = HubError.read(detail if isinstance(detail, dict) else {})
+        log.warning("the hub reports %s: %s", error.code, error.message)
+        if error.about is not None:
+            for component in self.components:
+                component.on_refusal(HubRefusal(error.code, error.message, error.about, error.action))

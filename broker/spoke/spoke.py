@@ -1,6 +1,6 @@
-"""A spoke: offers operations, asks for others', publishes and subscribes, over one connection that it keeps alive.
+"""`Spoke` and `connect`: the client API for calls, publishing and subscribing, over one connection that reconnects.
 
-This file is what a program holds. The parts that do it are built in life.py.
+The components that do the work are built in runtime.py.
 """
 
 from __future__ import annotations
@@ -64,13 +64,25 @@ def _resolve_alias(name: str, value: T | None, alias: str, alias_value: T | None
 
 
 class Spoke(Offering):
-    """One identity with its operations and listeners. Use :meth:`run` to serve, or :func:`connect` for a session.
+    """A client of a hub. It offers and calls operations (RPC), and publishes and subscribes to topics.
 
-    With ``presence`` or a ``will`` the hub says on ``hub.presence.NODEID`` whether it is online.
+    For a service, create a spoke, declare handlers with :meth:`operation` and :meth:`on`, and await :meth:`run`. For a
+    short session, use :func:`connect`. A spoke reconnects by itself.
 
     A spoke belongs to the event loop that started it. Its async methods can be awaited on any other loop, in any
     thread: they are handed to the spoke's loop, which must be running. A subscription is read on the loop that created
-    it, and a consumer group on the spoke's loop."""
+    it, and a consumer group on the spoke's loop.
+
+    Args:
+        name: A label for listings, logs and :meth:`direct`.
+        secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
+        options: Connection and buffer settings.
+        presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
+        will: An event for the hub to publish if this spoke disappears without being closed. Implies ``presence``.
+        network: Opens the transport; for tests.
+        clock: The source of time and timers; for tests.
+        chance: The random number generator; for tests.
+    """
 
     def __init__(
         self,
@@ -95,7 +107,7 @@ class Spoke(Offering):
         self._build_runtime()
 
     def _build_runtime(self) -> None:
-        self._runtime = life = SpokeRuntime(
+        self._runtime = runtime = SpokeRuntime(
             secret=self._secret,
             options=self.options,
             name=lambda: self.name,
@@ -107,12 +119,21 @@ class Spoke(Offering):
             clock=self._clock,
             rng=self._rng,
         )
-        self._link, self._calls, self._answers, self._directs = life.link, life.calls, life.answers, life.directs
-        self._publisher, self._subscriptions, self._datagrams = life.publisher, life.subscriptions, life.datagrams
-        self._swarms, self._repairs = life.swarms, life.repairs
-        self._owner = life.owner
+        self._link, self._calls, self._answers, self._directs = (
+            runtime.link,
+            runtime.calls,
+            runtime.answers,
+            runtime.directs,
+        )
+        self._publisher, self._subscriptions, self._datagrams = (
+            runtime.publisher,
+            runtime.subscriptions,
+            runtime.datagrams,
+        )
+        self._swarms, self._repairs = runtime.swarms, runtime.repairs
+        self._owner = runtime.owner
 
-    # Declaring.
+    # Declaring handlers.
 
     def on(
         self,
@@ -182,43 +203,60 @@ class Spoke(Offering):
     def configure(
         self, *, name: str | None = None, secret: bytes | None = None, options: SpokeOptions | None = None
     ) -> None:
-        """For whoever runs a spoke that somebody else has written, before it starts. None leaves a thing as it is."""
+        """Change the spoke's settings before it starts, for example to run a spoke that another module has created.
+
+        Args:
+            name: The new label, or None to keep the present one.
+            secret: The new secret key, or None to keep the present one.
+            options: The new options, or None to keep the present ones.
+        """
         self.name = name or self.name
         self.options = options or self.options
         self._secret = secret or self._secret
         self._link.configure(self._secret, self.options)
 
-    # Life.
+    # Lifecycle.
 
     @property
     def node_id(self) -> str:
-        """This spoke's identity; empty before it has started."""
+        """This spoke's NodeId, which is its public key in hexadecimal; empty before the spoke has started."""
         return self._link.node_id
 
     @property
     def hub_node_id(self) -> str:
+        """The NodeId of the hub that this spoke is, or was last, connected to; empty before the first connection."""
         return self._link.hub_node_id
 
     @property
     def denied(self) -> frozenset[str]:
-        """Those of its operations that the hub does not let it offer, and those that are too many."""
+        """The operations that are declared but not offered, because the hub does not allow them or they exceed the
+        limit."""
         return frozenset([*self._answers.denied, *self.operations[MAX_OPERATIONS:]])
 
     @property
     def connected(self) -> bool:
+        """Whether the spoke is connected to a hub and registered with it now."""
         return self._link.up
 
     def trouble(self) -> str | None:
-        """Why it is not connected, as far as that is known; None while it is."""
+        """Return why the spoke is not connected, in one line; None if it is connected or no attempt has failed yet."""
         return self._link.failure_summary()
 
     def start(self, ticket: str | Ticket) -> None:
-        """Begins to connect, and from then on stays connected as far as the network lets; also after :meth:`close`.
-        Does nothing if it has begun already. Inside a running loop.
+        """Start connecting in the background, and reconnect whenever the connection is lost.
 
-        ``ticket`` may be ``"@FILE"``, here and in :meth:`run` and :func:`connect`, which wait for the file. When a hub
-        is gone and another one has written its ticket there, this spoke goes to that one. It may also be a hub's
-        ``wss://`` URL."""
+        Call it inside a running event loop. It does nothing if the spoke has already started, and restarts one that was
+        closed. Use :meth:`wait_connected` to wait for the connection.
+
+        Args:
+            ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"`` for a file that holds the ticket. If that hub
+                is gone and another one has written its ticket to the file, the spoke connects to the new one.
+        Raises:
+            TicketError: The ticket or its file cannot be read.
+            BindError: The local address cannot be bound.
+            DeclarationError: The spoke's name or operations are invalid.
+            RuntimeError: The spoke is running with another hub, or is being closed.
+        """
         file = TicketFile.named(ticket)
         parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
         self._rebuild_if_closed()
@@ -227,11 +265,17 @@ class Spoke(Offering):
             self._bind(parsed)
             self._link.start(parsed, file)
         elif hub != parsed.node_id and not file:
-            raise RuntimeError(f"this spoke runs already, with hub {hub[:10]}: close it, or make another one")
+            raise RuntimeError(f"this spoke is already running with hub {hub[:10]}; close it, or create another spoke")
 
     def listen(self) -> Ticket:
-        """Waits to be dialled instead (options.accept). Returns the ticket for ``broker hub --dial``: who has it may be
-        this spoke's hub."""
+        """Start the spoke and wait in the background for a hub to dial it. This requires `SpokeOptions.accept`.
+
+        Returns:
+            The ticket for ``broker hub --dial``. Whoever has it can become this spoke's hub.
+        Raises:
+            BindError: The local address cannot be bound.
+            RuntimeError: The spoke is being closed.
+        """
         self._rebuild_if_closed()
         self._bind(None)
         addrs = () if self.endpoint is None else tuple(self.endpoint.addrs())
@@ -244,40 +288,56 @@ class Spoke(Offering):
             self._runtime.start(ticket)
 
     def _rebuild_if_closed(self) -> None:
-        """It may have ended before."""
+        """Give a closed spoke a new runtime, so that it can start again."""
         if self._runtime.closing:
-            raise RuntimeError("this spoke is being closed: await that before it starts again")
+            raise RuntimeError("this spoke is being closed; await close() before starting it again")
         if self._runtime.closed.is_set():
             self._build_runtime()
 
     def run(self, ticket: str | Ticket, *, insist: bool = False) -> Coroutine[Any, Any, None]:
-        """Serves until :meth:`close`; connects again for ever. Joins what :meth:`start` has begun. Raises Refused if
-        never let in, without ``insist``."""
-        self._rebuild_if_closed()  # at once: who makes a task of this may go on before that has its first turn
+        """Start the spoke unless it is running, and serve until it is closed. Await the result; cancelling closes the
+        spoke.
+
+        Args:
+            ticket: The hub's ticket or URL, as for :meth:`start`. For ``"@FILE"``, this waits until the file exists.
+            insist: Keep trying even if the hub refuses the spoke before it was ever connected.
+        Raises:
+            Refused: The hub refused the spoke before it was ever connected, and ``insist`` is false.
+            TicketError: The ticket cannot be read.
+        """
+        self._rebuild_if_closed()  # now, because a caller that creates a task may use the spoke before the task runs
         return self._run(ticket, insist)
 
     async def _run(self, ticket: str | Ticket, insist: bool) -> None:
         if self._owner.is_foreign():
             return await self._owner.run(partial(self._run, ticket, insist))
-        life = self._runtime
+        runtime = self._runtime
         if file := TicketFile.named(ticket):
-            await file.wait(None, life.closed)
-        if life.closed.is_set():
+            await file.wait(None, runtime.closed)
+        if runtime.closed.is_set():
             return  # it was closed meanwhile
         self.start(ticket)
         try:
-            await life.link.wait_closed(insist)
+            await runtime.link.wait_closed(insist)
         except asyncio.CancelledError as error:
-            life.presence.crashed |= not life.closing and is_crash(error)
+            runtime.presence.crashed |= not runtime.closing and is_crash(error)
             raise
         finally:
-            if life.closing or life.closed.is_set():
-                await life.closed.wait()
+            if runtime.closing or runtime.closed.is_set():
+                await runtime.closed.wait()
             else:
-                await life.close(LEAVE_TIMEOUT)
+                await runtime.close(LEAVE_TIMEOUT)
 
     async def wait_connected(self, timeout: float | None = None) -> None:
-        """Raises what stands in the way at the deadline: Refused, Unreachable."""
+        """Wait until the spoke is connected to a hub.
+
+        Args:
+            timeout: Seconds to wait; None waits indefinitely.
+        Raises:
+            Refused: The hub refused the spoke.
+            Unreachable: The hub did not answer in time, or the spoke was not started.
+            Closed: The spoke was closed.
+        """
         if not self._owner.claimed:
             timeout = await self._wait_started(timeout)
         if self._owner.is_foreign():
@@ -298,28 +358,40 @@ class Spoke(Offering):
         return timeout and round(max(deadline - now(), 0), 3)
 
     async def drain(self, timeout: float) -> int:
-        """Offers nothing any more and finishes what it answers. Returns how many were cancelled at the deadline."""
+        """Prepare for a graceful shutdown: accept no further calls or consumer group events, and finish those in
+        progress.
+
+        Args:
+            timeout: Seconds to wait for running handlers.
+        Returns:
+            The number of handlers that had not finished by then. Those of calls are cancelled at the deadline, and
+            those of consumer groups by :meth:`close`.
+        """
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.drain, timeout))
         return await self._runtime.drain(timeout)
 
     async def close(self, timeout: float = LEAVE_TIMEOUT) -> None:
-        """Ends it. The hub gets what was published, for which there are ``timeout`` seconds; the log names what is left
-        then. Who cancels this has it end at once."""
-        life = self._runtime
-        if not life.owner.is_foreign():
-            return await life.close(timeout)
+        """Send the remaining published events, cancel running handlers, and disconnect. Cancelling this disconnects
+        immediately.
+
+        Args:
+            timeout: Seconds for the hub to acknowledge the published events. Those that remain are logged.
+        """
+        runtime = self._runtime
+        if not runtime.owner.is_foreign():
+            return await runtime.close(timeout)
         try:
-            await life.owner.run_anywhere(partial(life.close, timeout), may_wait=True)
+            await runtime.owner.run_anywhere(partial(runtime.close, timeout), may_wait=True)
         except Closed:
-            if not life.closed.is_set():  # else another close finished first, and the loop ended with it
+            if not runtime.closed.is_set():  # else another close finished first, and the loop ended with it
                 raise
 
     def _check_open(self) -> None:
         if self._runtime.closed.is_set():
             raise Closed("the spoke was closed")
 
-    # Asking, publishing, subscribing.
+    # Calling, publishing and subscribing.
 
     @overload
     async def call(self, operation: str, input: Any = None, *, timeout: float = DEFAULT_TIMEOUT) -> Any: ...
@@ -330,28 +402,74 @@ class Spoke(Offering):
     async def call(
         self, operation: str, input: Any = None, *, timeout: float = DEFAULT_TIMEOUT, result: Any = None
     ) -> Any:
-        """The output, as a ``result`` if that is given: a pydantic model, a dataclass, any type that JSON can be.
-        Raises CallError with the remote's code, CallTimeout after ``timeout`` seconds, HubAway without a hub."""
+        """Call an operation and return its output (RPC, request/reply). The call runs at most once.
+
+        Args:
+            operation: The operation's id. Of the spokes that offer it, the least busy one answers.
+            input: The input; must be serialisable as JSON. For a typed operation, a dict of its arguments.
+            timeout: Seconds to wait for the response.
+            result: A type to convert the output to: a pydantic model, a dataclass, or any type built from JSON.
+        Returns:
+            The output, as an instance of ``result`` if that is given.
+        Raises:
+            OperationNotFound: No connected spoke offers the operation.
+            ValidationFailed: The input does not match the operation's schema, or the output does not match ``result``.
+            CallTimeout: No response arrived in time.
+            HubAway: There is no connection to the hub.
+            CallError: The call failed otherwise; ``code`` says how. This is the base class of the errors above.
+        """
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.call, operation, input, timeout=timeout, result=result))
-        way = self._runtime.shortcuts.find_route(operation)
-        return await self._calls.call(operation, input, timeout=timeout, parent=parent_call(), route=way, result=result)
+        route = self._runtime.shortcuts.find_route(operation)
+        return await self._calls.call(
+            operation, input, timeout=timeout, parent=parent_call(), route=route, result=result
+        )
 
     def stream(
         self, operation: str, input: Any = None, *, timeout: float | None = None, window: int = 256, result: Any = None
     ) -> AsyncIterator[Any]:
-        """The outputs of a subscription operation. At most ``window`` are under way unread. Without a timeout it lives
-        as long as both its ends are connected."""
+        """Call a streaming operation and iterate over its outputs with ``async for``.
+
+        Args:
+            operation: The id of an operation of the kind "subscription", such as an async generator.
+            input: The input; must be serialisable as JSON.
+            timeout: Seconds for the whole stream. With None it lasts as long as both ends stay connected.
+            window: The most outputs that are sent ahead of the reader.
+            result: A type to convert each output to, as for :meth:`call`.
+        Returns:
+            An async iterator of the outputs. It raises the same errors as :meth:`call`.
+        Raises:
+            Closed: The spoke is closed.
+        """
         self._check_open()
-        way = partial(self._directs.find_route, operation, stream=True)
-        asked = {"timeout": timeout, "window": window, "parent": parent_call(), "find_route": way, "result": result}
-        return self._calls.stream(operation, input, **asked)
+        find_route = partial(self._directs.find_route, operation, stream=True)
+        options = {
+            "timeout": timeout,
+            "window": window,
+            "parent": parent_call(),
+            "find_route": find_route,
+            "result": result,
+        }
+        return self._calls.stream(operation, input, **options)
 
     async def roll_call(
         self, operation: str, input: Any = None, *, timeout: float = 1.0, result: Any = None
     ) -> RollCall:
-        """One answer from each spoke that offers ``operation``, and the names of those that did not answer in time. A
-        hub that knows no roll-call is asked plainly: one answer, in the hub's name."""
+        """Call an operation on every spoke that offers it, and collect the answers (scatter-gather).
+
+        A hub that does not support this gets an ordinary call, whose one answer carries the hub's NodeId.
+
+        Args:
+            operation: The operation's id.
+            input: The input; must be serialisable as JSON.
+            timeout: Seconds to wait for answers.
+            result: A type to convert each output to, as for :meth:`call`.
+        Returns:
+            Each spoke's output or error, and the spokes that did not answer in time.
+        Raises:
+            CallError: The call as a whole failed, for example with AccessDenied or HubAway.
+            Closed: The spoke is closed.
+        """
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.roll_call, operation, input, timeout=timeout, result=result))
         self._check_open()
@@ -361,20 +479,36 @@ class Spoke(Offering):
         return await self._calls.roll_call(operation, input, timeout=timeout, parent=parent_call(), result=result)
 
     async def direct(self, spoke: str, *, timeout: float = 10.0) -> Neighbour:
-        """From now on there is a connection of its own to another spoke (its name or NodeId), as far as the hub and the
-        networks let: calls and streams of what it offers take it by themselves, and go by way of the hub when there is
-        none. Raises CallError when the hub or that spoke refuses, Unreachable or Refused when they cannot connect."""
+        """Open a direct connection to another spoke, and keep it up as far as the hub and the network allow.
+
+        Calls and streams of that spoke's operations then use it automatically, and go through the hub while it is down.
+
+        Args:
+            spoke: The other spoke's name or NodeId.
+            timeout: Seconds to wait for the connection.
+        Returns:
+            The other spoke's NodeId, name and operations.
+        Raises:
+            CallError: The hub or the other spoke refused the request.
+            Unreachable: No connection was established in time.
+            Refused: The other spoke rejected the connection.
+            Closed: This spoke is closed.
+        """
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.direct, spoke, timeout=timeout))
         self._check_open()
         return await self._directs.connect(spoke, timeout)
 
     def part(self, spoke: str) -> None:
-        """Ends what :meth:`direct` began."""
+        """Close a direct connection that :meth:`direct` opened. Does nothing if there is none.
+
+        Args:
+            spoke: The other spoke's name or NodeId.
+        """
         self._owner.call(partial(self._directs.disconnect, spoke))
 
     def neighbours(self) -> list[Neighbour]:
-        """Whom it can call directly now."""
+        """Return the spokes to which this one has a usable direct connection now."""
         return self._directs.neighbours()
 
     async def publish(
@@ -412,23 +546,31 @@ class Spoke(Offering):
         """
         self._check_open()
         check_carrier(carrier)
-        more = None if key is None and ttl is None else event_options(key, ttl, carrier)
+        extra_meta = None if key is None and ttl is None else event_options(key, ttl, carrier)
         deferred = self._runtime.deferred
         if self._owner.is_foreign():
-            return await deferred.hand_over(topic, detail, partial(self._publish, topic, carrier, id, more), timeout)
+            return await deferred.hand_over(
+                topic, detail, partial(self._publish, topic, carrier, id, extra_meta), timeout
+            )
         if deferred.queue:
             await deferred.wait(timeout)
-        return await self._publish(topic, carrier, id, more, detail, timeout)
+        return await self._publish(topic, carrier, id, extra_meta, detail, timeout)
 
     async def _publish(
-        self, topic: str, carrier: str, id: str | None, more: dict[str, Any] | None, detail: Any, timeout: float | None
+        self,
+        topic: str,
+        carrier: str,
+        id: str | None,
+        extra_meta: dict[str, Any] | None,
+        detail: Any,
+        timeout: float | None,
     ) -> Published:
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail)
         if carrier == "gossip" and not self._swarms.join_finished(topic):
             await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
         return await self._publisher.publish(
-            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=more
+            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=extra_meta
         )
 
     async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
@@ -565,10 +707,10 @@ class Spoke(Offering):
         max_block = _resolve_alias("max_block", max_block, "patience", patience)
         self._check_open()
         if not patterns:
-            raise ValueError("subscribe to at least one pattern")
+            raise ValueError("subscribe() needs at least one pattern")
         for pattern in patterns:
             if isinstance(pattern, list | tuple | set):
-                raise TypeError(f"a pattern is a string, and several are given one by one: subscribe(*{pattern!r})")
+                raise TypeError(f"a pattern must be a string; pass several one by one: subscribe(*{pattern!r})")
             check_pattern(pattern)
         check_carrier(carrier)
         if group is not None:
@@ -607,8 +749,13 @@ class Spoke(Offering):
         )
 
     def counts(self) -> dict[str, int]:
-        """What it has done so far: ``connects``, ``calls_running``, ``published``, ``given_up`` (published, and then
-        larger than the hub takes), ``received``; and ``datagrams_sent``, ``_unsent``, ``_received``, ``_bad``."""
+        """Return this spoke's counters since it started.
+
+        Returns:
+            ``connects``: connections made to hubs. ``calls_running``: calls that it is answering now. ``published`` and
+            ``received``: events. ``given_up``: published events that were dropped because they exceed the hub's size
+            limit. ``datagrams_sent``, ``datagrams_unsent``, ``datagrams_received`` and ``datagrams_bad`` (malformed).
+        """
         return {
             "connects": self._link.connects,
             "calls_running": self._answers.running + self._directs.running,
@@ -619,8 +766,13 @@ class Spoke(Offering):
         }
 
     def gossip_counts(self) -> dict[str, int]:
-        """Of the swarms that it is in (``Swarm.counters`` summed, ``swarms``, ``neighbours``), and of repairs:
-        ``repairs_wanted`` here, ``repairs_asked`` of it and ``repairs_answered``."""
+        """Return this spoke's gossip counters.
+
+        Returns:
+            The sums of ``Swarm.counters`` over its swarms, and the numbers of ``swarms`` and ``neighbours``.
+            ``repairs_wanted``: repair requests that it made. ``repairs_asked`` and ``repairs_answered``: those that it
+            received and answered. ``gone``: events published while the hub was disconnected that it can no longer send.
+        """
         return {
             **self._swarms.counts(),
             **self._repairs.counts,
@@ -629,34 +781,55 @@ class Spoke(Offering):
         }
 
     def direct_counts(self) -> dict[str, int]:
-        """Of direct connections: ``connections`` now; calls ``asked`` and ``answered`` over them, ``again`` (asked once
-        more by way of the hub), ``resumed`` (the same, here), ``forgotten`` (not asked again, and stopped), ``denied``;
-        ``by_hub``, calls asked of the hub; grants ``refused_...`` by their reason, connections ``cut`` by the hub;
-        ``shortcuts`` that its calls take now."""
+        """Return this spoke's counters for direct connections.
+
+        Returns:
+            ``connections``: direct connections now. ``shortcuts``: automatic direct routes that its calls use now.
+            ``asked``, ``answered`` and ``denied``: calls made, answered and denied over direct connections. ``by_hub``:
+            calls made through the hub. ``again``: direct calls that it resumed through the hub. ``resumed``: calls that
+            their callers resumed here. ``forgotten``: calls that were stopped because nobody resumed them.
+            ``refused_...``: rejected grants, by reason. ``cut``: connections that the hub revoked.
+        """
         calls, directs = self._calls, self._directs
         own = {"connections": len(directs.neighbours()), "asked": calls.direct_count, "again": calls.resumed_count}
         own["shortcuts"] = len(self._runtime.shortcuts)
         return {**own, "by_hub": calls.started_count - calls.direct_count, **directs.resumer.counts, **directs.counts}
 
     def verdict_counts(self) -> dict[str, int]:
-        """How many sequences of the present subscriptions are complete, repaired, lost, pending or unknown."""
+        """Count the publishers' event sequences in the open subscriptions by verdict.
+
+        Returns:
+            The number of sequences that are complete, repaired, lost, pending and unknown.
+        """
         return self._subscriptions.verdict_counts()
 
     def carrier(self, topic: str) -> str:
-        """The way that a topic's events take to and from here now: ``stream`` or ``gossip``."""
+        """Return the delivery mode that a topic's events use to and from this spoke now.
+
+        Args:
+            topic: Topic name, without wildcards.
+        Returns:
+            "stream" (through the hub) or "gossip" (through the topic's swarm).
+        """
         return "gossip" if self._swarms.carries(topic) else "stream"
 
     def on_call_ended(self, listener: Callable[[str, str, float], None]) -> None:
-        """``listener(operation, code, seconds)`` is called for each call that was answered here."""
+        """Set the function that is called after each call that this spoke has answered, replacing any previous one.
+
+        Args:
+            listener: Receives the operation's id, the call's result code, and its duration in seconds.
+        """
         self._call_observers[:] = [listener]
 
     @property
     def endpoint(self) -> ext.Endpoint | None:
-        """The extension's, for readings; None before it is bound and after close."""
+        """The Rust extension's iroh endpoint, for statistics; None before the start, after the close, and
+        without iroh."""
         return self._link.endpoint
 
     def stats(self) -> Stats | None:
-        """A reading of the connection; None while there is none."""
+        """Return statistics of the connection to the hub, such as round-trip time and bytes; None while
+        disconnected."""
         return self._link.stats()
 
 
@@ -674,14 +847,35 @@ async def connect(
     will: Will | None = None,
     network: Network = bind_for_ticket,
 ) -> AsyncIterator[Spoke]:
-    """A connected spoke for the time of the block. Raises Unreachable, Refused, TicketError. However the block ends,
-    the hub gets what was published in it, for which there are ``leave_timeout`` seconds (:meth:`Spoke.close`).
-    ``direct`` is short for that of the options: False keeps all calls at the hub.
+    """Connect a new spoke to a hub for the duration of an ``async with`` block.
 
-    If the hub refused an event and the program has not been told, a normal exit from the block (``sys.exit(0)`` too)
-    raises AccessDenied or EventTooLarge, as :meth:`Spoke.flush` would. If the block ends with an ``Exception`` or a
-    failing exit status, the hub publishes the ``will``. It also does if the block is cancelled because another task
-    ends ``asyncio.run`` in that way. After any other cancellation, Ctrl-C or SIGTERM it does not."""
+    However the block ends, the events published in it are sent before the spoke disconnects.
+
+    If the block ends with an ``Exception`` or a failing exit status, the hub publishes the ``will``. It also does if
+    the block is cancelled because another task ends ``asyncio.run`` in that way. After any other cancellation, Ctrl-C
+    or SIGTERM it does not.
+
+    Args:
+        ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"`` for a file that holds the ticket or soon will.
+        name: A label for listings, logs and :meth:`Spoke.direct`.
+        secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
+        timeout: Seconds to wait for the connection; None waits indefinitely.
+        options: Connection and buffer settings.
+        leave_timeout: Seconds for the hub to acknowledge the published events when the block ends.
+        direct: Overrides `SpokeOptions.direct`. False keeps all calls at the hub.
+        presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
+        will: An event for the hub to publish if this spoke crashes or disappears. Implies ``presence``.
+        network: Opens the transport; for tests.
+    Yields:
+        The connected `Spoke`.
+    Raises:
+        TicketError: The ticket cannot be read.
+        Unreachable: The hub did not answer in time.
+        Refused: The hub refused the spoke.
+        AccessDenied: On a normal exit from the block (``sys.exit(0)`` too), if the hub refused an event and the program
+            has not been told, as :meth:`Spoke.flush` would raise it.
+        EventTooLarge: Likewise, if an event was dropped for its size.
+    """
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
     spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)

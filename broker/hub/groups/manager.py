@@ -134,8 +134,9 @@ class GroupManager(Component, StoreListener):
         )
         self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
         self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
-        self._rules = GroupRules(config.names.tries, config.names.delay, config.names.silence, config.names.grace)
-        self._max_groups, self._frame_bytes = config.names.most, config.limits.max_frame_bytes
+        settings = config.groups
+        self._rules = GroupRules(settings.max_attempts, settings.delay, settings.session_timeout, settings.grace)
+        self._max_groups, self._frame_bytes = settings.max_groups, config.limits.max_frame_bytes
         self._loss_reason = LOST_STORE if self.store.persistent else UNUSED_STORE
         self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
         self._store_id, self._commit, self._writing_commit = "", 0, 0

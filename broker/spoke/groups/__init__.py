@@ -1,1 +1,1 @@
-"""What outlasts this spoke at its hub: subscriptions with a name (subscription, memberships), presence and will."""
+"""The spoke's side of consumer groups (subscription.py, memberships.py), and of presence and wills (presence.py)."""

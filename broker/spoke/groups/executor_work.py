@@ -29,7 +29,8 @@ class ExecutorWork:
     def __init__(self, on_call_end: Callable[[], object]) -> None:
         self._on_call_end = on_call_end
         self._calls: dict[asyncio.Future[Any], Future[Any]] = {}
-        """Maps the future that the job awaits to one that ends when the function does."""
+        """Maps each future that the job awaits to one that completes when the function in the executor has really
+        ended."""
         self._failed = False
 
     def track(self) -> None:
@@ -42,7 +43,8 @@ class ExecutorWork:
         _current.set(self)
 
     def on_failure(self) -> None:
-        """Count all calls as abandoned. A failure need not cancel them: ``asyncio.gather`` does not."""
+        """Treat all executor calls of the job as abandoned. A failure need not cancel them: ``asyncio.gather`` does
+        not."""
         self._failed = True
 
     def abandoned(self) -> list[Future[Any]]:
@@ -73,7 +75,7 @@ class ExecutorWork:
 
 
 class _Wrapper:
-    """Replaces a loop's ``run_in_executor``."""
+    """Replaces an event loop's ``run_in_executor``, to record the calls that a consumer group's job makes."""
 
     def __init__(self, run: Callable[..., asyncio.Future[Any]]) -> None:
         self._run = run

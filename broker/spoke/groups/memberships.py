@@ -1,4 +1,4 @@
-"""All subscriptions with a name of one spoke, and their way to and from the hub."""
+"""Connects all consumer group subscriptions of one spoke to its hub."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ from broker.spoke.link.link import Link
 __all__ = ["Memberships"]
 
 MAX_EVENT_BYTES = 64 * 1024 * 1024
-"""Of any hub: one that is stored may be from a time when this one's limit was higher."""
+"""The largest event of any hub. The present hub's limit does not apply: it may have been higher when an event was
+stored."""
 
 
 class Memberships(Component):
-    """``received`` counts events."""
+    """The spoke component that routes messages between the hub and the spoke's consumer group members.
+
+    ``received`` counts the events delivered to them.
+    """
 
     def __init__(self, link: Link) -> None:
         self._link = link
@@ -42,21 +46,21 @@ class Memberships(Component):
     def subscribe(
         self, patterns: Sequence[str], name: str, *, since: Any, in_order: bool, concurrency: int | None
     ) -> GroupSubscription:
-        """Of patterns that are checked. Nothing is sent until it begins."""
+        """Create a consumer group subscription to valid patterns. Nothing is sent until it is entered."""
         check_group_name(name)
         if since not in (None, "start", "last"):
-            raise ValueError(f"since {since!r:.60}: a name remembers its place; a new one has 'start', 'last' or None")
+            raise ValueError(f"since must be 'start', 'last' or None for a consumer group; got {since!r:.60}")
         concurrency = 1 if concurrency is None else concurrency
         if type(concurrency) is not int or not 1 <= concurrency <= (1 if in_order else MAX_CONCURRENCY):
             raise ValueError(
                 f"concurrency must be from 1 to {MAX_CONCURRENCY}, and 1 with in_order; got {concurrency!r}"
             )
         if len(patterns) > MAX_PATTERNS:
-            raise ValueError(f"a name has {MAX_PATTERNS} patterns at most")
+            raise ValueError(f"a consumer group can have at most {MAX_PATTERNS} patterns; got {len(patterns)}")
         join = GroupJoin(self._link.rng.randbytes(8).hex(), name, list(patterns), since, bool(in_order), concurrency)
         return GroupSubscription(join, self, self._link.clock)
 
-    # What a subscription asks.
+    # Called by subscriptions.
 
     def begin(self, subscription: GroupSubscription) -> None:
         if self._closed:
@@ -71,7 +75,7 @@ class Memberships(Component):
         for frame in report.frames(self._link.max_frame_bytes):
             self._link.send_control_frame(frame)
 
-    # The hub.
+    # Messages to and from the hub.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._hub = hub
@@ -88,9 +92,11 @@ class Memberships(Component):
         if self._hub is None:
             return
         if GROUPS_CAPABILITY not in self._hub.registration.capabilities:
-            subscription.finish(TopicError("this hub is of a version that knows no names", code="NOT_KEPT"))
+            subscription.finish(TopicError("this hub is too old for consumer groups; upgrade it", code="NOT_KEPT"))
         elif len(frame := subscription.member.join().frame()) > self._hub.max_frame_bytes:
-            subscription.finish(TopicError("the name's patterns are more than a frame of this hub takes", code="LIMIT"))
+            subscription.finish(
+                TopicError("the group's patterns exceed the hub's limits.max_frame_bytes; use fewer", code="LIMIT")
+            )
         else:
             self._link.send_control_frame(frame)
             subscription.moved()
@@ -103,23 +109,20 @@ class Memberships(Component):
             subscription.moved()
 
     def _on_status(self, detail: Any) -> None:
-        said = GroupStatus.read(detail)
-        for subscription in [
-            one
-            for id in ([said.member] if said.member else self._subscriptions)
-            if (one := self._subscriptions.get(id))
-        ]:
-            if said.code == REJOIN:
+        status = GroupStatus.read(detail)
+        ids = [status.member] if status.member else self._subscriptions
+        for subscription in [one for id in ids if (one := self._subscriptions.get(id))]:
+            if status.code == REJOIN:
                 self._join(subscription)
-            elif said.code == AccessDenied.code:
-                subscription.finish(AccessDenied(said.why))
-            elif said.code:
-                subscription.finish(TopicError(said.why, code=said.code))
+            elif status.code == AccessDenied.code:
+                subscription.finish(AccessDenied(status.why))
+            elif status.code:
+                subscription.finish(TopicError(status.why, code=status.code))
             else:
-                subscription.answered(said)
+                subscription.answered(status)
                 subscription.moved()
 
-    # The end.
+    # Shutdown.
 
     async def drain(self, timeout: float) -> int:
         return sum(await asyncio.gather(*(one.drain(timeout) for one in self._subscriptions.values())))

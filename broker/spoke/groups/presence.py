@@ -1,4 +1,5 @@
-"""A spoke that wants it known whether it is online, and its will. Not here: when the hub takes it for gone."""
+"""Announces a spoke's presence and will to its hub. The hub decides when the spoke is offline
+(hub/groups/presence.py)."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ __all__ = ["PresenceAnnouncer", "Will", "is_crash"]
 log = logging.getLogger("broker.spoke")
 
 GOODBYE_TIMEOUT: Final = 1.0
-"""Seconds for the hub to hear it."""
+"""Seconds that a closing spoke waits for its goodbye to reach the hub."""
 ORDERLY_STATUSES: Final = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a program that has finished or was asked to stop."""
 
@@ -44,9 +45,19 @@ def is_crash(error: BaseException) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Will:
-    """An event that the hub publishes when a spoke has been gone for ``after`` seconds without having been closed.
+    """A last will: an event that the hub publishes when a spoke has disappeared without being closed.
 
-    A `connect` block that ends with an exception or a failing exit status counts as not closed."""
+    A `connect` block that ends with an exception or a failing exit status counts as not closed.
+
+    Args:
+        topic: The event's topic, without wildcards.
+        detail: The event's payload; must be serialisable as JSON.
+        after: Seconds for which the spoke must stay disconnected; at most a week.
+    Raises:
+        TopicError: The topic is invalid.
+        EventTooLarge: The encoded event exceeds 1,536 bytes.
+        ValueError: ``after`` is out of range, or ``detail`` cannot be encoded.
+    """
 
     topic: str
     detail: Any = None
@@ -56,35 +67,37 @@ class Will:
     def __post_init__(self) -> None:
         check_topic(self.topic)
         if not 0 <= self.after <= MAX_DELAY:
-            raise ValueError(f"after {self.after!r}: seconds from 0 to {MAX_DELAY:.0f}")
+            raise ValueError(f"after must be from 0 to {MAX_DELAY:.0f} seconds; got {self.after!r}")
         self.presence()
 
     def presence(self) -> Presence:
-        """What the hub is told."""
+        """Return the ``hub.presence`` message that registers this will with a hub."""
         if (size := len(frame := encode(self.topic, self.detail))) > MAX_WILL_BYTES:
             raise EventTooLarge(
-                f"a will of {size} bytes, the limit is {MAX_WILL_BYTES}", size=size, limit=MAX_WILL_BYTES
+                f"a will must be at most {MAX_WILL_BYTES} bytes; got {size}", size=size, limit=MAX_WILL_BYTES
             )
         return Presence(after=float(self.after), will=frame.decode())
 
 
 class PresenceAnnouncer(Component):
-    """Sends ``presence``, if there is one, to each hub, and a goodbye at the end unless the program has crashed."""
+    """The spoke component that sends its presence and will to each hub, and a goodbye on close unless the program
+    crashed."""
 
     def __init__(self, link: Link, calls: CallClient, presence: Presence | None) -> None:
         self._link, self._calls, self._presence = link, calls, presence
         self._announced = self._left = False
         self.crashed = False
-        """Set before the spoke is closed, it makes the hub publish the will."""
+        """Whether the program has crashed. If set before the spoke is closed, no goodbye is sent and the hub publishes
+        the will."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._announced = self._presence is not None and GROUPS_CAPABILITY in hub.registration.capabilities
         if self._announced:
             self._link.control("hub.presence", self._presence)
-            if self._left:  # the hub was away for the goodbye, and accepts one only from a connection that is online
+            if self._left:  # the goodbye was missed, and the hub accepts one only from a connection that is online
                 self._link.control("hub.presence", Presence(online=False))
         elif self._presence is not None:
-            log.warning("this hub is of a version that knows neither presence nor wills")
+            log.warning("this hub is too old for presence and wills; upgrade it")
 
     async def leave(self) -> None:
         if self.crashed:

@@ -1,6 +1,6 @@
-"""A subscription with a name, as a program holds it: one member of that name.
+"""`GroupSubscription`: a program's handle on one member of a consumer group.
 
-Not here: what may begin and what is reported (protocol/names/member.py), which message is whose (memberships.py).
+protocol/groups/member.py decides which event may start and what is reported; memberships.py routes the messages.
 """
 
 from __future__ import annotations
@@ -33,22 +33,23 @@ log = logging.getLogger("broker.spoke")
 
 JOIN_TIMEOUT: Final = 30.0
 LEAVE_TIMEOUT: Final = 2.0
-"""Seconds for the hub to store the last outcomes. What it has not by then comes again."""
+"""Seconds for the hub to store a leaving member's last outcomes. Events whose outcome it lacks are redelivered."""
 YIELD_INTERVAL: Final = 0.005
-"""Seconds after which a loop over events lets reports go out, though it has more to do."""
+"""Seconds after which a busy loop over events yields to the event loop, so that reports are sent."""
 SETTLE_POLL_INTERVAL: Final = 0.1
 LOSS_LOG_INTERVAL: Final = 60.0
-"""Seconds between two lines in the log about losses."""
+"""The shortest time between two log lines about a group's lost events, in seconds."""
 THREAD_WAIT_ON_FAILURE: Final = 30.0
+"""Seconds for which a key stays held for a thread that outlives its failed job. This is short because a handler may use
+a timeout to get past a thread that hangs."""
 THREAD_WAIT_ON_LEAVE: Final = 600.0
-"""Seconds for which a key stays held for a thread that outlives its job. The first is short because a handler may
-use a timeout to get past a thread that hangs."""
+"""Seconds for which a leaving member holds a key for a thread that outlives its cancelled job."""
 
 _handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
 
 
 def check_handler(function: Callable[..., object]) -> None:
-    """One that cannot be called would make a dead letter of every event."""
+    """Raise TypeError if a handler cannot be called with one event: it would turn every event into a dead letter."""
     try:
         with suppress(ValueError):  # it has no signature
             inspect.signature(function, follow_wrapped=False).bind(None)
@@ -57,7 +58,7 @@ def check_handler(function: Callable[..., object]) -> None:
 
 
 def _bad_handler_error(function: object) -> TypeError:
-    return TypeError(f"a name needs an async function that takes an event; {function!r:.80} is none")
+    return TypeError(f"a group's handler must be an async function that takes an event; got {function!r:.80}")
 
 
 def _is_failure(error: BaseException | None) -> bool:
@@ -89,6 +90,8 @@ def _exit_caused_by(job: Job) -> SystemExit | None:
 
 
 class GroupOwner(Protocol):
+    """The spoke's side of a `GroupSubscription`, which registers it and sends its reports to the hub."""
+
     def begin(self, subscription: GroupSubscription) -> None: ...
     def end(self, subscription: GroupSubscription) -> None: ...
     def report(self, report: MemberReport) -> None: ...
@@ -102,7 +105,7 @@ class _HeldFailure(NamedTuple):
 
 
 class _GroupEvent(Event):
-    """An event that knows whose it is."""
+    """An event delivered by a consumer group, which can be acknowledged or retried through its subscription."""
 
     _job: Job
     _subscription: GroupSubscription
@@ -139,11 +142,19 @@ class _LoopIterator:
 
 
 class GroupSubscription:
-    """``async with spoke.subscribe(..., name=...) as events``, and then ``async for`` or :meth:`handle`.
+    """One member of a consumer group, as returned by ``spoke.subscribe(..., group=...)``.
+
+    Enter it with ``async with``, and then read it with ``async for`` or :meth:`handle`.
 
     The next turn of a loop acknowledges the previous event, and so does the next call of ``anext(events)``. An event at
-    which a loop ends is acknowledged only by :meth:`Event.done`. Without that it is delivered again, and counts a
-    failed attempt if an exception leaves the ``async with`` block or if the subscription is read again."""
+    which a loop ends is acknowledged only by :meth:`Event.ack`. Without that it is delivered again, and counts a failed
+    attempt if an exception leaves the ``async with`` block or if the subscription is read again.
+
+    Attributes:
+        name: The consumer group's name.
+        patterns: The group's topic patterns.
+        id: This member's random id.
+    """
 
     def __init__(self, join: GroupJoin, owner: GroupOwner, clock: Clock) -> None:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
@@ -154,7 +165,7 @@ class GroupSubscription:
         self._change = asyncio.Event()
         self._current: Job | None = None
         self._current_reader: object = None
-        """The iterator that returned ``_current``: a `_Loop`, or this object for ``anext(events)``."""
+        """The iterator that returned ``_current``: a `_LoopIterator`, or this object for ``anext(events)``."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._executor_work: dict[int, ExecutorWork] = {}
         """The executor calls of the running jobs that have a key, by `Job.order`."""
@@ -165,28 +176,38 @@ class GroupSubscription:
         """The task that runs `handle`."""
         self._entered = self._reading = self._waits_to_leave = False
         self._last_verdict = ""
-        """Empty until it has ended."""
+        """The verdict at the time that the subscription ended; empty until then."""
         self._error: Exception | None = None
         self._yielded_at = self._logged_lost_at = -math.inf
         self._logged_lost = 0
 
-    # What the program uses.
+    # For programs.
 
     @property
     def verdict(self) -> str:
-        """Of the whole name, when the hub last said how it stands: ``lost(n)`` since it was made or rewound, else
-        ``pending`` while events wait or the hub is away, ``unknown`` if a hub had forgotten it, else ``complete``: all
-        that the hub has stored is handled or a dead letter."""
+        """The delivery status of the whole group, by the hub's last report. The first of these that applies:
+
+        - ``lost(n)``: n events were lost since the group was created or rewound.
+        - ``pending``: events are waiting, or the hub is disconnected.
+        - ``unknown``: the hub cannot tell whether events were missed, for example after a loss of its store.
+        - ``complete``: every event that the hub has stored is acknowledged or a dead letter.
+        """
         return self._last_verdict or self.member.verdict(self._clock.monotonic())
 
     @property
     def why(self) -> str:
-        """What was lost last, or why nobody knows."""
+        """The reason for the verdict ``lost(n)`` or ``unknown``; empty if there is none."""
         lost = self.member.status.why if self.member.status else ""
-        return lost or ("the hub has lost its store, or is another one" if self.member.unknown_history else "")
+        return lost or ("the hub's store was lost or replaced" if self.member.unknown_history else "")
 
     async def settle(self, timeout: float = 5.0) -> str:
-        """Asks the hub how the name stands, until the verdict is not ``pending`` or the time is up."""
+        """Poll the hub until the group's verdict is no longer ``pending``.
+
+        Args:
+            timeout: Seconds to wait.
+        Returns:
+            The :attr:`verdict`. After a timeout it is never ``complete``.
+        """
         with suppress(TimeoutError, Closed):
             async with asyncio.timeout(timeout):
                 await self.stored(None)
@@ -197,34 +218,56 @@ class GroupSubscription:
         return self._last_verdict or self.verdict.replace("complete", "pending")
 
     async def __aenter__(self) -> Self:
-        """Returns when the name is stored: nothing published from then on is missed."""
+        """Join the group, and return once it is stored, so that no event published from then on is missed.
+
+        Raises:
+            TopicError: The hub refused the group; ``code`` says why.
+            AccessDenied: This spoke may not subscribe to the patterns.
+            CallTimeout: The hub did not confirm within 30 seconds.
+            Closed: The spoke is closed.
+        """
         await self._enter(JOIN_TIMEOUT)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Leave the group. An exception in the block fails the attempt on the current event."""
         if self._current is not None and _is_failure(error):
             self.ended(self._current, error)
         await self.leave()
 
     def __aiter__(self) -> AsyncIterator[Event]:
+        """Return an iterator whose every step acknowledges the previous event. Raises ValueError if ``concurrency`` >
+        1."""
         if self._concurrency > 1:
-            raise ValueError("a loop handles one event at a time; with at_once use `await events.handle(function)`")
+            raise ValueError(
+                "`async for` takes one event at a time; with concurrency use `await events.handle(function)`"
+            )
         return _LoopIterator(self, self)
 
     async def __anext__(self) -> Event:
+        """Acknowledge the event that the previous ``anext`` returned, and wait for the next one."""
         return await self._advance(self, self)
 
     async def handle(self, function: Callable[[Event], Awaitable[object]]) -> None:
-        """Gives events to a coroutine function, ``at_once`` at a time, until the spoke ends. What it returns from is
-        handled; what it raises for is tried again. Who cancels this cancels those that run, and leaves the name."""
+        """Run a handler on the group's events, ``concurrency`` at a time, until the spoke is drained or closed.
+
+        Cancelling this call cancels the running handlers. However it ends, the member leaves the group.
+
+        Args:
+            function: An async function that takes an event. Returning acknowledges the event; raising has it retried.
+        Raises:
+            TypeError: ``function`` is not an async function of one event.
+            AccessDenied: The spoke has lost its permission to subscribe.
+            TopicError: The hub refused the member after a reconnect, for example because the group was deleted.
+        """
         try:
             check_handler(function)
             self._dispatcher = asyncio.current_task()
             self._end_current(self, self)
             while (job := await self._next_job()) is not None:
-                task = asyncio.create_task(self._run_handler(function, job), name=f"broker-name-{self.name}")
+                task = asyncio.create_task(self._run_handler(function, job), name=f"broker-group-{self.name}")
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             if self._tasks:
@@ -232,32 +275,49 @@ class GroupSubscription:
         finally:
             await self.leave()
 
-    # What its spoke does with it.
+    # For the spoke.
 
     async def serve(self, function: Callable[[Event], Awaitable[object]]) -> None:
-        """For a listener, which waits for a hub however long that takes."""
+        """Join the group, waiting for a hub indefinitely, and then run :meth:`handle`. `Spoke.on` uses this.
+
+        Args:
+            function: The async function that handles each event.
+        """
         with suppress(Closed):
             await self._enter(None)
             await self.handle(function)
 
     async def stored(self, timeout: float | None) -> None:
-        """Returns when the hub has stored all outcomes so far."""
+        """Wait until the hub has stored all acknowledgements and failures of this member so far.
+
+        Args:
+            timeout: Seconds to wait; None waits indefinitely.
+        Raises:
+            CallTimeout: The hub did not confirm in time.
+            Closed: The subscription ended first.
+        """
         ref = self.member.request_report()
         self.moved()
         try:
             async with asyncio.timeout(timeout):
                 while self.member.status is None or self.member.status.ref < ref:
                     if self._last_verdict:
-                        raise self._error or Closed(f"this member has left the name {self.name}")
+                        raise self._error or Closed(f"this member has left the consumer group {self.name}")
                     await self._change.wait()
         except TimeoutError:
             raise CallTimeout(
-                f"name {self.name}: no confirmation for {timeout} s: the hub is away, its store fails, or it cannot "
-                "reach the hub that coordinates consumer groups (see its log)"
+                f"consumer group {self.name}: no confirmation for {timeout} s: the hub is disconnected, its store "
+                "fails, or it cannot reach the hub that coordinates consumer groups (see its log)"
             ) from None
 
     async def drain(self, timeout: float) -> int:
-        """Takes no more, and finishes what it has begun. Returns how many are not finished at the deadline."""
+        """Stop accepting events, and wait for those that have started.
+
+        Args:
+            timeout: Seconds to wait.
+        Returns:
+            The number of events that are still unfinished.
+        """
         self.member.drain()
         self.moved()
         with suppress(TimeoutError):
@@ -267,13 +327,18 @@ class GroupSubscription:
         return self._count_unfinished()
 
     def spare(self, task: asyncio.Task[object] | None) -> None:
-        """A function that itself ends its spoke goes on."""
+        """Exempt a handler's task from cancellation when the member leaves, so that a handler can close its
+        own spoke."""
         self._tasks -= {task}
 
     async def leave(self) -> None:
+        """Cancel running handlers and leave the group. Unfinished events are redelivered without counting an attempt.
+
+        Waits up to 10 minutes for threads that still work on an event with a key, and up to 2 seconds for the hub.
+        """
         try:
             self.member.drain()
-            await self._cancel_handlers()  # before others get their keys
+            await self._cancel_handlers()  # before other members get their keys
             await self._wait_for_threads()
             self.member.leave()
             self.moved()
@@ -281,19 +346,22 @@ class GroupSubscription:
                 while self.member.connected and not self.member.has_left:
                     await self._change.wait()
         except TimeoutError:
-            log.warning("name %s: the hub has not confirmed the last outcomes; these events may come again", self.name)
+            log.warning(
+                "consumer group %s: the hub did not confirm the last outcomes; events may be redelivered", self.name
+            )
         finally:
             self._leave_now()
 
     def _leave_now(self) -> None:
-        """Leave without waiting, so that the events count no attempt. If a thread still works on a key, do not tell
-        the hub: it then holds the key until it takes this member for lost."""
+        """Leave the group without waiting, so that unfinished events count no attempt. If a thread still works on a
+        key, do not tell the hub: it then holds the key until this member times out."""
         if not any(work.abandoned() for work in self._executor_work.values()):
             self.member.leave()
         self._send_report()
         self.finish(None)
 
     def finish(self, error: BrokerError | None) -> None:
+        """End the subscription locally, without telling the hub. ``error``, if given, is raised to its reader."""
         if not self._last_verdict:
             self._last_verdict, self._error = self.verdict, error
             self._alarm.cancel()
@@ -318,6 +386,7 @@ class GroupSubscription:
         self._record(job, error)
 
     def answered(self, standing: GroupStatus) -> None:
+        """Apply the group's status from the hub, and log skipped events, losses and this member's removal."""
         if standing.skipped and self.member.status is None:
             log.warning("%s", describe_skipped(self.name, standing.skipped))
         if standing.removed and (count := self.member.unconfirmed):
@@ -326,28 +395,28 @@ class GroupSubscription:
                 "have run %d of its jobs, and later events of their keys, at the same time. Still running here: %s",
                 self.name, count, _list_jobs(self.member.running.values()),
             )  # fmt: skip
-        was_unsure = self.member.unknown_history
+        was_unknown = self.member.unknown_history
         self.member.on_status(standing)
-        if self.member.unknown_history and not was_unsure:
+        if self.member.unknown_history and not was_unknown:
             log.warning("consumer group %s may have missed events: %s", self.name, self.why)
-        if (
-            standing.lost > self._logged_lost
-            and (now := self._clock.monotonic()) >= self._logged_lost_at + LOSS_LOG_INTERVAL
-        ):
+        more_lost = standing.lost > self._logged_lost
+        if more_lost and (now := self._clock.monotonic()) >= self._logged_lost_at + LOSS_LOG_INTERVAL:
             self._logged_lost, self._logged_lost_at = standing.lost, now
-            log.warning("name %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why)
+            log.warning(
+                "consumer group %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why
+            )
 
     def moved(self) -> None:
-        """Something has happened to its member."""
+        """Wake the waiting tasks and reschedule the next report, after the member's state has changed."""
         self._alarm.set(self.member.next_due())
         self._change.set()
         self._change.clear()
 
-    # Inside.
+    # Internals.
 
     async def _enter(self, timeout: float | None) -> None:
         if self._entered:
-            raise RuntimeError("a subscription begins once; subscribe anew")
+            raise RuntimeError("a subscription can be entered only once; call subscribe() again")
         self._entered = True
         self._owner_loop.claim()
         try:
@@ -363,11 +432,11 @@ class GroupSubscription:
         self._alarm.set(self.member.next_due())
 
     async def _next_job(self) -> Job | None:
-        """None at the end."""
+        """Wait for the next job that may start, or return None once the member drains or has left."""
         if not self._entered:
-            raise RuntimeError("this subscription has not begun: `async with spoke.subscribe(...) as events:`")
+            raise RuntimeError("this subscription has not started; use `async with spoke.subscribe(...) as events:`")
         if self._reading:
-            raise RuntimeError("one subscription has one reader; subscribe twice for two")
+            raise RuntimeError("a subscription can have only one reader; call subscribe() once for each")
         self._reading = True
         try:
             if self._clock.monotonic() > self._yielded_at + YIELD_INTERVAL:
@@ -420,7 +489,7 @@ class GroupSubscription:
         elif job.order in self.member.running and job.order not in self._held_failures:
             log.warning(
                 "consumer group %s: a loop ended at an event of %s without acknowledging it, so attempt %d has failed. "
-                "If the event was finished, call `await event.done()` before leaving the loop",
+                "If the event was finished, call `await event.ack()` before leaving the loop",
                 self.name, job.event.type, job.failed_attempts + 1,
             )  # fmt: skip
             self.ended(job, Retry("the loop ended without acknowledging the event"))
@@ -490,7 +559,7 @@ class GroupSubscription:
             finally:
                 self._in_handler.remove(job.order)
         except (KeyboardInterrupt, Stopped, GeneratorExit):
-            raise  # the program is being stopped; the event comes again and counts no attempt
+            raise  # the program is being stopped; the event is redelivered and counts no attempt
         except SystemExit as error:
             self._on_exit(job, error)
             raise
@@ -501,11 +570,12 @@ class GroupSubscription:
                         "consumer group %s: cancelled a handler that had already reported its event of %s",
                         self.name, job.event.type,
                     )  # fmt: skip
-                return  # without an outcome, the event comes again when this member has left
+                return  # without an outcome, the event is redelivered when this member has left
             if not isinstance(error, Retry):
                 log.exception(
-                    "name %s: try %d of an event of %s failed", self.name, job.failed_attempts + 1, job.event.type
-                )
+                    "consumer group %s: attempt %d on an event of %s failed",
+                    self.name, job.failed_attempts + 1, job.event.type,
+                )  # fmt: skip
             self.ended(job, error)
         else:
             self.ended(job, None)
