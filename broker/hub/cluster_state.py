@@ -1,9 +1,9 @@
-"""The realm's secret and the generations of its topics: what a swarm's id is made of, and who its hubs are.
+"""The cluster's secret, its hubs, and its topics' swarm generations. A swarm's id derives from secret and generation.
 
-The first hub of a realm makes the secret and keeps it beside its identity; further hubs are given it (joining.py). A
-ban raises the base of all generations: topics that the banned NodeId never knew keep theirs, every other has an id that
-it cannot compute. Of two hubs' generations of a topic the higher counts, so hubs that told each other agree. Not
-here: who knows which id (protocol/gossip/overlay.py), and what hubs tell each other (links.py).
+The first hub creates the secret and stores it beside its key; further hubs receive it (cluster/joining.py). A ban
+raises the base generation: topics whose swarm id the banned NodeId never knew keep theirs, and every other topic gets
+an id that it cannot compute. When two hubs differ, the higher generation wins, so hubs agree once they have exchanged
+their state (cluster/links.py).
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ log = logging.getLogger("broker.hub")
 KEY_FILE: Final = "realm.key"
 STATE_FILE: Final = "realm.json"
 MAX_HUBS: Final = 8
-"""Of a realm: each holds a connection to every other."""
+"""The most other hubs that a hub knows in its cluster; it holds a connection to each."""
 MAX_OVERRIDES: Final = 100_000
-"""Topics whose generation is told from hub to hub."""
+"""The most topics with a swarm generation of their own that one hub accepts from another."""
 
 
 class Cluster:
-    """``hub`` is this hub's NodeId, ``others`` the realm's other hubs and where they are."""
+    """The state that the hubs of a cluster share. A single hub is a cluster of one.
+
+    ``hub`` is this hub's NodeId, and ``others`` holds the addresses of the other hubs.
+    """
 
     def __init__(
         self,
@@ -51,69 +54,83 @@ class Cluster:
         self.hub = hub
         self.others = {one.node_id: one for one in others if one.node_id != hub}
         self.shares_store = False
-        """Its hubs have their histories in one Redis, where each finds what it lacks (hub/sharing/)."""
+        """Whether the hubs store their histories in one Redis, from which each copies what it lacks
+        (hub/replication/)."""
         self.adopting = False
-        """Another hub's generations are being taken over: a ban that comes with them needs none of our own."""
+        """Whether another hub's state is being merged. A ban that arrives with it needs no new generation from this
+        hub."""
         self._secret, self._path = secret, path
         self._base, self._overrides = base, dict(overrides or {})
         self._restored = self._old = base if restored else 0
 
     @classmethod
     def load(cls, data: Path | None, hub: str, rng: Random) -> Cluster:
-        """The realm of a data directory, made on its first start; without one, a realm for as long as the process."""
+        """Load the cluster state from a data directory, creating it on the first start. Without a directory it is not
+        stored."""
         if data is None:
             return cls(rng.randbytes(32), hub)
         restored = (data / KEY_FILE).exists()
         secret = load_or_create(data / KEY_FILE)
-        base, kept, others = _read(data / STATE_FILE)
-        return cls(secret, hub, path=data / STATE_FILE, base=base, overrides=kept, others=others, restored=restored)
+        base, overrides, others = _read(data / STATE_FILE)
+        return cls(
+            secret, hub, path=data / STATE_FILE, base=base, overrides=overrides, others=others, restored=restored
+        )
 
     @classmethod
     def from_message(cls, data: Path | None, hub: str, detail: Mapping[str, Any]) -> Cluster:
-        """The realm that another hub has told of (`told`), kept from now on in place of one's own. Its hubs are written
-        last: who finds them has the secret too."""
+        """Build the cluster state from another hub's `to_message`, and store it in place of this hub's own.
+
+        The list of hubs is written last, so a directory that has it also has the secret.
+        """
         secret = bytes.fromhex(detail["secret"])
         if data is not None:
             save(data / KEY_FILE, secret)
-        realm = cls(secret, hub, path=None if data is None else data / STATE_FILE)
-        realm.merge(detail)
-        return realm
+        cluster = cls(secret, hub, path=None if data is None else data / STATE_FILE)
+        cluster.merge(detail)
+        return cluster
 
     @property
     def hubs(self) -> tuple[str, ...]:
-        """The NodeIds that may sign for authors who cannot gossip."""
+        """The NodeIds of all hubs, this one included. They may sign events for publishers that cannot gossip."""
         return (self.hub, *self.others)
 
     @property
     def has_other_hubs(self) -> bool:
-        """Whether there are other hubs, or have been."""
+        """Whether the cluster has other hubs, connected or not."""
         return bool(self.others)
 
-    def add(self, place: Ticket) -> bool:
-        """Another hub is there. Whether that is new."""
-        if place.node_id == self.hub or self.others.get(place.node_id) == place:
+    def add(self, address: Ticket) -> bool:
+        """Record another hub's address, and return whether that changed anything."""
+        if address.node_id == self.hub or self.others.get(address.node_id) == address:
             return False
-        if place.node_id not in self.others and len(self.others) >= MAX_HUBS:
-            log.error("hub %s is left out: a realm has at most %d others", place.node_id[:10], MAX_HUBS)
+        if address.node_id not in self.others and len(self.others) >= MAX_HUBS:
+            log.error("hub %s is not added: the limit is %d other hubs in a cluster", address.node_id[:10], MAX_HUBS)
             return False
-        self.others[place.node_id] = place
+        self.others[address.node_id] = address
         self._save()
         return True
 
     def to_message(self, own: Ticket, *, secret: bool) -> dict[str, Any]:
-        """What another hub is told of generations and hubs; ``secret`` for one that joins."""
+        """Return the generations and hubs for a ``hub.realm`` message; with ``secret``, also the secret for a joining
+        hub."""
         hubs = [own.place(), *(one.place() for one in self.others.values())]
         detail: dict[str, Any] = {"base": self._base, "kept": self._overrides, "hubs": hubs}
         return {**detail, "secret": self._secret.hex()} if secret else detail
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
-        """Takes over what another hub has told. Whether anything is another now. ValueError when it is malformed."""
-        base, kept = _parse_generations(detail)
-        hubs = [Ticket.at(place) for place in detail["hubs"]][:MAX_HUBS]
-        topics = {topic: max(self.generation(topic), kept.get(topic, base)) for topic in (*self._overrides, *kept)}
-        most = max(self._base, base)
+        """Merge another hub's cluster state, and return whether anything changed. Raises ValueError if it
+        is malformed."""
+        base, overrides = _parse_generations(detail)
+        hubs = [Ticket.at(address) for address in detail["hubs"]][:MAX_HUBS]
+        topics = {
+            topic: max(self.generation(topic), overrides.get(topic, base)) for topic in (*self._overrides, *overrides)
+        }
+        new_base = max(self._base, base)
         before = (self._base, self._overrides, dict(self.others))
-        self._base, self._overrides = most, {topic: number for topic, number in topics.items() if number != most}
+        self._base, self._overrides = (
+            new_base,
+            {topic: number for topic, number in topics.items() if number != new_base},
+        )
         for one in hubs:
             if one.node_id != self.hub and (one.addrs or one.relays) and len(self.others) < MAX_HUBS:
                 self.others[one.node_id] = one
@@ -123,28 +140,30 @@ class Cluster:
         return changed
 
     def generation(self, topic: str) -> int:
-        """The present one."""
+        """Return a topic's current swarm generation."""
         return self._overrides.get(topic, self._base)
 
     def is_old(self, generation: int) -> bool:
-        """Whether it may be from before this process, or a swarm of it is over: then nobody remembers who knew it."""
+        """Return whether the hub may have forgotten who knew a generation's swarm ids, because it restarted or a swarm
+        ended."""
         return generation <= self._old
 
     def on_swarm_ended(self, generation: int) -> None:
-        """A swarm of it is over, and with it the memory of who knew its id."""
+        """Record that a swarm of this generation has ended, and with it the record of who knew its id."""
         self._old = max(self._old, generation)
 
     @property
     def restored(self) -> bool:
-        """Whether there was a hub of this realm before this process."""
+        """Whether the cluster state was loaded from an earlier run."""
         return self._restored > 0
 
     def swarm_id(self, topic: str, generation: int) -> bytes:
-        """Who knows it may join."""
+        """Return the secret id of a topic's swarm in one generation. Whoever knows it can join the swarm."""
         return ext.topic_id(self._secret, topic, generation)
 
     def rekey(self, overrides: Mapping[str, int]) -> int:
-        """A new base, for every topic but ``kept`` (with their generations). It counts even if it cannot be written."""
+        """Move all topics except ``overrides`` to a new base generation, and return it. It applies even if it cannot be
+        stored."""
         self._base = max([self._base, *self._overrides.values()]) + 1
         self._overrides = dict(overrides)
         self._save()
@@ -159,14 +178,14 @@ class Cluster:
             write_atomically(self._path, content + b"\n", mode=0o600)
         except OSError as error:
             log.error(
-                "%s cannot be written (%s): after a restart of the hub a banned NodeId knows the ids of its topics",
+                "%s cannot be written (%s): after a restart, banned NodeIds would know their topics' swarm ids again",
                 self._path.name,
                 error.strerror,
             )
 
 
 def parse_address(value: Any) -> Ticket | None:
-    """Where another hub says that somebody is; None if that cannot be read."""
+    """Parse a node's address from another hub's message, or return None if it is invalid."""
     try:
         return Ticket.at(value)
     except TicketError:
@@ -174,27 +193,28 @@ def parse_address(value: Any) -> Ticket | None:
 
 
 def _parse_generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
-    base, kept = value["base"], dict(value["kept"])
-    if len(kept) > MAX_OVERRIDES or not all(
-        type(number) is int and 0 < number < MAX_VERSION for number in (base, *kept.values())
+    base, overrides = value["base"], dict(value["kept"])
+    if len(overrides) > MAX_OVERRIDES or not all(
+        type(number) is int and 0 < number < MAX_VERSION for number in (base, *overrides.values())
     ):
-        raise ValueError(f"generations are whole numbers from 1 to {MAX_VERSION - 1}")
-    return base, kept
+        raise ValueError(f"generations must be integers from 1 to {MAX_VERSION - 1}")
+    return base, overrides
 
 
 def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket]]:
-    """A file that cannot be read is no empty one: who was banned would know the ids again."""
+    """Read the base generation, overrides and hubs from the state file. An unreadable file is an error and is not
+    treated as empty, because banned NodeIds would then know the swarm ids again."""
     try:
         value = orjson.loads(path.read_bytes())
-        base, kept = _parse_generations(value)
-        hubs = [Ticket.at(place) for place in value.get("hubs", [])]
+        base, overrides = _parse_generations(value)
+        hubs = [Ticket.at(address) for address in value.get("hubs", [])]
         check_node_ids(one.node_id for one in hubs)
-        return base, kept, hubs
+        return base, overrides, hubs
     except FileNotFoundError:
         return 1, {}, []
     except (OSError, ValueError, LookupError, TypeError, TicketError) as error:
         raise ConfigError(
-            f"the realm's generations cannot be read ({error})\nrepair the file or restore it from a backup; without "
-            "it banned NodeIds know the ids of topics again",
+            f"the cluster's state cannot be read ({error})\nrepair the file or restore it from a backup; without "
+            "it, banned NodeIds would know the topics' swarm ids again",
             file=str(path),
         ) from None

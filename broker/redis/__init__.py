@@ -1,4 +1,4 @@
-"""What the event target, the bridge and the hub's store share of Redis. Importing it does not need the extra."""
+"""Redis access shared by the event target, the bridge and the hub's store. Importing it does not need redis-py."""
 
 from broker.redis.server import SCHEMES, Missed, RedisFails, Server, redact_url
 

@@ -1,6 +1,7 @@
-"""Events by Redis Pub/Sub: a topic is a channel. Redis keeps nothing, and does not say what somebody missed.
+"""Sends and receives events over Redis Pub/Sub, with one channel for each topic.
 
-Not here: what an event is, and when to try again (targets/redis.py, bridge.py).
+Redis stores nothing, and does not report what a subscriber missed. Encoding and retries are up to the callers,
+targets/redis.py and targets/redis_bridge.py.
 """
 
 from __future__ import annotations
@@ -21,13 +22,17 @@ if TYPE_CHECKING:
 __all__ = ["RedisChannels"]
 
 PING_INTERVAL: Final = 5.0
-"""Seconds of silence after which the server is asked whether it is there; after as many more it is not."""
+"""Seconds of silence after which the server is pinged. After as many more, the connection counts as dead."""
 YIELD_EVERY: Final = 64
-"""Events that are heard before the program's other tasks have a turn."""
+"""The number of received messages after which the reader yields to other tasks."""
 
 
 class RedisChannels:
-    """``hear(data, channel)`` gets each message once. One connection hears; publishing takes another."""
+    """A Redis Pub/Sub client that calls ``on_event(data, channel)`` once for each message, and ``on_missed`` after an
+    outage.
+
+    It receives on one connection and publishes on others.
+    """
 
     _subscriber: AbstractConnection
 
@@ -36,18 +41,18 @@ class RedisChannels:
     ) -> None:
         self._server, self._on_event, self._on_missed = server, on_event, on_missed
         self.subscribed: dict[str, None] = {}
-        """Channels and globs that the server matches, at this point of what it says."""
+        """The channels and globs that the server has confirmed, as of the last message read."""
         self._received = 0
-        """What the server has said, in messages."""
+        """The number of messages received from the server."""
         self._last_received_at = time.monotonic()
-        """When it last said anything."""
+        """The monotonic time of the last message from the server."""
         self._disconnected_since: float | None = None
         self._in_doubt = False
         self._subscriptions_changed, self._ping_answered = asyncio.Event(), asyncio.Event()
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:
-        """For as long as one connection lasts. It begins without channels."""
+        """Hold one receiving connection, at first without subscriptions, for the duration of the block."""
         try:
             async with self._server.connection() as self._subscriber:
                 async with asyncio.TaskGroup() as group:
@@ -55,17 +60,18 @@ class RedisChannels:
                     yield
                     for task in tasks:
                         task.cancel()
-                await self._subscriber.disconnect(nowait=True)  # whoever has it next would get these channels
+                await self._subscriber.disconnect(nowait=True)  # its next user would inherit the subscriptions
         finally:
             self.subscribed.clear()
             self._disconnected_since = self._disconnected_since or self._last_received_at
 
     async def listen(self, patterns: Iterable[str]) -> None:
-        """Returns when the server knows them, and no others. A glob may match more than its pattern."""
+        """Subscribe to exactly these topic patterns, and wait for the server's confirmation. A glob may match more than
+        its pattern."""
         wanted = dict.fromkeys(pattern.replace(">", "*") for pattern in patterns)
-        came = [name for name in wanted if name not in self.subscribed]
-        left = [name for name in self.subscribed if name not in wanted]
-        for command, names in (("SUBSCRIBE", came), ("UNSUBSCRIBE", left)):
+        added = [name for name in wanted if name not in self.subscribed]
+        removed = [name for name in self.subscribed if name not in wanted]
+        for command, names in (("SUBSCRIBE", added), ("UNSUBSCRIBE", removed)):
             if names:
                 await self._server.send(
                     self._subscriber, [(f"P{command}" if "*" in one else command, one) for one in names]
@@ -77,31 +83,32 @@ class RedisChannels:
         if since is not None and wanted:
             seconds = time.monotonic() - since
             self._on_missed(
-                Missed(f"{self._server.name} was not heard for {seconds:.1f} s: what came meanwhile is lost")
+                Missed(f"{self._server.name} was disconnected for {seconds:.1f} s; events from then are lost")
             )
 
     async def send(self, events: list[tuple[str, bytes]]) -> None:
-        """After a failure it is given the same again, and does not send them twice: some may have arrived."""
+        """Publish a batch of events. After a failure the caller passes the same batch again, which is then reported as
+        possibly lost and not resent, because some of it may have arrived."""
         if self._in_doubt:
-            self._on_missed(Missed(f"{len(events)} events were on their way to {self._server.name}, and may be lost"))
+            self._on_missed(Missed(f"{len(events)} events were being sent to {self._server.name} and may be lost"))
         else:
             self._in_doubt = True
             await self._server.execute_all([("PUBLISH", *event) for event in events])
         self._in_doubt = False
 
     async def finish(self) -> None:
-        """Returns when all that was published has been heard."""
+        """Wait until all events published so far have been received."""
         self._ping_answered.clear()
         await self._server.send(self._subscriber, [("PING", "end")])
         await self._ping_answered.wait()
 
     async def _read(self) -> None:
-        """All that the server says, in order."""
+        """Process the server's messages in order, until the connection fails."""
         while True:
-            said = await self._subscriber.read_response(True, math.inf, disconnect_on_error=False, push_request=True)
+            message = await self._subscriber.read_response(True, math.inf, disconnect_on_error=False, push_request=True)
             self._received += 1
             self._last_received_at = time.monotonic()
-            match said:
+            match message:
                 case [b"message", channel, data]:
                     self._on_event(data, _text(channel))
                 case [b"pmessage", glob, channel, data]:
@@ -119,19 +126,20 @@ class RedisChannels:
                 await asyncio.sleep(0)
 
     async def _watch_liveness(self) -> None:
-        """The deadline of all that is waited for on this connection: it has none of its own, as events may come first,
-        any number of them."""
-        heard, asked = self._received, False
+        """Raise TimeoutError if the server stays silent after a ping. This is the only deadline on the receiving
+        connection, because any number of events may precede a reply."""
+        received, pinged = self._received, False
         while True:
             await asyncio.sleep(PING_INTERVAL)
-            silent, heard = heard == self._received, self._received
-            if silent and asked:
+            silent, received = received == self._received, self._received
+            if silent and pinged:
                 raise TimeoutError(f"it has said nothing for {PING_INTERVAL:g} s, though it was asked")
-            if asked := silent:
+            if pinged := silent:
                 await self._server.send(self._subscriber, [("PING",)])
 
     def _is_first_match(self, glob: str, channel: str) -> bool:
-        """The server sends an event once for its channel and once for each glob that matches: one of them counts."""
+        """Return whether to deliver this copy of an event. The server sends one for its channel and one for each
+        matching glob."""
         globs = (name for name in self.subscribed if "*" in name and fnmatchcase(channel, name))
         return channel not in self.subscribed and glob == next(globs, None)
 

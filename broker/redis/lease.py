@@ -1,7 +1,8 @@
-"""One of several processes does a job: the one whose token stands under a key that expires.
+"""Leader election through Redis: the leader is the process whose token is stored under a key that expires.
 
-A holder that was frozen may believe in its lease after it has passed on. So each script that writes for the job begins
-with FENCE, and Redis refuses it. Tokens are random, not counted: a server that comes back empty would count again.
+A holder that was frozen may believe in its lease after it has passed on. So every script that writes as the leader
+begins with FENCE, and Redis refuses it. Tokens are random, because a counter would repeat on a server that comes back
+empty.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ __all__ = ["FENCE", "Lease"]
 TERM_SECONDS: Final = 5.0
 """Seconds for which a lease holds after it was last renewed."""
 POLLS_PER_TERM: Final = 10
-"""Times a term that its holder renews it, and that the others ask for it."""
+"""How often in one term of a lease its holder renews it, and the other processes try to acquire it."""
 
 FENCE: Final = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end\n"
-"""The first key is the lease's, the first word its token. The answer is None when it is another's."""
+"""Lua code that ends a script with the reply None unless the lease (first key) holds the caller's token (first
+argument)."""
 
 _ACQUIRE: Final = """#!lua flags=allow-oom
 local token = redis.call('GET', KEYS[1])
@@ -34,45 +36,47 @@ _EXPIRE: Final = f"#!lua flags=allow-oom\n{FENCE}return redis.call('PEXPIRE', KE
 
 
 class Lease:
-    """``who`` is one word that no other process has."""
+    """A lease on a Redis key, which one process holds at a time. ``owner`` is this process's unique id,
+    without spaces."""
 
     def __init__(self, server: Server, key: str, owner: str) -> None:
         self._server, self.key, self._owner = server, key, owner
         self.token = ""
-        """Of the last term that began here."""
+        """The fencing token of the last term that this process began."""
         self.holder = ""
-        """The token that was last seen there; its first word says whose it is."""
+        """The token last seen under the lease's key. It starts with its owner's id."""
         self._until = 0.0
 
     @property
     def held(self) -> bool:
-        """Nobody else can have it yet, unless Redis has forgotten it."""
+        """Whether this process holds the lease, so that no other can have it unless Redis has lost the key."""
         return time.monotonic() < self._until
 
     async def acquire(self) -> bool:
-        """Begins a new term, unless another one has the lease. What is under way from an earlier term is refused."""
-        token, asked = f"{self._owner} {secrets.token_hex(8)}", time.monotonic()
+        """Begin a new term and return True, unless another process holds the lease. Writes of earlier terms are then
+        refused."""
+        token, sent_at = f"{self._owner} {secrets.token_hex(8)}", time.monotonic()
         self.holder = (
             await self._server.execute(script(_ACQUIRE, [self.key], token, int(TERM_SECONDS * 1000)))
         ).decode()
         if self.holder == token:
-            self.token, self._until = token, asked + TERM_SECONDS
+            self.token, self._until = token, sent_at + TERM_SECONDS
         return self.holder == token
 
     async def wait_poll_interval(self) -> None:
         await asyncio.sleep(TERM_SECONDS / POLLS_PER_TERM)
 
     async def hold(self) -> None:
-        """Renews it, and returns when the term is over: Redis says so, or has not answered for as long as it lasts."""
+        """Keep renewing the lease, and return when it is lost: Redis says so, or has not answered for a whole term."""
         while self.held:
             with suppress(RedisFails, TimeoutError):
                 async with asyncio.timeout(self._until - time.monotonic()):
                     await self.wait_poll_interval()
-                    asked = time.monotonic()
-                    self._until = asked + TERM_SECONDS if await self._expire(TERM_SECONDS) else 0.0
+                    sent_at = time.monotonic()
+                    self._until = sent_at + TERM_SECONDS if await self._expire(TERM_SECONDS) else 0.0
 
     async def release(self) -> None:
-        """The next one need not wait, if Redis hears this."""
+        """Give up the lease, so that the next holder need not wait. If Redis is unreachable, the lease just expires."""
         held, self._until = self.held, 0.0
         if held:
             with suppress(RedisFails, TimeoutError):

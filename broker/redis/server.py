@@ -1,7 +1,7 @@
-"""One Redis server: its URL, commands with a deadline, and one error for all that goes wrong there.
+"""A client for one Redis server: parses its URL, runs commands with a deadline, and raises one error for all failures.
 
-It speaks on connections of redis-py's pool and not by the client's commands, which mend a connection in silence and
-send again what may have arrived. Answers are bytes, whatever a client decodes. No message made here has the password.
+It uses the connections of redis-py's pool directly, because the client's commands reconnect silently and resend what
+may have arrived. Replies are bytes, whatever a client decodes. No error message made here contains the password.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 REPLY_TIMEOUT: Final = 10.0
-"""Seconds within which there is a connection, and within which the server answers."""
+"""Seconds to wait for a connection to Redis, and for its reply to a command."""
 PAUSE_FIRST, PAUSE_MOST = 0.05, 2.0
 """Seconds between tries."""
 SENTINEL: Final = "redis+sentinel://"
@@ -49,14 +49,15 @@ _URL: Final = re.compile(r"(?P<scheme>[a-z+]+://)(?P<who>[^/?#\s]*@)?(?P<place>[
 _PERMANENT_ERRORS: Final = re.compile(
     r"WRONGTYPE|CROSSSLOT|unknown command|compiling script|DB index|executing the script"
 )
-"""What a server says that it would say again, besides that a login or a permission is wrong."""
+"""Matches the Redis errors that a retry would repeat, apart from failed logins and missing permissions."""
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
 
 
 class RedisFails(ConnectError):
-    """Redis is away, silent or full; or, not ``retryable``, it refuses. A command may have been done nevertheless."""
+    """Redis is unreachable, silent or full, or (not ``retryable``) refuses the command. The command may have run
+    anyway."""
 
     code = "REDIS_FAILS"
 
@@ -66,7 +67,8 @@ class RedisFails(ConnectError):
 
 
 class Missed(BrokerError):
-    """Events did not come through Redis. ``count`` is None when nobody can say how many, if any."""
+    """Events were lost on their way through Redis. ``count`` is None if it is unknown how many, or whether any, were
+    lost."""
 
     code = "MISSED"
 
@@ -76,7 +78,10 @@ class Missed(BrokerError):
 
 
 def redact_url(url: str) -> str:
-    """A URL without login and options. UsageError does not repeat a wrong one: any part of it may be the password."""
+    """Return a Redis URL without its credentials and options.
+
+    Raises UsageError for an invalid URL, without quoting it, because any part of it may be the password.
+    """
     parts = _parse_url(url)
     return parts["scheme"] + parts["place"]
 
@@ -85,42 +90,43 @@ def _parse_url(url: str) -> re.Match[str]:
     parts = _URL.fullmatch(url.strip())
     if parts is None or not _LOCATIONS.fullmatch(parts["scheme"] + parts["place"]):
         raise UsageError(
-            "this is no URL of Redis: redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB], unix:///PATH or "
+            "invalid Redis URL; expected redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB], unix:///PATH or "
             "redis+sentinel://HOST:PORT,HOST:PORT/NAME\nin a password, write / ? # @ as %2F %3F %23 %40"
         )
     return parts
 
 
 def _pools(url: str) -> list[ConnectionPool]:
-    """The server's, then those of its sentinels."""
+    """Return the connection pools for a Redis URL: the server's, followed by those of its sentinels."""
     parts = _parse_url(url)
     try:
         from redis.asyncio import ConnectionPool, RedisError, Sentinel, SentinelConnectionPool
         from redis.asyncio.connection import parse_url
     except ImportError:
-        raise UsageError("Redis needs its client: pip install 'iroh-broker[redis]'") from None
-    ours: dict[str, Any] = {"protocol": 2, "socket_timeout": None}
+        raise UsageError("Redis support needs the redis package: pip install 'iroh-broker[redis]'") from None
+    defaults: dict[str, Any] = {"protocol": 2, "socket_timeout": None}
     try:
         if parts["scheme"] == SENTINEL:
             hosts, name, *db = parts["place"].split("/")
-            theirs = dict(parse_url(f"redis://{parts['who'] or ''}/{''.join(db)}{parts['options'] or ''}"))
-            asking = {"socket_timeout": 1, "socket_connect_timeout": 1, "retry": None, "protocol": 2}
-            asking |= {"password": theirs.pop("sentinel_password", None)}  # type: ignore[dict-item]
-            places = [(at.hostname, at.port or 26379) for at in (urlsplit(f"//{host}") for host in hosts.split(","))]
-            sentinel = Sentinel(places, sentinel_kwargs=asking)  # type: ignore[no-untyped-call]
-            pool: ConnectionPool = SentinelConnectionPool(name, sentinel, **ours | theirs)  # type: ignore[no-untyped-call]
+            options = dict(parse_url(f"redis://{parts['who'] or ''}/{''.join(db)}{parts['options'] or ''}"))
+            sentinel_options = {"socket_timeout": 1, "socket_connect_timeout": 1, "retry": None, "protocol": 2}
+            sentinel_options |= {"password": options.pop("sentinel_password", None)}  # type: ignore[dict-item]
+            addresses = [(at.hostname, at.port or 26379) for at in (urlsplit(f"//{host}") for host in hosts.split(","))]
+            sentinel = Sentinel(addresses, sentinel_kwargs=sentinel_options)  # type: ignore[no-untyped-call]
+            pool: ConnectionPool = SentinelConnectionPool(name, sentinel, **defaults | options)  # type: ignore[no-untyped-call]
             pools = [pool, *(one.connection_pool for one in sentinel.sentinels)]
         else:
-            pools = [ConnectionPool.from_url(parts[0], **ours)]
+            pools = [ConnectionPool.from_url(parts[0], **defaults)]
         pools[0].make_connection()  # type: ignore[no-untyped-call]
     except (ValueError, TypeError, RedisError):
-        raise UsageError(f"{redact_url(url)}: redis-py does not take its port, or an option after the ?") from None
+        raise UsageError(f"{redact_url(url)}: redis-py rejects the port, or an option after the ?") from None
     return pools
 
 
-def script(text: str, keys: Sequence[str], *words: Argument) -> Command:
-    """The command that runs it. Its text goes along each time, so a server that has restarted needs no preparing."""
-    return ("EVAL", text, len(keys), *keys, *words)
+def script(text: str, keys: Sequence[str], *arguments: Argument) -> Command:
+    """Return the EVAL command for a Lua script. The text is sent each time, so a restarted server needs no
+    preparation."""
+    return ("EVAL", text, len(keys), *keys, *arguments)
 
 
 def pauses() -> Iterator[float]:
@@ -132,7 +138,7 @@ def pauses() -> Iterator[float]:
 
 
 def unwrap_group(error: BaseException) -> BaseException:
-    """The error itself, where task groups have wrapped it."""
+    """Return the first exception inside nested exception groups, or the exception itself."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -140,7 +146,8 @@ def unwrap_group(error: BaseException) -> BaseException:
 
 @contextmanager
 def _cancellable() -> Iterator[None]:
-    """redis-py sends by ``wait_for``, which in Python 3.11 swallows a cancellation that comes as it ends."""
+    """Re-raise a cancellation that the block swallowed. redis-py sends through ``wait_for``, which in Python 3.11
+    swallows one that arrives as it ends."""
     task = asyncio.current_task()
     assert task is not None
     before = task.cancelling()
@@ -152,7 +159,7 @@ def _cancellable() -> Iterator[None]:
 
 
 class Server:
-    """Of a URL, or of a client that stays its owner's."""
+    """Runs commands on one Redis server, given by a URL or by a redis-py client that the caller still has to close."""
 
     def __init__(self, where: str | Redis) -> None:
         if isinstance(where, str):
@@ -165,7 +172,8 @@ class Server:
         return (await self.execute_all([command]))[0]
 
     async def execute_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
-        """In one go, on one connection. ``blocks``: seconds that they may rightly take."""
+        """Pipeline commands on one connection and return their replies. ``blocks`` adds seconds to the timeout, for
+        blocking commands."""
         async with self.connection() as connection:
             return await self.exchange(connection, commands, blocks)
 
@@ -183,7 +191,8 @@ class Server:
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[AbstractConnection]:
-        """One of the pool. It goes back closed unless all went well: there may be answers that nobody has read."""
+        """Borrow a connection from the pool, and turn its errors into RedisFails. After an error it is closed, because
+        it may have unread replies."""
         from redis.exceptions import AuthenticationError, NoPermissionError, RedisError
 
         connection = None
@@ -197,11 +206,11 @@ class Server:
                 await connection.disconnect(nowait=True)
             if not isinstance(error := unwrap_group(errors), RedisError | OSError):
                 raise
-            why = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
-            refuses = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(why)
-            # A server repeats a command that it does not know, and redis-py lists the options of sentinels.
-            why = re.split(r", with args| : <", why)[0]
-            raise RedisFails(f"{self.name}: {why}", retryable=not refuses) from None
+            reason = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
+            permanent = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(reason)
+            # Cut off what may hold secrets: Redis quotes an unknown command, and redis-py lists sentinels' options.
+            reason = re.split(r", with args| : <", reason)[0]
+            raise RedisFails(f"{self.name}: {reason}", retryable=not permanent) from None
         finally:
             if connection is not None:
                 await self._pool.release(connection)

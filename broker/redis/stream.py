@@ -1,8 +1,8 @@
-"""Events by one Redis Stream, each an entry with the field ``event``: who was away reads on, and is told what is gone.
+"""Sends and receives events over one Redis Stream, so that a reader can resume after an outage and learn what it lost.
 
-Redis counts the entries that a stream ever had; a reader that counts too knows how many were trimmed before it came. A
-stream that was made anew is told from the old one by its life: the name of a consumer group that nobody reads by, since
-that is the one thing which goes exactly when the stream goes. Not here: what an event is, and when to try again.
+Each event is an entry with the field ``event``. Redis counts all entries that a stream ever had, so a reader that
+counts too knows how many were trimmed before it read them. A recreated stream is recognised by its incarnation id: the
+name of an unused Redis consumer group, which is the one thing that disappears exactly when the stream does.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["END", "KEY", "START", "Page", "RedisStream", "StreamPosition", "read
 
 KEY: Final = "broker:events"
 BLOCK_SECONDS: Final = 2.0
-"""Seconds for which a reader waits for an entry before it looks whether the stream is still the same."""
+"""Seconds for which a reader waits for an entry before it checks whether the stream has been recreated."""
 PAGE_EVENTS, PAGE_BYTES = 512, 1_048_576
-"""A page ends within 16 entries of either."""
+"""The limits of one read from the stream, which may exceed either by up to 16 entries."""
 WRITER_KEY_TTL: Final = 86_400
-"""Seconds for which Redis knows a writer's last batch."""
+"""Seconds for which Redis remembers the number of a writer's last batch, to ignore a repeat of it."""
 
 _READ: Final = f"""#!lua flags=allow-oom
 local function map(list) local m = {{}} for i = 1, #list, 2 do m[list[i]] = list[i + 1] end return m end
@@ -56,7 +56,8 @@ redis.call('SET', KEYS[2], ARGV[1], 'EX', {WRITER_KEY_TTL})
 
 
 class StreamPosition(NamedTuple):
-    """Behind the entry ``id``, the ``number``-th that the stream had in that life; None while that is not known."""
+    """A reader's position in a Redis Stream: after the entry ``id``, which was entry ``number`` (None if unknown) of
+    that incarnation of the stream."""
 
     incarnation: str
     id: str
@@ -67,47 +68,53 @@ START, END = StreamPosition("", "0-0", None), StreamPosition("", "$", None)
 
 
 class Page(NamedTuple):
+    """The result of one read from a Redis Stream: entries, the new position, any loss, and whether more
+    entries follow."""
+
     entries: list[tuple[bytes, bytes]]
-    """Id and event."""
+    """The id and encoded event of each entry."""
     position: StreamPosition
     missed: Missed | None
     more: bool
 
 
 async def read(server: Server, key: str, at: StreamPosition, *, wait: bool) -> Page:
-    """What follows ``at``; with ``wait``, once there is something or BLOCK is over."""
+    """Read the page of entries after position ``at``. With ``wait``, first block for up to BLOCK_SECONDS until there is
+    one."""
     commands: list[Command] = (
         [("XREAD", "BLOCK", int(BLOCK_SECONDS * 1000), "COUNT", 1, "STREAMS", key, at.id)] if wait else []
     )
     commands.append(script(_READ, [key], at.incarnation, at.id, secrets.token_hex(8)))
-    *words, added, length, more, entries = (await server.execute_all(commands, blocks=BLOCK_SECONDS * wait))[-1]
-    life, last, before = (word.decode() for word in words)
+    *fields, added, length, more, entries = (await server.execute_all(commands, blocks=BLOCK_SECONDS * wait))[-1]
+    incarnation, last, before = (field.decode() for field in fields)
 
-    number: int | None
-    """Of the entry before this page's first."""
+    number: int | None  # the number of the entry before this page's first
     if not more:
         number = added - len(entries)
     elif not before:
         number = added - length
     else:
         number = at.number if before == at.id else None
-    gone = None if number is None or at.number is None else number - at.number
-    position = StreamPosition(life, last, None if number is None else number + len(entries))
+    trimmed = None if number is None or at.number is None else number - at.number
+    position = StreamPosition(incarnation, last, None if number is None else number + len(entries))
 
     missed, where = None, f"{key} in {server.name}"
     if not at.incarnation or position == at:
         pass
-    elif life != at.incarnation:
-        missed = Missed(f"{where} was emptied: nobody can say what was missed")
-    elif (gone or 0) < 0 or (before != at.id and (before or gone is None)):
-        missed = Missed(f"{where} has lost entries that it had: nobody can say what was missed")
-    elif gone:
-        missed = Missed(f"{gone} events were removed from {where} before they were read", count=gone)
+    elif incarnation != at.incarnation:
+        missed = Missed(f"{where} was emptied; an unknown number of events was missed")
+    elif (trimmed or 0) < 0 or (before != at.id and (before or trimmed is None)):
+        missed = Missed(f"{where} has lost entries; an unknown number of events was missed")
+    elif trimmed:
+        missed = Missed(f"{trimmed} events were removed from {where} before they were read", count=trimmed)
     return Page(entries, position, missed, bool(more))
 
 
 class RedisStream:
-    """What `Channels` is, with a history of ``length`` events. ``hear`` gets those of all topics."""
+    """A Redis Stream client with the interface of `RedisChannels` and a history of ``length`` events.
+
+    ``on_event`` receives the events of all topics.
+    """
 
     def __init__(
         self,
@@ -125,7 +132,7 @@ class RedisStream:
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:
-        """Until something fails. It goes on from where it was."""
+        """Read the stream from the last position, for the duration of the block or until Redis fails."""
         await self._read(wait=False)
         async with asyncio.TaskGroup() as group:
             self._reader = group.create_task(self._follow())
@@ -133,16 +140,17 @@ class RedisStream:
             self._reader.cancel()
 
     async def listen(self, patterns: Iterable[str]) -> None:
-        """The server need not know."""
+        """Do nothing: a stream delivers all topics, so the server needs no patterns."""
 
     async def send(self, events: list[tuple[str, bytes]]) -> None:
-        """After a failure it is given the same again: Redis takes a batch once, by its number."""
+        """Append a batch of events. After a failure the caller passes the same batch again, and Redis deduplicates it
+        by its number."""
         payloads = (payload for _, payload in events)
         await self._server.execute(script(_APPEND, [self._key, self._writer], self._batch, self._length, *payloads))
         self._batch += 1
 
     async def finish(self) -> None:
-        """Returns when all that was sent has been heard, however fast others write."""
+        """Wait until all events sent so far have been received, however fast others write."""
         self._reader.cancel()
         await asyncio.wait([self._reader])
         left = await self._server.execute(("XLEN", self._key))

@@ -1,1 +1,2 @@
-"""Several hubs that are one realm: its secret and generations, what they tell each other, and how one more comes in."""
+"""Clusters of hubs: how a hub joins one, and how hubs exchange their state. The state itself is in
+hub/cluster_state.py."""

@@ -1,8 +1,8 @@
-"""``hub.history``: tells another hub when it knows how far all sequences are, and which history is unknown.
+"""The ``hub.history`` exchange, by which hubs tell each other which topics' history may be incomplete.
 
 A hub learns of earlier events from the ``topic.head`` that answers its joining a swarm. Three steps put the report
-behind all of these: ``invited`` follows the invitations, ``joined`` the replies to them, and ``told`` the heads. Not
-here: what subscribers are told (inherited.py).
+behind all of these: ``invited`` follows the invitations, ``joined`` the replies to them, and ``told`` the heads.
+topics/inherited.py derives what subscribers are told.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ __all__ = ["HISTORY", "HistoryExchange"]
 log = logging.getLogger("broker.hub")
 
 HISTORY: Final = "hub.history"
-"""The message type, and the capability of a hub that knows it."""
+"""The type of the message by which hubs exchange unknown history, and the capability of a hub that supports it."""
 
 
 @dataclass(frozen=True)
 class _HistoryMessage(Schema):
-    """``own``: what the sender has forgotten or lost; ``inherited``: what it has taken over from other hubs.
-    ``joining``: it still waits for a report itself. ``loss``: when its store was last found lost."""
+    """One step of the ``hub.history`` exchange between two hubs.
+
+    ``own`` is the history that the sender has forgotten or lost, and ``inherited`` what other hubs have reported to it.
+    ``joining`` means that it still waits for a report itself. ``loss`` is when its store was last found lost.
+    """
 
     TYPE = HISTORY
     step: Literal["invited", "joined", "told"]
@@ -42,7 +45,7 @@ class _HistoryMessage(Schema):
 
 
 class HistoryExchange:
-    """Sends and receives the reports of one hub."""
+    """Exchanges reports of unknown history between this hub and the others of its cluster."""
 
     def __init__(self, sessions: Sessions, swarms: SwarmManager) -> None:
         self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
@@ -50,7 +53,7 @@ class HistoryExchange:
         self._inherited.joining = self._cluster.has_other_hubs and not self._topics.watermarks.unknown_history().all
         self._inherited.copied_rules = self._topics.store.rules if self._cluster.shares_store else None
         self._losses: dict[str, float] = {}
-        """The ``loss`` of each hub that has reported since this hub's start."""
+        """The time of the last store loss of each hub that has reported since this hub's start."""
 
     def on_hub_connected(self, hub: Session) -> None:
         """Begin the exchange with a hub that has been invited to all swarms."""
@@ -59,7 +62,7 @@ class HistoryExchange:
         if HISTORY in hub.registration.capabilities:
             frame = _HistoryMessage("invited").frame()
             self._swarms.members.after_invitations(lambda: self._sessions.queue(hub.peer, frame))
-        elif self._inherited.joining:  # an earlier release does not say what it can vouch for
+        elif self._inherited.joining:  # an earlier release does not report which history it lacks
             self._inherit(hub, _HistoryMessage("told", UnknownHistory(all=True)))
 
     def on_message(self, session: Session, detail: Any) -> None:

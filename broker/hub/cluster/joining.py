@@ -1,7 +1,7 @@
-"""How a further hub comes into a realm: once, before it is a hub, it asks one that is there for the realm's secret.
+"""Joins a cluster: before its first start, a new hub asks an existing one for the cluster's secret.
 
-Who asks shows an invite with the scope ``realm``; it is spent then, and the NodeId stays admitted, so that the same
-ticket serves for every start. Not here: what hubs tell each other afterwards (links.py).
+The new hub presents an invite with the scope ``realm``. The invite is then spent, but the NodeId stays admitted, so the
+same ticket works at every start.
 """
 
 from __future__ import annotations
@@ -22,30 +22,34 @@ from broker.runtime.ffi import attach, explain
 __all__ = ["join_cluster"]
 
 JOIN_TIMEOUT: Final = 20.0
-"""Seconds for the whole of it."""
+"""Seconds for joining a cluster, including the dial."""
 DIAL_TIMEOUT: Final = 10.0
 
 
 async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
-    """The detail of the other hub's ``hub.realm``, with the secret. Raises Refused, Unreachable."""
-    asking = _JoinHandler(endpoint, ticket, own)
-    detach = attach(endpoint, asking)
+    """Ask the hub of ``ticket`` to admit this one, and return its ``hub.realm`` detail, which includes the cluster's
+    secret.
+
+    Raises Refused or Unreachable.
+    """
+    handler = _JoinHandler(endpoint, ticket, own)
+    detach = attach(endpoint, handler)
     try:
         endpoint.dial(1, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=DIAL_TIMEOUT)
         async with asyncio.timeout(JOIN_TIMEOUT):
-            return await asking.answer
+            return await handler.answer
     except TimeoutError:
         raise Unreachable(
-            f"the hub {ticket.node_id[:10]} did not let this one into its realm within {JOIN_TIMEOUT:g} s\n"
+            f"the hub {ticket.node_id[:10]} did not admit this hub to its cluster within {JOIN_TIMEOUT:g} s\n"
             "is its ticket an invite made with `broker invite TICKET --scopes realm`?"
         ) from None
     finally:
-        asking.close()
+        handler.close()
         detach()
 
 
 class _JoinHandler:
-    """The border's handler while a hub joins."""
+    """Handles the endpoint's connection events while this hub asks another one to admit it to the cluster."""
 
     def __init__(self, endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> None:
         self._endpoint, self._ticket, self._own = endpoint, ticket, own
@@ -55,11 +59,11 @@ class _JoinHandler:
 
     def close(self) -> None:
         if self._conn is not None:
-            self._endpoint.close_connection(self._conn, CloseCode.NORMAL, "has what it asked for")
+            self._endpoint.close_connection(self._conn, CloseCode.NORMAL, "join finished")
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if incoming or self._conn is not None:
-            self._endpoint.close_connection(conn, CloseCode.GOING_AWAY, "this hub is still joining its realm")
+            self._endpoint.close_connection(conn, CloseCode.GOING_AWAY, "this hub is still joining its cluster")
             return
         self._conn = conn
         detail = {
@@ -87,12 +91,13 @@ class _JoinHandler:
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if conn == self._conn:
             self._conn = None
+            cause = "consumer groups in a cluster need a shared Redis store" if reason == NEEDS_SHARED_STORE else reason
             advice = (
                 "give all hubs one Redis as their store.engine, or delete that hub's consumer groups"
                 if reason == NEEDS_SHARED_STORE
                 else "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
             )
-            message = f"the realm's hub refused this one: {reason}\n{advice}"
+            message = f"the cluster's hub refused this one: {cause}\n{advice}"
             self._fail(Refused(message, close_code=code or 0, reason=reason))
 
     def drained(self, conn: int) -> None: ...
@@ -100,9 +105,9 @@ class _JoinHandler:
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         message = explain(message)
         if kind == "refused":
-            self._fail(Refused(f"the realm's hub refused this one: {message}", close_code=code or 0, reason=message))
+            self._fail(Refused(f"the cluster's hub refused this one: {message}", close_code=code or 0, reason=message))
         else:
-            self._fail(Unreachable(f"the realm's hub did not answer: {message}; is its ticket the current one?"))
+            self._fail(Unreachable(f"the cluster's hub did not answer: {message}; is its ticket the current one?"))
 
     def datagram(self, conn: int, payload: bytes) -> None: ...
 

@@ -1,7 +1,6 @@
-"""Hubs whose store is one Redis (docs/decisions/0018-redis.md).
+"""Hubs that share one Redis store (docs/decisions/0018-redis.md).
 
-copying     each takes from the others' histories what it lacks
-terms       the one with the lease deals the names
-moving      names' records from one hub's order of places to another's
-dealers     the others pass their members' messages on to it
+replicator     copies the events that this hub lacks from the other hubs' histories
+coordination   elects the group coordinator, which dispatches all consumer groups, by a lease
+translation    converts groups' progress from one hub's topic indexes to another's
 """

@@ -1,5 +1,8 @@
-"""A hub's share in one Redis, from its start to its end: it copies what it lacks, and deals the names whenever it has
-their lease. A term begins with the records of the last dealer, which the fence has kept from changing since."""
+"""Runs a hub on a shared Redis: it copies missing events, and coordinates consumer groups whenever it holds their
+lease.
+
+A term begins with the previous coordinator's records, which fencing has kept from changing since it lost the lease.
+"""
 
 from __future__ import annotations
 
@@ -30,74 +33,87 @@ __all__ = ["replicating"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between looks at the other hubs' histories, and at the lease."""
+"""Seconds between checks of the other hubs' histories in Redis, and of the group coordinator's lease."""
 
 
 @asynccontextmanager
 async def replicating(
     store: RedisStore, topics: Topics, swarms: SwarmManager, proxy: CoordinatorProxy, max_topics: int
 ) -> AsyncIterator[None]:
-    """Begins when the hub has the whole history."""
+    """Replicate events and compete for the coordinator's lease during the block, which starts once the hub has caught
+    up."""
     async with aclosing(Server(store.url)) as server:
-        copier = Replicator(server, swarms.cluster.hub, topics, swarms, max_topics, proxy.on_loss_accepted)
-        terms = _Coordination(server, store, swarms.cluster, topics.store, proxy, copier)
-        await terms.check_cluster()
-        await terms.catch_up()
-        tasks = [asyncio.create_task(_repeat(work)) for work in (terms.replicate, terms.coordinate)]
+        replicator = Replicator(server, swarms.cluster.hub, topics, swarms, max_topics, proxy.on_loss_accepted)
+        coordination = _Coordination(server, store, swarms.cluster, topics.store, proxy, replicator)
+        await coordination.check_cluster()
+        await coordination.catch_up()
+        tasks = [
+            asyncio.create_task(_repeat(coordination.replicate, "replication from other hubs")),
+            asyncio.create_task(_repeat(coordination.coordinate, "consumer group coordination")),
+        ]
         try:
-            await terms.tried.wait()
+            await coordination.tried.wait()
             yield
         finally:
             await wait_until_stored(topics.store)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-            await terms.lease.release()
+            await coordination.lease.release()
 
 
-async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
-    told = False
+async def _repeat(work: Callable[[], Awaitable[None]], description: str) -> None:
+    """Run ``work`` every POLL_INTERVAL until cancelled, and log the first of each series of failures."""
+    logged = False
     while True:
         try:
             await work()
-            told = False
+            logged = False
         except Exception as errors:
-            if not told:
-                error, told = unwrap_group(errors), True
-                log.warning("names and other hubs' events wait: %s", error, exc_info=not isinstance(error, RedisFails))
+            if not logged:
+                error, logged = unwrap_group(errors), True
+                unexpected = not isinstance(error, RedisFails)
+                log.warning(
+                    "%s failed, retrying every %g s: %s", description, POLL_INTERVAL, error, exc_info=unexpected
+                )
         await asyncio.sleep(POLL_INTERVAL)
 
 
 class _Coordination:
+    """The two background jobs of a hub on a shared Redis: replication, and its terms as the group coordinator."""
+
     def __init__(
         self,
         server: Server,
         store: RedisStore,
-        realm: Cluster,
-        kept: TopicStore,
-        dealers: CoordinatorProxy,
-        copier: Replicator,
+        cluster: Cluster,
+        topic_store: TopicStore,
+        proxy: CoordinatorProxy,
+        replicator: Replicator,
     ) -> None:
-        self._server, self._store, self._cluster, self._hub = server, store, realm, realm.hub
-        self._topic_store, self._proxy, self._replicator = kept, dealers, copier
+        self._server, self._store, self._cluster, self._hub = server, store, cluster, cluster.hub
+        self._topic_store, self._proxy, self._replicator = topic_store, proxy, replicator
         self.lease = lease.Lease(server, LEASE_KEY, self._hub)
         self.tried = asyncio.Event()
-        """It deals, or it is not this hub's turn."""
+        """Set once this hub has become the group coordinator or has failed to."""
         self._last_coordinator = self._hub
-        """The last dealer that was seen."""
+        """The NodeId of the last known group coordinator."""
         self._translator = ProgressTranslator(0)
 
     async def check_cluster(self) -> None:
-        """A hub that this one replaces loses the lease within a term. One that keeps it has to be of this realm, or the
-        members here could not reach it."""
+        """Raise ConfigError if a hub of another cluster keeps holding the lease, because members here could not reach
+        it.
+
+        A hub that this one replaces loses the lease within one term.
+        """
         for _ in range(lease.POLLS_PER_TERM + 2):
             holder = (await self._server.execute(("GET", LEASE_KEY)) or b"").decode().partition(" ")[0]
             if not holder or holder in self._cluster.hubs:
                 return
             await self.lease.wait_poll_interval()
         raise ConfigError(
-            f"a hub of another realm keeps its topics in {self._server.name}\n"
-            "share them by --join, or give this hub a database of its own (redis://HOST:PORT/1)",
+            f"a hub of another cluster stores its topics in {self._server.name}\n"
+            "join that cluster with --join, or give this hub a database of its own (redis://HOST:PORT/1)",
             key="store.engine",
         )
 
@@ -110,25 +126,26 @@ class _Coordination:
         await self._replicator.catch_up()
 
     async def coordinate(self) -> None:
-        """For one term, if the lease is free."""
+        """Coordinate the consumer groups until the lease is lost, if it can be acquired now."""
         try:
             if not await self._read_coordinator() and self._last_coordinator != self._hub:
-                await asyncio.sleep(lease.TERM_SECONDS)  # Redis was emptied: only the last dealer still knows the names
+                # Redis was emptied, and only the last coordinator still knows the groups: let it go first.
+                await asyncio.sleep(lease.TERM_SECONDS)
             if await self.lease.acquire():
                 async with asyncio.TaskGroup() as group:
                     beginning = group.create_task(self._begin())
                     await self.lease.hold()
                     beginning.cancel()
-                log.warning("this hub's lease on the names is over")
+                log.warning("this hub has lost its lease as the consumer group coordinator")
         finally:
-            self._proxy.end_term()  # first: from now on no member hears that something is stored
+            self._proxy.end_term()  # first, so that no member is told any more that something is stored
             self._store.token = ""
             self.tried.set()
 
     async def _read_coordinator(self) -> bool:
-        dealer = await self._server.execute(("GET", COORDINATOR_KEY))
-        self._last_coordinator = dealer.decode() if dealer else self._last_coordinator
-        return bool(dealer)
+        coordinator = await self._server.execute(("GET", COORDINATOR_KEY))
+        self._last_coordinator = coordinator.decode() if coordinator else self._last_coordinator
+        return bool(coordinator)
 
     async def _begin(self) -> None:
         await self._read_coordinator()
@@ -144,4 +161,4 @@ class _Coordination:
             self._topic_store.put(GROUP_RECORDS, key, records.get(key))
         self._proxy.begin_term(self._translator.translate_report)
         self.tried.set()
-        log.info("this hub deals the names")
+        log.info("this hub is now the consumer group coordinator")

@@ -1,8 +1,10 @@
-"""Takes from the histories of other hubs what this one lacks: what came before it, while it was away, or to a hub that
-died before it had passed it on. Among running hubs gossip is faster, and this only reads the heads of runs.
+"""Copies from the other hubs' histories in Redis the events that this hub lacks.
 
-So when Redis loses commits, some may have been another hub's alone. A hub that finds that out doubts all before, and
-the others take that over too, as they do an operator's acceptance of the loss.
+These are events from before its start, from while it was down, and of a hub that died before passing them on. Between
+running hubs gossip is faster, and this only reads the headers of stored runs.
+
+So when Redis loses commits, some may have held events that only one hub had. A hub that detects this marks all earlier
+history as unknown. The other hubs adopt that, and also an operator's acceptance of the loss.
 """
 
 from __future__ import annotations
@@ -28,12 +30,16 @@ __all__ = ["Replicator", "wait_for_commit"]
 log = logging.getLogger("broker.hub")
 
 KIND: Final = "copied"
-"""Its records: by hub and topic, the last run that was looked at."""
+"""The kind of the store's records that hold, for each other hub and topic, the last run that was checked for
+replication."""
 MAX_BATCH_BYTES: Final = 1_048_576
-"""Bytes that are copied before this hub's store has to have them."""
+"""The most bytes that are copied from another hub before waiting for this hub's store to commit them."""
 
 
 class Replicator(StoreListener):
+    """Copies missing events from the other hubs' histories in a shared Redis, and detects when Redis has
+    lost commits."""
+
     def __init__(
         self,
         server: Server,
@@ -48,34 +54,34 @@ class Replicator(StoreListener):
         self._topics, self._store, self._swarms, self._max_topics = topics, topics.store, swarms, max_topics
         self._last: dict[str, list[Any]] = self._store.records(KIND)
         self._commits: dict[str, tuple[bytes, bytes]] = {}
-        """By hub: its life, and the commit up to which all was looked at."""
+        """Each other hub's incarnation id, and the commit up to which its history has been checked."""
         self._busy = asyncio.Lock()
         self._seen: dict[str, int] = {}
-        """The last commit of each hub, this one too."""
+        """The last commit number seen in Redis for each hub, including this one."""
         self._store.add_listener(self)
 
     def on_rollback(self) -> None:
-        if self._swarms.cluster.has_other_hubs:  # a hub alone names all that is missing
+        if self._swarms.cluster.has_other_hubs:  # a single hub can report exactly which events are lost
             self._record_loss(max(self._store.now(), self._store.last_loss + 0.001))
 
     def _record_loss(self, loss: float) -> None:
         if loss > self._store.last_loss:
-            log.error("%s has lost what it had confirmed: names and earlier history say `unknown`", self._server.name)
+            log.error("%s has lost confirmed writes; consumer groups and replays report `unknown`", self._server.name)
             self._store.record_loss(loss)
             self._topics.watermarks.record_missed_everywhere()
             self._topics.schedule_flush()
 
     async def catch_up(self) -> None:
-        """With all that the others had stored when this was called. Raises RedisFails."""
+        """Copy all events that the other hubs had stored when this was called. Raises RedisFails."""
         async with self._busy:
             hubs = {hub.decode() for hub in await self._server.execute(("SMEMBERS", HUBS_KEY))}
             asked = [("HMGET", History(self._server, hub).key("head"), "life", "commit") for hub in hubs]
             heads = dict(zip(hubs, await self._server.execute_all(asked), strict=True)) if hubs else {}
             before, self._seen = self._seen, {hub: int(commit) for hub, (_, commit) in heads.items() if commit}
-            # One that is listed and has no head was deleted by hand.
+            # A hub that is listed but has no head key was deleted by hand.
             if any(hub not in hubs or self._seen.get(hub, commit) < commit for hub, commit in before.items()):
                 self._commits.clear()
-                self._store.schedule_commit()  # a commit finds out whether this hub has to write all again
+                self._store.schedule_commit()  # the commit detects whether this hub must rewrite its history
                 self.on_rollback()
             for hub in sorted(self._seen.keys() - {self._own.hub}):
                 await self._copy_hub(History(self._server, hub), *heads[hub])
@@ -83,54 +89,55 @@ class Replicator(StoreListener):
                 del self._last[key]
                 self._store.put(KIND, key, None)
 
-    async def _copy_hub(self, other: History, life: bytes, commit: bytes) -> None:
+    async def _copy_hub(self, other: History, incarnation: bytes, commit: bytes) -> None:
         before = self._commits.get(other.hub, (b"", b""))
-        if before == (life, commit):
+        if before == (incarnation, commit):
             return
         accepted = await self._server.execute(("HGET", other.key("records"), orjson.dumps(ACCEPTED_LOSS)))
         self._on_loss_accepted(float(accepted or 0))
         self._record_loss(await other.last_loss())
-        since = before[1] if before[0] == life else b"0"
+        since = before[1] if before[0] == incarnation else b"0"
         for name in await self._server.execute(("ZRANGE", other.key("changed"), b"(" + since, "+inf", "BYSCORE")):
-            topic, channels = name.decode(), self._topics.by_name
-            room = topic in channels or len(channels) < self._max_topics  # or each would push out the next
-            if topic.startswith(PRESENCE_PREFIX):  # which is each hub's own
+            topic, topics = name.decode(), self._topics.by_name
+            has_capacity = topic in topics or len(topics) < self._max_topics  # or copied topics evict each other
+            if topic.startswith(PRESENCE_PREFIX):  # presence is not shared between hubs
                 continue
-            if room and self._store.policy_for(topic):
+            if has_capacity and self._store.policy_for(topic):
                 await self._copy_topic(other, topic)
                 self._topics.missing.discard(other.hub, topic)
             elif topic not in self._swarms.by_topic:
                 self._topics.missing.add(other.hub, [topic], "not_copied")
-        self._commits[other.hub] = life, commit
+        self._commits[other.hub] = incarnation, commit
 
     async def _copy_topic(self, other: History, topic: str) -> None:
-        key, place, end = f"{other.hub} {topic}", 0, await other.end(topic)
-        # Without that run its places may have begun anew.
+        key, index, end = f"{other.hub} {topic}", 0, await other.end(topic)
+        # If the last checked run is gone, the topic's indexes may have restarted.
         if (last := self._last.get(key)) and [last] == list(
             map(_run_identity, await other.read(topic, last[0] - 1, None, 1))
         ):
-            place = last[0]
-        whole = True
-        while place < end and (runs := await other.read(topic, place, None)):
-            whole &= sum(run.events for run in runs) == runs[-1].end - place
+            index = last[0]
+        complete = True
+        while index < end and (runs := await other.read(topic, index, None)):
+            complete &= sum(run.events for run in runs) == runs[-1].end - index
             if lacking := [run for run in runs if await self._lacks(run)]:
                 if not (runs := await other.read(topic, lacking[0].start, MAX_BATCH_BYTES)):
                     break
                 now = self._store.now
                 corrections = await other.corrections(now() + max(now.jump, 0))  # either hub's clock may have jumped
                 for run in self._store.report_damaged(runs):
-                    whole &= bool(run.frames)
+                    complete &= bool(run.frames)
                     if run.frames and await self._lacks(run):
                         self._accept_run(run._replace(at=now.from_date(run.at + corrections.seconds(run.watermark))))
-            place, self._last[key] = runs[-1].end, _run_identity(runs[-1])
+            index, self._last[key] = runs[-1].end, _run_identity(runs[-1])
             self._store.put(KIND, key, self._last[key])
             if lacking:
                 await wait_for_commit(self._store)
-        if not whole or place < end:
+        if not complete or index < end:
             await self._check_for_gaps(other, topic, end)
 
     async def _check_for_gaps(self, other: History, topic: str, end: int) -> None:
-        """It has lost runs before they were looked at. Where they ended a sequence, no later number shows that."""
+        """Mark a topic's history as unknown if the other hub removed runs before they were copied. If those runs ended
+        a publisher's sequence, no later sequence number would reveal the gap."""
         _, sequences = await other.snapshot(topic)
         newest = self._topics.get_or_open_internal(topic).ring.newest
         if any(one.newest_index < end and one.newest > newest(*key) for key, one in sequences.items()):
@@ -142,27 +149,28 @@ class Replicator(StoreListener):
         newest = topic.ring.newest(run.publisher, run.epoch)
         if newest or topic.ring.sequences.newest_evicted_index < 0:
             return newest < run.last
-        # Its sequence may be forgotten here: then the run is still stored, or older than all that is.
+        # This hub may have forgotten the sequence. If so, the run is still stored, or is older than all stored ones.
         if await self._own.find(run.topic, run.publisher, run.epoch, run.last, None):
             return False
         return not (topic.first and any(run.at <= one.at for one in await self._own.read(run.topic, 0, None, 1)))
 
     def _accept_run(self, run: StoredRun) -> None:
-        """With the time at which it first came. What the other hub has not got before it is lost."""
+        """Add another hub's run of events to this hub, with its original storage time. Earlier events that neither has
+        are lost."""
         topics, key = self._topics, (run.publisher, run.epoch)
-        channel = topics.get_or_open_internal(run.topic)
-        kept, following = self._store.topics[run.topic], channel.ring.newest(*key) + 1
-        kept.collect_runs(self._store.now(), topics.watermarks.number)
+        state = topics.get_or_open_internal(run.topic)
+        stored, next_seq = self._store.topics[run.topic], state.ring.newest(*key) + 1
+        stored.collect_runs(self._store.now(), topics.watermarks.number)
         if (swarm := self._swarms.by_topic.get(run.topic)) is not None:
             swarm.on_gossip(*key, run.first, list(run.frames))
-            if following < run.first:
-                swarm.mark_lost(key, following, run.first - 1)
+            if next_seq < run.first:
+                swarm.mark_lost(key, next_seq, run.first - 1)
         else:
-            if following == 1 < run.first:
-                topics.begin_sequence(channel, *key, 1)
-            topics.accept(channel, *key, run.first, run.frames)
-        kept.collect_runs(run.at, topics.watermarks.number)
-        self._store.on_appended(kept)
+            if next_seq == 1 < run.first:
+                topics.begin_sequence(state, *key, 1)
+            topics.accept(state, *key, run.first, run.frames)
+        stored.collect_runs(run.at, topics.watermarks.number)
+        self._store.on_appended(stored)
         topics.schedule_flush()
 
 
@@ -170,8 +178,8 @@ def _run_identity(run: StoredRun) -> list[Any]:
     return [run.end, run.epoch, run.first, run.at]
 
 
-async def wait_for_commit(kept: TopicStore) -> None:
-    """Returns when all is that was published and put so far."""
+async def wait_for_commit(store: TopicStore) -> None:
+    """Wait until all events and records given to the store so far are committed."""
     done = asyncio.Event()
-    kept.when_stored(done.set)
+    store.when_stored(done.set)
     await done.wait()

@@ -1,7 +1,9 @@
-"""The records of names (protocol/names/name.py), from one hub's order of places to another's. Both orders have an event
-under the same author, epoch and number.
+"""Converts consumer groups' records (protocol/groups/group.py) from one hub's topic indexes to another's, at a
+failover.
 
-What was open in the old order, or was never in it, is open in the new one. What was open and is not here is lost.
+Each hub stores events in its own order, so they are matched by publisher, epoch and sequence number. An event that was
+unsettled at the old hub, or that the old hub never had, is unsettled at the new one. An unsettled event that the new
+hub lacks is lost.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ Snapshot = tuple[TopicRow, dict[tuple[str, str], SequenceRow]]
 
 
 class _Piece(NamedTuple):
-    """Events that follow each other in both orders, from these places on."""
+    """Events that are consecutive at both hubs, with their first index at the old hub and at the new one."""
 
     old: int
     new: int
@@ -32,19 +34,20 @@ class _Piece(NamedTuple):
 
 
 class _IndexMap(NamedTuple):
-    """One topic in both, from where any name has something open."""
+    """Maps one topic's indexes at the old hub to those at the new hub, from the first event that any group has not
+    settled."""
 
     old: TopicRow
     new: TopicRow
     common: list[_Piece]
-    """By their old places."""
+    """The ranges of events that both hubs have, sorted by old index."""
     further: list[tuple[int, int]]
-    """Ranges of new places whose events the old order never had."""
+    """The ranges of new indexes whose events the old hub never had."""
     removed: int
-    """How many more of those there were."""
+    """The number of events that the old hub never had and the new hub has already removed."""
 
     def ranges(self, begin: int, end: int) -> Iterator[tuple[int, int]]:
-        """Where the events of a range of old places are."""
+        """Yield the ranges of new indexes that hold the events from old index ``begin`` to before ``end``."""
         for at in range(max(bisect_right(self.common, begin, key=attrgetter("old")) - 1, 0), len(self.common)):
             old, new, events = self.common[at]
             if old >= end:
@@ -57,56 +60,64 @@ class _IndexMap(NamedTuple):
 
 
 class ProgressTranslator:
-    """``generation``: the tracks' from now on."""
+    """Converts the previous coordinator's group records, and members' late reports, to this hub's topic indexes.
+
+    The converted progress gets the given ``generation``.
+    """
 
     def __init__(self, generation: int) -> None:
         self._generation = generation
         self._index_maps: dict[tuple[str, int], _IndexMap] = {}
-        """By topic and old generation."""
+        """The map from old to new indexes, by topic and old generation."""
 
     async def translate_records(
         self, records: dict[str, Any], old: History, new: History, catch_up: Callable[[], Awaitable[None]]
     ) -> dict[str, Any]:
-        """``catch_up`` returns when ``new`` has what it can get of ``old``. Both may go on growing."""
+        """Return the groups' records converted from the history ``old`` to the history ``new``. Both may go on growing.
+
+        ``catch_up`` must return when ``new`` has copied all that it can from ``old``.
+        """
         begins: dict[str, list[int]] = defaultdict(list)
         for key, record in records.items():
-            if len(words := key.split()) == 2:
-                begins[words[1]].append(IndexRanges(record[1]).first_missing(0))
+            if len(fields := key.split()) == 2:
+                begins[fields[1]].append(IndexRanges(record[1]).first_missing(0))
         before = {topic: await old.snapshot(topic) for topic in begins}
         await catch_up()
-        orders = {topic: await _compare(topic, min(begins[topic]), old, before[topic], new) for topic in begins}
-        moved: dict[str, Any] = {}
+        index_maps = {topic: await _compare(topic, min(begins[topic]), old, before[topic], new) for topic in begins}
+        translated: dict[str, Any] = {}
         for key, record in sorted(records.items()):
             match key.split():
                 case []:
-                    moved[key] = record
+                    translated[key] = record
                 case [_]:
-                    moved[key] = record | {"generation": self._generation}
+                    translated[key] = record | {"generation": self._generation}
                 case [name, topic]:
-                    self._index_maps[topic, record[0]] = orders[topic]
-                    moved[key] = self._translate_track(moved[name], topic, orders[topic], *record[1:])
-                case [name, topic, place] if (there := orders[topic].new_index(int(place))) is not None:
-                    moved[f"{name} {topic} {there}"] = record
-        return moved
+                    self._index_maps[topic, record[0]] = index_maps[topic]
+                    translated[key] = self._translate_track(translated[name], topic, index_maps[topic], *record[1:])
+                case [name, topic, index] if (new_index := index_maps[topic].new_index(int(index))) is not None:
+                    translated[f"{name} {topic} {new_index}"] = record
+        return translated
 
     def _translate_track(
-        self, head: dict[str, Any], topic: str, orders: _IndexMap, edges: list[int], end: int, dealt: int
+        self, head: dict[str, Any], topic: str, index_map: _IndexMap, edges: list[int], end: int, dispatched: int
     ) -> list[Any]:
-        was_open = list(_complement(zip(edges[::2], edges[1::2], strict=True), orders.old.next))
-        is_open = [one for span in was_open for one in orders.ranges(*span)]
-        if lost := _count(was_open) - _count(is_open) + orders.removed:
+        was_open = list(_complement(zip(edges[::2], edges[1::2], strict=True), index_map.old.next))
+        is_open = [one for span in was_open for one in index_map.ranges(*span)]
+        if lost := _count(was_open) - _count(is_open) + index_map.removed:
             head["lost"] += lost
-            head["losses"] = [*head["losses"], [topic, orders.new.removal_reason or "damaged", lost]]
+            head["losses"] = [*head["losses"], [topic, index_map.new.removal_reason or "damaged", lost]]
         settled = IndexRanges(
-            edge for span in _complement(sorted(is_open + orders.further), orders.new.next) for edge in span
+            edge for span in _complement(sorted(is_open + index_map.further), index_map.new.next) for edge in span
         )
         ends = (
-            max((high for _, high in orders.ranges(0, old)), default=settled.first_missing(0)) for old in (end, dealt)
+            max((high for _, high in index_map.ranges(0, old)), default=settled.first_missing(0))
+            for old in (end, dispatched)
         )
         return [self._generation, settled.edges, *ends]
 
     def translate_report(self, report: MemberReport) -> MemberReport:
-        """What members were dealt by the old hub stays theirs, and their word on it counts."""
+        """Return a member's report with the old coordinator's event ids converted, so that members keep the events they
+        had."""
         if not self._index_maps:
             return report
         return replace(
@@ -117,13 +128,13 @@ class ProgressTranslator:
         )
 
     def _translate_id(self, id: EventId) -> EventId:
-        place = orders.new_index(id[2]) if (orders := self._index_maps.get(id[:2])) else None
-        return id if place is None else (id[0], self._generation, place)
+        index = index_map.new_index(id[2]) if (index_map := self._index_maps.get(id[:2])) else None
+        return id if index is None else (id[0], self._generation, index)
 
 
 async def _compare(topic: str, begin: int, old: History, before: Snapshot, new: History) -> _IndexMap:
     (old_row, old_sequences), (new_row, new_sequences) = before, await new.snapshot(topic)
-    whole = max(old_row.forgot, new_row.forgot) >= 0  # of forgotten sequences only their runs tell
+    whole = max(old_row.forgot, new_row.forgot) >= 0  # forgotten sequences show only in their runs
     theirs: dict[tuple[str, str], list[StoredRun]] = defaultdict(list)
     async for run in _heads(old, topic, 0 if whole else begin, old_row.next):
         theirs[run.publisher, run.epoch].append(run)
@@ -149,21 +160,21 @@ async def _compare(topic: str, begin: int, old: History, before: Snapshot, new: 
     return _IndexMap(old_row, new_row, sorted(common), further, removed)
 
 
-async def _heads(history: History, topic: str, place: int, end: int) -> AsyncIterator[StoredRun]:
-    while place < end and (runs := await history.read(topic, place, None)):
+async def _heads(history: History, topic: str, index: int, end: int) -> AsyncIterator[StoredRun]:
+    while index < end and (runs := await history.read(topic, index, None)):
         for run in runs:
             if run.start < end:
-                yield run.from_index(place)
-        place = runs[-1].end
+                yield run.from_index(index)
+        index = runs[-1].end
 
 
 def _complement(ranges: Iterable[tuple[int, int]], end: int) -> Iterator[tuple[int, int]]:
-    """What ordered ranges leave of the places before ``end``."""
-    place = 0
+    """Yield the ranges of indexes before ``end`` that the sorted ``ranges`` do not cover."""
+    index = 0
     for low, high in (*ranges, (end, end)):
-        if place < min(low, end):
-            yield place, min(low, end)
-        place = max(place, high)
+        if index < min(low, end):
+            yield index, min(low, end)
+        index = max(index, high)
 
 
 def _count(ranges: Iterable[tuple[int, int]]) -> int:

@@ -1,7 +1,7 @@
-"""The history that a hub cannot vouch for because of the other hubs of its cluster.
+"""Tracks the history that may be incomplete at this hub because it is incomplete at other hubs of the cluster.
 
-It concerns only subscribers that ask for earlier events without a watermark of this hub. Not here: how hubs tell each
-other (history.py), and what the hub itself has forgotten (topics/marks.py).
+It concerns only subscribers that ask for earlier events without a watermark of this hub. Hubs exchange it in
+cluster/history.py; what this hub itself has forgotten is in watermarks.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ __all__ = ["InheritedHistory", "UnknownHistory"]
 
 MAX_TOPICS: Final = 4_096
 MAX_RULE_SETS: Final = 16
-"""Beyond either bound, the history of all topics is unknown."""
+"""The most sets of retention rules in an `UnknownHistory`. Beyond this or `MAX_TOPICS`, all history counts
+as unknown."""
 
 
 @dataclass(frozen=True)
@@ -44,14 +45,15 @@ class UnknownHistory:
 
 
 class InheritedHistory:
-    """Records whether the other hubs of the cluster can vouch for their history."""
+    """Records which topics' earlier events may be missing according to the other hubs of the cluster."""
 
     def __init__(self) -> None:
         self.unknown = UnknownHistory()
         self.joining = False
-        """The hub has no history of its own, and has not learned yet which events the other hubs have."""
+        """Whether this hub has no history of its own, and has not learned yet which events the other hubs have."""
         self.copied_rules: Mapping[str, bool] | None = None
-        """With a shared Redis, the hub's rules. It copies the history of stored topics before it starts."""
+        """This hub's retention rules if it shares a Redis store, from which it copies durable topics before it starts;
+        else None."""
         self._topics = TopicTrie()
 
     def add(self, unknown: UnknownHistory) -> bool:
