@@ -8,10 +8,10 @@ microsecond counts (calls/), and what follows from a message.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
-from pydantic import Field, StrictBool, StrictInt, ValidationError, WrapValidator
+from pydantic import Field, StrictBool, StrictFloat, StrictInt, ValidationError, WrapValidator
 from pydantic_core import PydanticUseDefault
 
 from broker.errors import FrameError
@@ -23,10 +23,10 @@ from broker.protocol.values import describe_validation_error, type_adapter
 from broker.protocol.wire import CloseCode
 
 __all__ = [
-    "LENIENT",
-    "AckMessage", "BeginMessage", "Contact", "Flag", "HeadMessage", "HubError", "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList",
-    "PendingMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "SubscribeMessage", "SwarmStateMessage", "SyncMessage",
-    "UnsubscribeMessage",
+    "LENIENT", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag", "HeadMessage", "HubError",
+    "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList", "PendingMessage", "PingMessage",
+    "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "SubscribeMessage",
+    "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
 ]  # fmt: skip
 
 MAX_PATTERNS_PER_MESSAGE: Final = 10_000
@@ -62,16 +62,29 @@ class Schema:
     """The detail of one type of message, as a dataclass."""
 
     TYPE: ClassVar[str]
+    CLOSE_CODE: ClassVar[CloseCode] = CloseCode.BAD_MESSAGE
+    """The code with which the connection is closed when a detail is invalid."""
 
     @classmethod
     def read(cls, detail: Any) -> Self:
+        """Validate a message's detail and return it as an instance. Raise FrameError, naming the field, if invalid."""
         kind: Any = cls
         try:
-            found: Self = type_adapter(kind).validator.validate_python(detail)
+            message: Self = type_adapter(kind).validator.validate_python(detail)
         except ValidationError as error:
-            why = describe_validation_error(error) if isinstance(detail, dict) else "its detail is no object"
-            raise FrameError(f"{cls.TYPE}: {why}", close_code=CloseCode.BAD_MESSAGE) from None
-        return found
+            problem = cls.describe_error(error) if isinstance(detail, dict) else "detail must be an object"
+            raise FrameError(f"{cls.TYPE}: {problem}", close_code=cls.CLOSE_CODE) from None
+        return message
+
+    @classmethod
+    def read_leniently(cls, detail: Any) -> Self:
+        """Validate a detail as `read` does, but treat one that is not an object as an empty object."""
+        return cls.read(detail if isinstance(detail, dict) else {})
+
+    @classmethod
+    def describe_error(cls, error: ValidationError) -> str:
+        """Return the path and the problem of the first invalid field, for the close reason."""
+        return describe_validation_error(error)
 
     def to_json(self) -> dict[str, Any]:
         """Without the fields that are None."""
@@ -92,6 +105,30 @@ class HubError(Schema):
     message: Annotated[str, LENIENT] = ""
     about: Annotated[str | None, LENIENT] = None
     action: Annotated[str | None, LENIENT] = None
+
+
+@dataclass(frozen=True)
+class PingMessage(Schema):
+    """A request for a ``hub.pong``, which arrives after the hub has handled everything that was sent before."""
+
+    TYPE = "hub.ping"
+    n: Annotated[StrictInt | StrictFloat | None, LENIENT] = None
+    """A number that the reply repeats."""
+
+
+class PongMessage(PingMessage):
+    """The hub's reply to a ``hub.ping``."""
+
+    TYPE = "hub.pong"
+
+
+@dataclass(frozen=True)
+class ClusterHubsMessage(Schema):
+    """The other hubs of the cluster, which a hub sends to its spokes so that they can fail over."""
+
+    TYPE = "hub.realm"
+    hubs: Annotated[list[Any], LENIENT] = field(default_factory=list)
+    """The NodeId and addresses of each hub. The spoke skips entries that `Ticket.at` cannot read."""
 
 
 # Subscriptions.

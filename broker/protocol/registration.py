@@ -13,23 +13,35 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Any, Literal, cast
+from typing import Annotated, Any, Final, Literal
 
 import orjson
+from pydantic import AfterValidator, BeforeValidator, Field, StrictFloat, StrictInt, ValidationError
 
-from broker.errors import FrameError, NotJson
+from broker.errors import DeclarationError, FrameError, NotJson
+from broker.protocol.codec import encode
+from broker.protocol.messages import LENIENT, Flag, Schema
 from broker.protocol.text import escape_unprintable
 from broker.protocol.wire import GOSSIP, PROTOCOL_VERSION, CloseCode
 
 __all__ = [
+    "HISTORY",
+    "DirectRegistration",
     "GossipAddress",
     "Kind",
     "Operation",
     "Registration",
+    "RegistrationCredentials",
+    "check_registration",
+    "check_size",
     "operation_detail",
     "parse",
+    "registration_problem",
     "to_detail",
 ]
+
+HISTORY: Final = "hub.history"
+"""The message type in which the hubs of a cluster exchange unknown history, and the capability that announces it."""
 
 MAX_OPERATIONS = 1_000
 """Of one peer; a hub may allow fewer (limits.operations_per_peer). A spoke with more is several spokes; listings
@@ -48,6 +60,7 @@ MAX_ADDRS, MAX_RELAYS, MAX_ADDRESS_LENGTH = 16, 4, 300
 """Of a peer: its interfaces, its relays, and the characters of each. Machines have more: no more are told, and of more
 the first are taken."""
 MAX_NODE_ID = 64
+MAX_CONNECTION_ID_LENGTH = 64
 MAX_HUBS = 64
 """Of one realm."""
 DEFAULT_GOSSIP_MESSAGE_BYTES = 4_096
@@ -55,7 +68,6 @@ MAX_GOSSIP_MESSAGE_BYTES = 65_536
 """Bytes that a peer may name as its limit of a gossip message."""
 
 Kind = Literal["query", "mutation", "subscription"]
-KINDS: frozenset[str] = frozenset({"query", "mutation", "subscription"})
 
 _OPERATION_ID = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*")
 
@@ -122,31 +134,167 @@ class Registration:
         return self.gossip is not None and GOSSIP in self.capabilities
 
 
+def _check_operation_id(value: str) -> str:
+    if len(value) > MAX_OPERATION_ID or not _OPERATION_ID.fullmatch(value) or value.count(".") >= MAX_TOKENS:
+        raise ValueError(
+            f"must be at most {MAX_TOKENS} dot-separated tokens of A-Z a-z 0-9 _ -, "
+            f"and at most {MAX_OPERATION_ID} characters"
+        )
+    return value
+
+
+def _check_printable(name: str) -> str:
+    # Names are shown on terminals, where an escape sequence would be interpreted.
+    if escape_unprintable(name) != name:
+        raise ValueError("has characters that cannot be printed")
+    return name
+
+
+def _one_of(description: str, *types: type) -> AfterValidator:
+    """Return a validator that accepts null and instances of ``types``, without copying or inspecting their content."""
+
+    def check(value: Any) -> Any:
+        if value is not None and not isinstance(value, types):
+            raise ValueError(f"must be {description}")
+        return value
+
+    return AfterValidator(check)
+
+
+def _truncate_to(count: int) -> BeforeValidator:
+    """Return a validator that keeps the first ``count`` items of a list and ignores the rest."""
+    return BeforeValidator(lambda value: value[:count] if isinstance(value, list) else value)
+
+
+def _max_items(count: int) -> Any:
+    return Field(max_length=count, fail_fast=True)
+
+
+_Positive = Annotated[StrictInt, Field(ge=1)]
+_JsonSchema = Annotated[Any, _one_of("a JSON Schema (an object or a boolean)", dict, bool)]
+_Topic = Annotated[str, Field(min_length=1, max_length=MAX_TOPIC)]
+_Capability = Annotated[str, Field(min_length=1, max_length=MAX_CAPABILITY)]
+_NodeId = Annotated[str, Field(min_length=1, max_length=MAX_NODE_ID)]
+_Address = Annotated[str, Field(min_length=1, max_length=MAX_ADDRESS_LENGTH)]
+_Addrs = Annotated[tuple[_Address, ...], _truncate_to(MAX_ADDRS)]
+_Relays = Annotated[tuple[_Address, ...], _truncate_to(MAX_RELAYS)]
+
+_PROBLEMS: Final = {
+    "missing": "is required",
+    "dataclass_type": "must be an object",
+    "tuple_type": "must be an array",
+    "string_type": "must be a string",
+    "int_type": "must be an integer",
+}
+"""Descriptions in JSON's terms for those of pydantic's error types whose own text names Python types."""
+
+
+class _RegisterSchema(Schema):
+    """Base class of the schemas that each read some of the fields of a ``hub.register``."""
+
+    TYPE = "hub.register"
+    CLOSE_CODE = CloseCode.BAD_REGISTRATION
+
+    @classmethod
+    def describe_error(cls, error: ValidationError) -> str:
+        """Describe the first invalid field as a sentence, such as ``operations[0].id must be a string``."""
+        first = error.errors(include_url=False, include_input=False)[0]
+        path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"]).lstrip(".")
+        problem = re.sub(r"^Value error, | after validation", "", re.sub(r"^\w+ should", "must", first["msg"]))
+        return f"{path} {_PROBLEMS.get(first['type'], problem)}"
+
+
+@dataclass(frozen=True)
+class _OperationFields:
+    """One entry of ``operations`` in a ``hub.register``."""
+
+    id: Annotated[str, AfterValidator(_check_operation_id)]
+    kind: Kind
+    description: Annotated[str, Field(max_length=MAX_DESCRIPTION)] | None = None
+    input_schema: Annotated[_JsonSchema, Field(alias="inputSchema")] = None
+    output_schema: Annotated[_JsonSchema, Field(alias="outputSchema")] = None
+    errors: Annotated[Any, _one_of("an array or an object", list, dict)] = None
+
+
+@dataclass(frozen=True)
+class _GossipFields:
+    """The ``gossip`` object of a ``hub.register``."""
+
+    addrs: _Addrs | None = None
+    relays: _Relays | None = None
+    max: Annotated[StrictInt, Field(ge=1, le=MAX_GOSSIP_MESSAGE_BYTES)] = DEFAULT_GOSSIP_MESSAGE_BYTES
+
+
+@dataclass(frozen=True)
+class _RegisterMessage(_RegisterSchema):
+    """The fields of a ``hub.register`` that become a `Registration`. A null value counts as an absent key."""
+
+    operations: Annotated[tuple[_OperationFields, ...], _max_items(MAX_OPERATIONS)] | None = None
+    name: Annotated[str, Field(max_length=MAX_NAME), AfterValidator(_check_printable)] | None = None
+    topics: Annotated[tuple[_Topic, ...], _max_items(MAX_TOPICS)] | None = None
+    protocol: _Positive | None = None
+    capabilities: Annotated[tuple[_Capability, ...], _max_items(MAX_CAPABILITIES)] | None = None
+    max_frame_bytes: Annotated[_Positive | None, Field(alias="maxFrameBytes")] = None
+    gossip: _GossipFields | None = None
+    hubs: Annotated[tuple[_NodeId, ...], _max_items(MAX_HUBS)] | None = None
+    addrs: _Addrs | None = None
+    relays: _Relays | None = None
+    patience: Annotated[StrictInt | StrictFloat | None, LENIENT] = None
+
+
+@dataclass(frozen=True)
+class RegistrationCredentials(_RegisterSchema):
+    """The fields of a ``hub.register`` that can admit an unknown peer. They are read first, and never invalid."""
+
+    invite: Annotated[str | None, LENIENT] = None
+    """The secret of an invite to a hub, or of the ticket of a listening spoke."""
+    grant: Any = None
+    """On a direct connection, the hub's signed permission for the sender to call the receiver."""
+
+
+@dataclass(frozen=True)
+class DirectRegistration(_RegisterSchema):
+    """The additional fields of a ``hub.register`` on a direct connection between two spokes."""
+
+    connection: Annotated[str, Field(min_length=1, max_length=MAX_CONNECTION_ID_LENGTH)]
+    """The sender's id for this connection, which it quotes when it resumes calls through the hub."""
+    granted: Flag = False
+    """Whether the sender has accepted the receiver's grant."""
+    grant: Any = None
+
+
 def parse(detail: Any, *, from_hub: bool = False) -> Registration:
-    """Reads the detail of a ``hub.register``. ``from_hub`` lets it name ``hub.*``. FrameError 23 names the field."""
-    if not isinstance(detail, dict):
-        raise _bad("detail", "is not an object")
-    operations = tuple(
-        _operation(item, f"operations[{index}]", from_hub)
-        for index, item in enumerate(_list(detail, "operations", MAX_OPERATIONS))
-    )
-    seen: set[str] = set()
-    for operation in operations:
-        if operation.id in seen:
-            raise _bad("operations", f"names {operation.id} twice")
-        seen.add(operation.id)
+    """Validate the detail of a ``hub.register``. Only with ``from_hub`` may it offer ``hub.*`` operations.
+
+    Raises:
+        FrameError: The detail is invalid. The close code is 23, and the text names the field.
+    """
+    message = _RegisterMessage.read(detail)
+    operations: dict[str, Operation] = {}
+    for index, one in enumerate(message.operations or ()):
+        if not from_hub and one.id.split(".", 1)[0] == "hub":
+            raise _invalid(f"operations[{index}].id is {one.id}, but hub.* operations belong to the hub")
+        if one.id in operations:
+            raise _invalid(f"operations names {one.id} twice")
+        try:
+            operations[one.id] = Operation(
+                one.id, one.kind, one.description, one.input_schema, one.output_schema, one.errors
+            )
+        except NotJson as error:
+            raise _invalid(f"operations[{index}] {error}") from None
+    gossip = message.gossip
     return Registration(
-        operations=operations,
-        name=_name(detail),
-        topics=_strings(detail, "topics", MAX_TOPICS, MAX_TOPIC),
-        protocol=_whole(detail, "protocol") or PROTOCOL_VERSION,
-        capabilities=_strings(detail, "capabilities", MAX_CAPABILITIES, MAX_CAPABILITY),
-        max_frame_bytes=_whole(detail, "maxFrameBytes"),
-        gossip=_gossip(detail),
-        hubs=_strings(detail, "hubs", MAX_HUBS, MAX_NODE_ID),
-        addrs=_places(detail, "addrs", MAX_ADDRS),
-        relays=_places(detail, "relays", MAX_RELAYS),
-        max_block=patience if type(patience := detail.get("patience")) in (int, float) else None,
+        operations=tuple(operations.values()),
+        name=message.name or None,
+        topics=message.topics or (),
+        protocol=message.protocol or PROTOCOL_VERSION,
+        capabilities=message.capabilities or (),
+        max_frame_bytes=message.max_frame_bytes,
+        gossip=None if gossip is None else GossipAddress(gossip.addrs or (), gossip.relays or (), gossip.max),
+        hubs=message.hubs or (),
+        addrs=message.addrs or (),
+        relays=message.relays or (),
+        max_block=message.patience,
     )
 
 
@@ -189,114 +337,31 @@ def operation_detail(operation: Operation) -> dict[str, Any]:
     return {"id": operation.id, "kind": operation.kind, **told, **values}
 
 
-def _operation(item: Any, where: str, from_hub: bool) -> Operation:
-    if not isinstance(item, dict):
-        raise _bad(where, "is not an object")
-    kind = item.get("kind")
-    if not isinstance(kind, str) or kind not in KINDS:
-        raise _bad(f"{where}.kind", "is not query, mutation or subscription")
+def registration_problem(detail: dict[str, Any]) -> str | None:
+    """Return the reason why a hub would refuse this ``hub.register`` detail, or None if it is valid."""
     try:
-        return Operation(
-            id=_operation_id(item.get("id"), f"{where}.id", from_hub),
-            kind=cast(Kind, kind),
-            description=_text(item, "description", where, MAX_DESCRIPTION),
-            input_schema=_schema(item, "inputSchema", where),
-            output_schema=_schema(item, "outputSchema", where),
-            errors=_errors(item, where),
+        encode("hub.register", detail)
+        parse(detail)
+    except (FrameError, ValueError) as error:
+        return str(error).removeprefix("hub.register: ").removeprefix("cannot be sent as JSON: ")
+    return None
+
+
+def check_registration(detail: dict[str, Any], max_bytes: int) -> None:
+    """Raise DeclarationError if a spoke's own ``hub.register`` detail is invalid or larger than ``max_bytes``."""
+    if problem := registration_problem(detail):
+        raise DeclarationError(f"this spoke cannot register with a hub: its {problem}")
+    check_size(len(encode("hub.register", detail)), max_bytes)
+
+
+def check_size(size: int, max_bytes: int) -> None:
+    """Raise DeclarationError if a ``hub.register`` of ``size`` bytes exceeds the frame limit ``max_bytes``."""
+    if size > max_bytes:
+        raise DeclarationError(
+            f"this spoke cannot register with a hub: its operations are described in {size} bytes, but the frame "
+            f"limit is {max_bytes}; divide them among several spokes"
         )
-    except NotJson as error:
-        raise _bad(where, str(error)) from None
 
 
-def _operation_id(value: Any, where: str, from_hub: bool) -> str:
-    if not isinstance(value, str):
-        raise _bad(where, "is not a string")
-    if len(value) > MAX_OPERATION_ID or not _OPERATION_ID.fullmatch(value) or value.count(".") >= MAX_TOKENS:
-        rule = f"at most {MAX_TOKENS} tokens of A-Z a-z 0-9 _ - with dots between, {MAX_OPERATION_ID} characters in all"
-        raise _bad(where, f"is not {rule}")
-    if not from_hub and value.split(".", 1)[0] == "hub":
-        raise _bad(where, f"is {value}, and hub.* operations belong to the hub")
-    return value
-
-
-def _schema(item: dict[str, Any], key: str, where: str) -> dict[str, Any] | bool | None:
-    value = item.get(key)
-    if value is None or isinstance(value, (dict, bool)):
-        return value
-    raise _bad(f"{where}.{key}", "is not a JSON Schema (an object or a boolean)")
-
-
-def _errors(item: dict[str, Any], where: str) -> list[Any] | dict[str, Any] | None:
-    value = item.get("errors")
-    if value is None or isinstance(value, (list, dict)):
-        return value
-    raise _bad(f"{where}.errors", "is neither an array nor an object")
-
-
-def _name(detail: dict[str, Any]) -> str | None:
-    name = _text(detail, "name", "", MAX_NAME)
-    # A name is shown on terminals: an escape sequence in it would be the reader's problem.
-    if name is not None and escape_unprintable(name) != name:
-        raise _bad("name", "has characters that cannot be printed")
-    return name or None
-
-
-def _whole(detail: dict[str, Any], key: str) -> int | None:
-    value = detail.get(key)
-    if value is not None and (type(value) is not int or value < 1):
-        raise _bad(key, "is not a whole number from 1")
-    return value
-
-
-def _gossip(detail: dict[str, Any]) -> GossipAddress | None:
-    value = detail.get("gossip")
-    if value is None:
-        return None
-    if not isinstance(value, dict):
-        raise _bad("gossip", "is not an object")
-    most = value.get("max", DEFAULT_GOSSIP_MESSAGE_BYTES)
-    if type(most) is not int or not 0 < most <= MAX_GOSSIP_MESSAGE_BYTES:
-        raise _bad("gossip.max", f"is not a whole number from 1 to {MAX_GOSSIP_MESSAGE_BYTES}")
-    return GossipAddress(
-        addrs=_places(value, "addrs", MAX_ADDRS, "gossip."),
-        relays=_places(value, "relays", MAX_RELAYS, "gossip."),
-        max=most,
-    )
-
-
-def _text(item: dict[str, Any], key: str, where: str, limit: int) -> str | None:
-    value = item.get(key)
-    if value is None:
-        return None
-    if not isinstance(value, str) or len(value) > limit:
-        raise _bad(f"{where}.{key}".lstrip("."), f"is not a string of at most {limit} characters")
-    return value
-
-
-def _strings(detail: dict[str, Any], key: str, most: int, longest: int, where: str = "") -> tuple[str, ...]:
-    values = _list(detail, key, most)
-    for index, value in enumerate(values):
-        if not isinstance(value, str) or not 0 < len(value) <= longest:
-            raise _bad(f"{where}{key}[{index}]", f"is not a string of 1 to {longest} characters")
-    return tuple(values)
-
-
-def _places(detail: dict[str, Any], key: str, most: int, where: str = "") -> tuple[str, ...]:
-    value = detail.get(key)
-    first = {key: value[:most]} if isinstance(value, list) else detail
-    return _strings(first, key, most, MAX_ADDRESS_LENGTH, where)
-
-
-def _list(detail: dict[str, Any], key: str, most: int) -> list[Any]:
-    value = detail.get(key)
-    if value is None:
-        return []
-    if not isinstance(value, list):
-        raise _bad(key, "is not an array")
-    if len(value) > most:
-        raise _bad(key, f"has {len(value)} entries, {most} is the limit")
-    return value
-
-
-def _bad(field: str, problem: str) -> FrameError:
-    return FrameError(f"hub.register: {field} {problem}", close_code=CloseCode.BAD_REGISTRATION)
+def _invalid(problem: str) -> FrameError:
+    return FrameError(f"hub.register: {problem}", close_code=CloseCode.BAD_REGISTRATION)

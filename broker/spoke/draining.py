@@ -16,14 +16,12 @@ from typing import Final
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
 from broker.spoke.direct.manager import DirectManager
-from broker.spoke.link.link import QUICK_CLOSE_TIMEOUT, Link
+from broker.spoke.link.link import LEAVE_TIMEOUT, QUICK_CLOSE_TIMEOUT, Link
 from broker.spoke.topics.datagrams import SpokeDatagrams
 from broker.spoke.topics.publisher import Publisher
 
 __all__ = ["LEAVE_TIMEOUT", "drain", "flush_before_close"]
 
-LEAVE_TIMEOUT: Final = 3.0
-"""Seconds for the hub to have what was published. It holds acknowledgements back for a slow subscriber's 2 s."""
 POLL_INTERVAL: Final = 0.005
 """Seconds between two looks at a queue of which no event tells."""
 

@@ -19,6 +19,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.protocol.backoff import MAX_EXPONENT, backoff_delay
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Clock, Timer
@@ -32,8 +33,6 @@ INITIAL_BACKOFF: Final = 0.2
 MAX_BACKOFF: Final = 30.0
 MAX_CLUSTER_BACKOFF: Final = 3.0
 """The same for another hub of the realm: overlays that were split with their hubs merge when these meet again."""
-MAX_COUNTED_ATTEMPTS: Final = 16
-"""2**16 is far over any bound; keeps the number small."""
 MAX_DIAL_TARGETS: Final = 1_000
 """NodeIds that a hub dials: as many as its address book holds."""
 
@@ -188,8 +187,8 @@ class Dialler(Component):
             return  # a later attempt counts
         dialled.conn, dialled.failure = None, failure
         attempts = dialled.attempts
-        dialled.attempts = min(attempts + 1, MAX_COUNTED_ATTEMPTS)
-        delay = self._rng.uniform(0, min(INITIAL_BACKOFF * 2**attempts, self._max_backoff(dialled)))
+        dialled.attempts = min(attempts + 1, MAX_EXPONENT)
+        delay = backoff_delay(self._rng.uniform, attempts, INITIAL_BACKOFF, self._max_backoff(dialled))
         if dialled.ticket.node_id in self._slowed:
             delay = MAX_BACKOFF
         log.info("dialling %s again in %.1f s: %s", dialled.ticket.node_id[:10], delay, failure)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from broker.errors import AccessDenied, CallError, ExecutionFailed, FrameError, ValidationFailed
+from broker.errors import AccessDenied, CallError, ExecutionFailed, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.component import Component, Scheduler
@@ -26,8 +26,9 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.access.grants import Claims, make
 from broker.protocol.calls.table import CallTable
-from broker.protocol.registration import MAX_ADDRESS_LENGTH, MAX_ADDRS, MAX_RELAYS
-from broker.protocol.wire import DIRECT, CloseCode
+from broker.protocol.introductions import IntroducedMessage, PeerAddresses, parse_addresses
+from broker.protocol.shortcuts import ShortcutRequest
+from broker.protocol.wire import DIRECT
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -120,10 +121,10 @@ class Introductions(Component):
             self._metrics.record_grant_refusal(no.reason)
             raise no.error from None
 
-    def introduce_for_shortcut(self, asker: Session, callee: Session, detail: dict[str, Any]) -> Future[Any]:
+    def introduce_for_shortcut(self, asker: Session, callee: Session, request: ShortcutRequest) -> Future[Any]:
         """The same, which no program has asked for. ``detail`` says where the asker is."""
         try:
-            _, place = _parse_input({**detail, "spoke": callee.node_id})
+            _, place = _parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
             return self._ask_callee(asker.node_id, callee, place, shortcut=True)
         except _IntroductionRefused as no:
             self._metrics.record_grant_refusal(no.reason)
@@ -147,7 +148,7 @@ class Introductions(Component):
             raise _IntroductionRefused("takes_none", AccessDenied(why))
         return callee
 
-    def _ask_callee(self, asker: str, callee: Session, place: dict[str, Any], **more: bool) -> Future[Any]:
+    def _ask_callee(self, asker: str, callee: Session, place: PeerAddresses, **more: bool) -> Future[Any]:
         session = next(reversed(self._sessions.by_node[asker].values()))
         allowed = self._allowed_operations(session, callee)
         if not allowed:
@@ -191,35 +192,32 @@ class Introductions(Component):
         )
         return make(self._transport.node_id, claims, self._sign)
 
-    def _with_observed_address(self, session: Session, said: dict[str, Any]) -> dict[str, Any]:
+    def _with_observed_address(self, session: Session, place: PeerAddresses) -> dict[str, Any]:
         """Where a spoke says it is, and from where the hub sees it come: behind a NAT it does not know that itself."""
         stats = self._transport.stats(session.peer)
-        addrs = said["addrs"]
+        addrs = list(place.addrs)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs = [*addrs, stats.remote_addr]
-        return {"addrs": addrs, "relays": said["relays"]}
+        return {"addrs": addrs, "relays": list(place.relays)}
 
     def _on_introduced(self, session: Session, detail: Any) -> None:
         """``hub.introduced``: the one that was asked has an answer, or one that came back says who it speaks to."""
-        if not isinstance(detail, dict):
-            raise FrameError("hub.introduced is an object", close_code=CloseCode.BAD_MESSAGE)
-        if isinstance(names := detail.get("with"), list):
-            self._watch_peers(
-                session, [one for one in names[:MAX_REPORTED_PEERS] if isinstance(one, str) and len(one) == 64]
-            )
+        message = IntroducedMessage.read(detail)
+        if message.peers is not None:
+            reported = message.peers[:MAX_REPORTED_PEERS]
+            self._watch_peers(session, [one for one in reported if isinstance(one, str) and len(one) == 64])
             return
-        ref = detail.get("ref")
-        waiting = self._pending.get(ref) if isinstance(ref, str) else None
-        if waiting is None or not isinstance(ref, str) or waiting.callee is not session:
-            return  # too late, or not its to answer
-        if (why := detail.get("refused")) is not None:
-            text = f"{session.name} does not take the introduction: {str(why)[:300]}"
+        ref = message.ref
+        if ref is None or (pending := self._pending.get(ref)) is None or pending.callee is not session:
+            return  # the reply is too late, or from a spoke that was not asked
+        if message.refused is not None:
+            text = f"{session.name} refused the introduction: {str(message.refused)[:300]}"
             self._conclude(ref, "spoke_refused", AccessDenied(text))
         else:
-            self._conclude(ref, None, None, _parse_addresses(detail))
+            self._conclude(ref, None, None, parse_addresses(message.addrs, message.relays))
 
     def _conclude(
-        self, ref: str, reason: str | None, error: CallError | None, place: dict[str, Any] | None = None
+        self, ref: str, reason: str | None, error: CallError | None, place: PeerAddresses | None = None
     ) -> None:
         waiting = self._pending.pop(ref)
         if error is not None or place is None:
@@ -299,23 +297,11 @@ class Introductions(Component):
         session.introduced = frozenset(admitted)
 
 
-def _parse_input(input: Any) -> tuple[str, dict[str, Any]]:
+def _parse_input(input: Any) -> tuple[str, PeerAddresses]:
     spoke = input.get("spoke") if isinstance(input, dict) else None
-    place = _parse_addresses(input) if isinstance(input, dict) else None
+    place = parse_addresses(input.get("addrs"), input.get("relays")) if isinstance(input, dict) else None
     if not isinstance(spoke, str) or not spoke or place is None:
         raise _IntroductionRefused(
             "malformed", ValidationFailed("spoke is a name or a NodeId; addrs and relays are lists")
         )
     return (spoke.lower() if len(spoke) == 64 else spoke), place
-
-
-def _parse_addresses(detail: dict[str, Any]) -> dict[str, Any] | None:
-    place: dict[str, Any] = {}
-    for key, most in (("addrs", MAX_ADDRS), ("relays", MAX_RELAYS)):
-        values = detail.get(key) or []
-        if not isinstance(values, list) or len(values) > most:
-            return None
-        if not all(isinstance(one, str) and len(one) <= MAX_ADDRESS_LENGTH for one in values):
-            return None
-        place[key] = values
-    return place

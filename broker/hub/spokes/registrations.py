@@ -14,14 +14,22 @@ from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.cluster.history import HISTORY
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.protocol.calls.table import HUB, CallTable
-from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration, parse, to_detail
+from broker.protocol.messages import HubError, PingMessage
+from broker.protocol.registration import (
+    HISTORY,
+    MAX_ADDRS,
+    MAX_RELAYS,
+    Registration,
+    RegistrationCredentials,
+    parse,
+    to_detail,
+)
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
@@ -84,8 +92,7 @@ class Registrations(Component):
 
     def _on_ping(self, session: Session, detail: Any) -> None:
         """A page cannot see the pings of its WebSocket."""
-        number = detail.get("n") if isinstance(detail, dict) else None
-        self._sessions.send(session.peer, "hub.pong", {"n": number if type(number) in (int, float) else None})
+        self._sessions.send(session.peer, "hub.pong", {"n": PingMessage.read_leniently(detail).n})
 
     def on_connected(self, session: Session) -> None:
         if not session.incoming:
@@ -93,7 +100,7 @@ class Registrations(Component):
 
     def on_register(self, session: Session, detail: Any) -> None:
         """A peer's ``hub.register``; a later one takes the place of the earlier."""
-        if isinstance(detail, dict) and type(secret := detail.get("invite")) is str:
+        if (secret := RegistrationCredentials.read_leniently(detail).invite) is not None:
             # If it is spent, this one is a spoke that came back.
             self._admission.redeem(session.node_id, secret)
         if self._accept_hub(session, detail):
@@ -158,5 +165,5 @@ class Registrations(Component):
 
 def _on_peer_error(session: Session, detail: Any) -> None:
     # No more of it than is understood: whom the hub has dialled knows a secret, and may quote what it was told.
-    code, message = (detail.get("code"), detail.get("message")) if isinstance(detail, dict) else (None, None)
-    log.warning("%s says %s: %s", session.name, str(code)[:MAX_ERROR_CHARS], str(message)[:MAX_ERROR_CHARS])
+    error = HubError.read_leniently(detail)
+    log.warning("%s says %s: %s", session.name, error.code[:MAX_ERROR_CHARS], error.message[:MAX_ERROR_CHARS])

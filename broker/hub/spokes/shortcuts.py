@@ -75,7 +75,7 @@ class ShortcutGrants(Component):
         wanted = ShortcutRequest.read(detail)
         try:
             answer = self._introductions.introduce_for_shortcut(
-                session, self._find_callee(session, wanted.operation), detail
+                session, self._find_callee(session, wanted.operation), wanted
             )
         except CallError as error:
             self._sessions.send(session.peer, "hub.shortcut", {"ref": wanted.ref, "refused": str(error)})

@@ -12,9 +12,16 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from broker.errors import DeclarationError, FrameError, NotJson
+from broker.errors import DeclarationError, NotJson
 from broker.protocol.codec import encode
-from broker.protocol.registration import MAX_DESCRIPTION, MAX_OPERATIONS, Operation, operation_detail, parse
+from broker.protocol.registration import (
+    MAX_DESCRIPTION,
+    MAX_OPERATIONS,
+    Operation,
+    check_size,
+    operation_detail,
+    registration_problem,
+)
 from broker.spoke.calls.arguments import Arguments, build_output_writer
 from broker.spoke.calls.handlers import HandlerFunction, run_without_waiting
 
@@ -24,7 +31,6 @@ __all__ = [
     "Handler",
     "InlineHandler",
     "Offer",
-    "check_registration",
     "check_size",
     "fit_registration",
     "raw_offer",
@@ -88,7 +94,7 @@ def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
             len(others),
             operation.id,
         )
-    if problem := _registration_problem({"operations": [operation_detail(operation)]}):
+    if problem := registration_problem({"operations": [operation_detail(operation)]}):
         raise DeclarationError(f"{operation.id!r} cannot be offered: its {problem.partition('operations[0].')[2]}")
     return replace(offer, operation=operation)
 
@@ -109,31 +115,6 @@ def fit_registration(detail: dict[str, Any], max_bytes: int) -> dict[str, Any]:
 
 def _truncate_description(operation: dict[str, Any], longest: int) -> dict[str, Any]:
     return {key: value[:longest] if key == "description" else value for key, value in operation.items()}
-
-
-def check_registration(detail: dict[str, Any], max_bytes: int) -> None:
-    """DeclarationError when hubs refuse a spoke that says this of itself. ``most``: bytes of a frame."""
-    if problem := _registration_problem(detail):
-        raise DeclarationError(f"no hub takes this spoke: its {problem}")
-    check_size(len(encode("hub.register", detail)), max_bytes)
-
-
-def check_size(size: int, max_bytes: int) -> None:
-    """DeclarationError when a hub.register is larger than a frame."""
-    if size > max_bytes:
-        raise DeclarationError(
-            f"no hub takes this spoke: its operations are described in {size} bytes, {max_bytes} is most"
-        )
-
-
-def _registration_problem(detail: dict[str, Any]) -> str | None:
-    """What hubs find wrong with a hub.register."""
-    try:
-        encode("hub.register", detail)
-        parse(detail)
-    except (FrameError, ValueError) as error:
-        return str(error).removeprefix("hub.register: ").removeprefix("cannot be sent as JSON: ")
-    return None
 
 
 def raw_offer(operation: Operation, handler: Handler, *, quick: bool = False) -> Offer:

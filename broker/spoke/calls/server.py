@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import _enter_task, _leave_task
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -180,9 +180,9 @@ class CallServer(Component):
         if (more := n - self._incoming.credit(request_id)) > 0:
             self.on_message("call.credit", {"requestId": request_id, "n": more})
 
-    def abort_matching(self, unwanted: Callable[[str], bool]) -> int:
+    def abort_all_except(self, keep: Container[str]) -> int:
         """Ends some of the calls that run, as if they were aborted. How many."""
-        stopped = [request_id for request_id in self._tasks if unwanted(request_id)]
+        stopped = [request_id for request_id in self._tasks if request_id not in keep]
         for request_id in stopped:
             self.on_message("call.aborted", {"requestId": request_id, "reason": "nobody waits for it"})
         return len(stopped)

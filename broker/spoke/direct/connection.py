@@ -1,38 +1,37 @@
-"""One connection with another spoke, over which each side asks what a grant lets it ask.
+"""One direct connection between two spokes, on which each side may call what the hub's grant allows it.
 
-The same messages as with a hub: ``hub.register`` first, from both sides, then calls. Whoever is asked here does what
-the hub does elsewhere: it looks whether the caller may, and stamps the identity, from the NodeId of the connection and
-the grant. What it answered it remembers (protocol/calls/result_cache.py), and a call goes on when the connection is gone:
-its caller may ask for it again by way of the hub.
+The messages are those of a hub connection: first a ``hub.register`` from each side, then calls. The callee takes over
+the hub's duties: it checks the caller's access, and sets the call's identity from the connection's NodeId and the
+grant.
 
-Not here: how the connection came about and ends, and that memory as seen from the hub's side (directs.py).
+The callee caches its responses (protocol/calls/result_cache.py) and keeps running calls when the connection ends,
+because the caller may resume them through the hub (resuming.py). manager.py opens and closes the connections.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from broker.errors import EventTooLarge, ExecutionFailed, FrameError
 from broker.protocol.access.grants import BadGrant, Claims
 from broker.protocol.calls.answering import MAX_RUNNING, error_detail
 from broker.protocol.calls.result_cache import ConnectionResults
 from broker.protocol.codec import decode, encode, request_id_of
-from broker.protocol.registration import Kind, Operation, Registration, parse, to_detail
+from broker.protocol.messages import HubError
+from broker.protocol.registration import DirectRegistration, Kind, Operation, Registration, parse, to_detail
 from broker.protocol.wire import DIRECT, DIRECT_STREAMS, PROTOCOL_VERSION, CloseCode
-from broker.spoke.calls.client import CallReporter
-from broker.spoke.calls.operations import DirectCall
-from broker.spoke.calls.server import CallServer
+from broker.spoke.calls.client import CallClient, CallReporter
+from broker.spoke.calls.operations import DirectCall, Offer
+from broker.spoke.calls.server import CallEndedListener, CallServer
+from broker.spoke.direct.resuming import CallResumer
+from broker.spoke.link.link import Link
 from broker.transport import CALLS
 
-if TYPE_CHECKING:
-    from broker.spoke.direct.manager import DirectManager
-    from broker.spoke.direct.peers import DirectPeer
-
-__all__ = ["DirectLink"]
+__all__ = ["DirectLink", "DirectLinkOwner", "PeerStatus"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -40,17 +39,60 @@ MAX_BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """Control messages that wait for room. A spoke that lets so many wait is not reading."""
 MAX_HELD_CALL_BYTES: Final = MAX_BACKLOG_BYTES - 1024 * 1024
 """Of that, for calls and answers."""
-MAX_CONNECTION_ID_LENGTH: Final = 64
 RESPONSE_TYPES: Final = ("call.responded", "call.completed", "call.error")
+
+
+class PeerStatus(Protocol):
+    """The facts about the other spoke that a direct connection reads. They change as the hub sends news."""
+
+    node_id: str
+    calls_by_shortcut: bool
+    """Whether the other spoke calls this one over an automatic direct connection."""
+    left_hub: bool
+    """Whether the hub has reported that the other spoke disconnected from it."""
+
+
+class DirectLinkOwner(Protocol):
+    """The state and callbacks that all direct connections of a spoke share. `DirectManager` implements it."""
+
+    counts: Counter[str]
+    hub_answers_pings: bool
+
+    @property
+    def name(self) -> Callable[[], str | None]: ...
+    @property
+    def draining(self) -> bool: ...
+    @property
+    def running(self) -> int: ...
+    def grant_for(self, node_id: str) -> dict[str, Any] | None: ...
+    def verify_grant(self, grant: Any, *, caller: str) -> Claims: ...
+    def ping_hub(self) -> asyncio.Future[None]: ...
+    def on_peer_registered(self, node_id: str) -> None: ...
+    def on_peer_error(self, node_id: str, message: str) -> None: ...
+    def on_link_ended(self, link: DirectLink, code: int | None, reason: str) -> None: ...
 
 
 class DirectLink:
     """A connection and what both sides may do on it. It is the `Way` of the calls that are asked here."""
 
-    def __init__(self, home: DirectManager, conn: int, peer: DirectPeer, *, dialled: bool, since: float) -> None:
-        self._home, self._cache = home, home.resumer.cache
+    def __init__(
+        self,
+        owner: DirectLinkOwner,
+        conn: int,
+        peer: PeerStatus,
+        *,
+        hub: Link,
+        calls: CallClient,
+        offers: Mapping[str, Offer],
+        listeners: Sequence[CallEndedListener],
+        resumer: CallResumer,
+        dialled: bool,
+        since: float,
+    ) -> None:
+        self._owner, self._calls, self._offers = owner, calls, offers
+        self._resumer, self._cache = resumer, resumer.cache
         self.conn, self.node_id, self.dialled, self.since = conn, peer.node_id, dialled, since
-        self.peer, self._hub = peer, home.hub
+        self.peer, self._hub = peer, hub
         self.registered = self.ended = False
         # Asking.
         self.in_flight: dict[str, tuple[dict[str, Any], float]] = {}
@@ -62,19 +104,17 @@ class DirectLink:
         self.name: str | None = None
         self.largest_frame = self.call_count = 0
         self.report: CallReporter | None = None
-        self._connection_id = home.rng.randbytes(8).hex()
+        self._connection_id = hub.rng.randbytes(8).hex()
         self._responses_received = 0
         # Answering.
         self.peer_claims: Claims | None = None
         self.results: ConnectionResults | None = None
-        self.server = CallServer(
-            home.offers, self._send_response, self._send_final, home.clock, home.listeners, call=DirectCall
-        )
+        self.server = CallServer(offers, self._send_response, self._send_final, hub.clock, listeners, call=DirectCall)
         self._announced: tuple[Operation, ...] | None = None
         # Sending.
-        assert home.hub.transport is not None
-        self._transport = home.hub.transport
-        self._max_frame = self._max_shortcut_frame = home.max_frame_bytes
+        assert hub.transport is not None
+        self._transport = hub.transport
+        self._max_frame = self._max_shortcut_frame = hub.peer_frame_bytes
         """Bytes of a frame; on a shortcut no more than the hub takes."""
         self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
         """Frames, and between them what the later ones wait for."""
@@ -113,33 +153,38 @@ class DirectLink:
     def _response_handler(self, type: str) -> Callable[[Any], None]:
         def hears(detail: Any) -> None:
             self._responses_received += 1
-            self._home.calls.on_direct_response(self, type, detail)
+            self._calls.on_direct_response(self, type, detail)
 
         return hears
 
     # What is asked of us.
 
+    @property
+    def serves_shortcut(self) -> bool:
+        """Whether the other spoke calls over this connection automatically, without its program having asked."""
+        return self.peer.calls_by_shortcut
+
     def granted_operations(self) -> tuple[Operation, ...]:
         """What the other side may ask: what is offered here, as far as its grant goes."""
-        if self.peer_claims is None or self._home.draining:
+        if self.peer_claims is None or self._owner.draining:
             return ()
         names = self.peer_claims.operations
-        return tuple(offer.operation for id, offer in self._home.offers.items() if id in names)
+        return tuple(offer.operation for id, offer in self._offers.items() if id in names)
 
     def _on_requested(self, detail: Any) -> None:
         request_id = request_id_of(detail, "call.requested")
         claims, life, operation = self.peer_claims, self.results, detail.get("operationId")
         if claims is None or not isinstance(operation, str) or operation not in claims.operations:
-            self._home.counts["denied"] += 1
+            self._owner.counts["denied"] += 1
             message = f"no grant of {self.node_id[:10]}'s that counts now covers {str(operation)[:80]!r}"
             self._queue(encode("call.error", error_detail(request_id, "ACCESS_DENIED", message)), request_id)
             return
-        offer = self._home.offers.get(operation)
+        offer = self._offers.get(operation)
         if (
             self.peer.calls_by_shortcut
             and offer is not None
             and offer.inline is None
-            and self._home.running >= MAX_RUNNING
+            and self._owner.running >= MAX_RUNNING
         ):
             message = f"busy: {MAX_RUNNING} calls are running, which is the limit"
             busy = error_detail(request_id, "EXECUTION_ERROR", message, {"retryable": True})
@@ -150,7 +195,7 @@ class DirectLink:
             return  # it is known already
         detail["identity"] = {"id": self.node_id, "scopes": list(claims.scopes), "resources": {}}
         detail.pop("again", None)
-        self._home.counts["answered"] += 1
+        self._owner.counts["answered"] += 1
         self.server.on_requested(detail)
 
     def _on_aborted(self, detail: Any) -> None:
@@ -186,7 +231,7 @@ class DirectLink:
         if not self.ended and not self._send(frame):
             return False
         self._cache.add_item(asked, frame)
-        self._home.resumer.on_result(asked)
+        self._resumer.on_result(asked)
         return True
 
     def _send_final(self, type: str, detail: Any) -> None:
@@ -200,7 +245,7 @@ class DirectLink:
     def _cache_final(self, request_id: str, frame: bytes) -> None:
         asked = None if self.results is None else self.results.calls.get(request_id)
         if asked is not None and self._cache.end_call(asked.connection, request_id, frame):
-            self._home.resumer.on_result(asked)
+            self._resumer.on_result(asked)
 
     def _count_sent(self, request_id: str) -> None:
         if self.results is not None:
@@ -211,15 +256,15 @@ class DirectLink:
     def send_registration(self) -> None:
         """``hub.register``: who this is, our own grant, and what the other side's lets it ask."""
         self._announced = self.granted_operations()
-        self._hub.set_receive_limit(self.conn, self._home.max_frame_bytes)
+        self._hub.set_receive_limit(self.conn, self._hub.peer_frame_bytes)
         registration = Registration(
             operations=self._announced,
-            name=self._home.name(),
+            name=self._owner.name(),
             protocol=PROTOCOL_VERSION,
             capabilities=("call.credit", DIRECT, DIRECT_STREAMS),
-            max_frame_bytes=self._home.max_frame_bytes,
+            max_frame_bytes=self._hub.peer_frame_bytes,
         )
-        grant = self._home.grant_for(self.node_id)
+        grant = self._owner.grant_for(self.node_id)
         shown = {} if grant is None else {"grant": grant}
         detail = {**to_detail(registration), "connection": self._connection_id, "granted": self.peer_claims is not None}
         self._queue(encode("hub.register", {**detail, **shown}))
@@ -231,32 +276,30 @@ class DirectLink:
 
     def _on_register(self, detail: Any) -> None:
         registration = parse(detail)
-        word = detail.get("connection")
-        if not isinstance(word, str) or not 0 < len(word) <= MAX_CONNECTION_ID_LENGTH:
-            raise FrameError("hub.register: connection is not a word", close_code=CloseCode.BAD_REGISTRATION)
+        direct = DirectRegistration.read(detail)
         if self.results is None:
-            self.results = self._home.resumer.on_link_opened(self, word)
+            self.results = self._resumer.on_link_opened(self, direct.connection)
             if self.results is None:
                 self.close(CloseCode.LIMIT, "this spoke remembers as many direct connections as it may")
                 return
-        self._max_frame = min(self._home.max_frame_bytes, registration.max_frame_bytes or self._max_frame)
+        self._max_frame = min(self._hub.peer_frame_bytes, registration.max_frame_bytes or self._max_frame)
         self._max_shortcut_frame = min(self._max_frame, self._hub.max_frame_bytes)
         if not self.registered:
             self.server.on_connected(peer_gives_credit=True, max_frame_bytes=self._max_frame)
         self.registered, self.name = True, registration.name
-        self.accepted, self.resumes_streams = detail.get("granted") is True, DIRECT_STREAMS in registration.capabilities
+        self.accepted, self.resumes_streams = direct.granted, DIRECT_STREAMS in registration.capabilities
         self.operations = {one.id: one.kind for one in registration.operations} if self.accepted else {}
-        if (grant := detail.get("grant")) is not None:
-            self._on_grant(grant)
-        self._home.on_peer_registered(self.node_id)
+        if direct.grant is not None:
+            self._on_grant(direct.grant)
+        self._owner.on_peer_registered(self.node_id)
 
     def _on_grant(self, grant: Any) -> None:
         try:
-            claims = self._home.peers.verify_grant(grant, caller=self.node_id)
+            claims = self._owner.verify_grant(grant, caller=self.node_id)
         except BadGrant as error:
-            self._home.counts[f"refused_{error.reason}"] += 1
+            self._owner.counts[f"refused_{error.reason}"] += 1
             log.warning("%s shows a grant that does not count: %s", self.node_id[:10], error)
-            if self._home.grant_for(self.node_id) is None:
+            if self._owner.grant_for(self.node_id) is None:
                 self.close(CloseCode.NOT_ADMITTED, f"not admitted: {error}")
             else:
                 self.control("hub.error", {"code": "ACCESS_DENIED", "message": str(error), "about": None})
@@ -266,9 +309,9 @@ class DirectLink:
             self.send_registration()
 
     def _on_peer_error(self, detail: Any) -> None:
-        message = str(detail.get("message"))[:300] if isinstance(detail, dict) else ""
+        message = HubError.read_leniently(detail).message[:300]
         log.warning("%s says: %s", self.node_id[:10], message)
-        self._home.on_peer_error(self.node_id, message)
+        self._owner.on_peer_error(self.node_id, message)
 
     # The connection.
 
@@ -310,8 +353,8 @@ class DirectLink:
 
     def close(self, code: int, reason: str) -> None:
         """Ends it from this side. Nothing that comes from now on is read."""
-        self._home.connections.close(self.conn, code, reason)
-        self._home.on_link_ended(self, code, reason)
+        self._hub.peer_connections.close(self.conn, code, reason)
+        self._owner.on_link_ended(self, code, reason)
 
     def mark_ended(self) -> None:
         """It has ended. What runs here goes on: it may be asked for again."""
@@ -329,9 +372,9 @@ class DirectLink:
     def _send_on_shortcut(self, frame: bytes, request_id: str | None = None) -> bool:
         """A call or its answer overtakes no subscription or offer that this spoke has told the hub of: who subscribes
         and then starts a job hears its first event. False: there is no room."""
-        if self._confirmed_changes != self._hub.changes and self._home.hub_answers_pings:
+        if self._confirmed_changes != self._hub.changes and self._owner.hub_answers_pings:
             self._confirmed_changes = self._hub.changes
-            self.hold_until(self._home.ping_hub())
+            self.hold_until(self._owner.ping_hub())
         if self._backlog or not self._transport.send(self.conn, [frame], CALLS):
             if self._backlog_bytes + len(frame) > MAX_HELD_CALL_BYTES:
                 return False

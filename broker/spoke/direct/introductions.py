@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from broker.errors import FrameError
-from broker.protocol.registration import MAX_ADDRESS_LENGTH, MAX_ADDRS, MAX_RELAYS
+from broker.protocol.introductions import IntroduceMessage, RevocationMessage
 from broker.protocol.topics.positions import MAX_ID_CHARS
-from broker.protocol.wire import CloseCode
 
 __all__ = ["SIMULTANEOUS_DIAL_WINDOW", "Introduction", "keep_newer", "parse_introduction"]
 
 SIMULTANEOUS_DIAL_WINDOW: Final = 3.0
 """Seconds. Of two connections that are further apart the older one is from before something broke."""
-MAX_WORD: Final = 64
 MAX_REASON: Final = 300
 
 
@@ -40,16 +37,14 @@ class Introduction(NamedTuple):
 
 def parse_introduction(detail: Any) -> Introduction:
     """Reads a ``hub.introduce``, or the answer to a call of that name."""
-    match detail:
-        case {"id": str(node_id), "grant": None}:
-            return Introduction(node_id, None, (), (), None, 0.0, "", str(detail.get("reason"))[:MAX_REASON])
-        case {"id": str(node_id), "grant": dict(grant), "now": int(now) | float(now)}:
-            name, ref = detail.get("name"), detail.get("ref", "")
-            if len(node_id) == 64 and isinstance(ref, str) and len(ref) <= MAX_WORD:
-                addrs, relays = _strings(detail, "addrs", MAX_ADDRS + 1), _strings(detail, "relays", MAX_RELAYS)
-                shown = name[:MAX_ID_CHARS] if isinstance(name, str) else None
-                return Introduction(node_id, shown, addrs, relays, grant, now, ref, "", detail.get("shortcut") is True)
-    raise FrameError("hub.introduce needs id, grant and now", close_code=CloseCode.BAD_MESSAGE)
+    if isinstance(detail, dict) and "grant" in detail and detail["grant"] is None:
+        revocation = RevocationMessage.read(detail)
+        return Introduction(revocation.id, None, (), (), None, 0.0, "", str(revocation.reason)[:MAX_REASON])
+    message = IntroduceMessage.read(detail)
+    name = None if message.name is None else message.name[:MAX_ID_CHARS]
+    return Introduction(
+        message.id, name, message.addrs, message.relays, message.grant, message.now, message.ref, "", message.shortcut
+    )
 
 
 def keep_newer(me: str, other: str, *, older: tuple[bool, float], newer: tuple[bool, float]) -> bool:
@@ -58,14 +53,3 @@ def keep_newer(me: str, other: str, *, older: tuple[bool, float], newer: tuple[b
     if older[0] == newer[0] or newer[1] - older[1] > SIMULTANEOUS_DIAL_WINDOW:
         return True
     return newer[0] == (me < other)
-
-
-def _strings(detail: dict[str, Any], key: str, most: int) -> tuple[str, ...]:
-    values = detail.get(key) or []
-    if (
-        not isinstance(values, list)
-        or len(values) > most
-        or not all(isinstance(one, str) and len(one) <= MAX_ADDRESS_LENGTH for one in values)
-    ):
-        raise FrameError(f"hub.introduce: {key} is not a list of at most {most}", close_code=CloseCode.BAD_MESSAGE)
-    return tuple(values)

@@ -15,7 +15,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.errors import Closed, Refused, Unreachable
-from broker.protocol.access.grants import BadGrant
+from broker.protocol.access.grants import BadGrant, Claims
+from broker.protocol.messages import PongMessage
+from broker.protocol.registration import RegistrationCredentials
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import CloseCode
 from broker.spoke.calls.client import CallClient
@@ -24,7 +26,7 @@ from broker.spoke.calls.server import CallEndedListener
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.direct.connection import DirectLink
 from broker.spoke.direct.introductions import keep_newer
-from broker.spoke.direct.peers import DIAL_TIMEOUT, INITIAL_BACKOFF, DirectPeer, DirectPeers
+from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer, DirectPeers
 from broker.spoke.direct.resuming import CallResumer
 from broker.spoke.link.incoming import Acceptor
 from broker.spoke.link.link import Link
@@ -58,7 +60,7 @@ class DirectManager(Component):
         listeners: list[CallEndedListener],
     ) -> None:
         self.hub, self.calls, self.offers, self.name, self.listeners = link, calls, offers, name, listeners
-        self.clock, self.rng = link.clock, link.rng
+        self.clock = link.clock
         self.connections = link.peer_connections
         self.resumer = CallResumer(offers, link.clock)
         self.peers = DirectPeers(link, calls, dial=self._dial, on_change=self.update_routes)
@@ -125,7 +127,8 @@ class DirectManager(Component):
         self.hub.control("hub.ping", {})
         return done
 
-    def _on_pong(self, _detail: Any) -> None:
+    def _on_pong(self, detail: Any) -> None:
+        PongMessage.read_leniently(detail)  # pongs arrive in the order of the pings, so the number is not needed
         if self._pings:
             self._pings.popleft().set_result(None)
 
@@ -133,9 +136,9 @@ class DirectManager(Component):
     def draining(self) -> bool:
         return self.peers.stopping
 
-    @property
-    def max_frame_bytes(self) -> int:
-        return self.hub.peer_frame_bytes
+    def verify_grant(self, grant: Any, *, caller: str) -> Claims:
+        """Return the claims of a grant that the spoke ``caller`` presents. Raise BadGrant if it is not valid here."""
+        return self.peers.verify_grant(grant, caller=caller)
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
         """Our own, for calls there."""
@@ -163,10 +166,11 @@ class DirectManager(Component):
         """It was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
         if node_id in self.peers.by_id:
             return self._take
-        if said is None or said.get("grant") is None or not self.hub.options.introduced or self.draining:
+        grant = None if said is None else RegistrationCredentials.read_leniently(said).grant
+        if grant is None or not self.hub.options.introduced or self.draining:
             return None
         try:
-            claims = self.peers.verify_grant(said["grant"], caller=node_id)
+            claims = self.peers.verify_grant(grant, caller=node_id)
         except BadGrant as error:
             self.counts[f"refused_{error.reason}"] += 1
             log.warning("%s shows a grant that does not count: %s", node_id[:10], error)
@@ -198,7 +202,18 @@ class DirectManager(Component):
             if not keep_newer(self.peers.own_node_id, node_id, **ages):
                 self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
                 return
-        link = peer.link = self._links[conn] = DirectLink(self, conn, peer, dialled=dialled, since=now)
+        link = peer.link = self._links[conn] = DirectLink(
+            self,
+            conn,
+            peer,
+            hub=self.hub,
+            calls=self.calls,
+            offers=self.offers,
+            listeners=self.listeners,
+            resumer=self.resumer,
+            dialled=dialled,
+            since=now,
+        )
         if older is not None:
             older.close(CloseCode.NORMAL, DUPLICATE_REASON)
         link.send_registration()
@@ -247,7 +262,7 @@ class DirectManager(Component):
             if not link.accepted:
                 peer.failure = Refused(f"{peer} ended the connection: {reason}", close_code=code or 0, reason=reason)
             if peer.wanted and peer.renewal is None:
-                self.peers.renew_soon(peer, INITIAL_BACKOFF)
+                self.peers.renew_after_backoff(peer)
             if peer.left_hub:
                 self.peers.check_grants(peer)
             peer.signal()
@@ -270,7 +285,7 @@ class DirectManager(Component):
     def on_hub_disconnected(self) -> None:
         self.hub_answers_pings = False
         while self._pings:
-            self._on_pong(None)
+            self._pings.popleft().set_result(None)
 
     async def leave(self) -> None:
         self.peers.stopping = True

@@ -27,6 +27,7 @@ from broker.errors import (
     ValidationFailed,
 )
 from broker.protocol.access.grants import BadGrant, Claims, check, read
+from broker.protocol.backoff import backoff_delay
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration
 from broker.protocol.wire import DIRECT, CloseCode
 from broker.runtime.clock import Timer
@@ -165,7 +166,7 @@ class DirectPeers:
             self._link.control("hub.introduced", {"with": list(self.by_id)})
         for peer in list(self.by_id.values()):
             if peer.wanted:
-                self.renew_soon(peer, RENEWAL_SPREAD)
+                self._renew_in(peer, self._link.rng.uniform(0, RENEWAL_SPREAD))
 
     def on_introduce(self, detail: Any) -> None:
         """Somebody may call us directly, or must not any more."""
@@ -315,9 +316,12 @@ class DirectPeers:
             peer.renew_at = peer.claims.until - peer.claims.lifetime_ms / 2
         self.check_grants(peer)
 
-    def renew_soon(self, peer: DirectPeer, most: float) -> None:
-        """Within so many seconds."""
-        peer.renew_at = self.hub_time() + self._link.rng.uniform(0, most) * 1000
+    def renew_after_backoff(self, peer: DirectPeer, attempt: int = 0) -> None:
+        """Schedule a new introduction to ``peer`` after the backoff for ``attempt`` earlier retries."""
+        self._renew_in(peer, backoff_delay(self._link.rng.uniform, attempt, INITIAL_BACKOFF, MAX_BACKOFF))
+
+    def _renew_in(self, peer: DirectPeer, seconds: float) -> None:
+        peer.renew_at = self.hub_time() + seconds * 1000
         self.check_grants(peer)
 
     def check_grants(self, peer: DirectPeer) -> None:
@@ -371,10 +375,10 @@ class DirectPeers:
             peer.wanted = False
         except (CallError, Unreachable, Refused, Closed, FrameError, TimeoutError) as error:
             log.info("no direct connection with %s yet: %s", peer, error)
-            peer.attempt = min(peer.attempt + 1, 16)
+            peer.attempt += 1
         finally:
             peer.renewal = None
         if peer.attempt:
-            self.renew_soon(peer, min(INITIAL_BACKOFF * 2**peer.attempt, MAX_BACKOFF))
+            self.renew_after_backoff(peer, peer.attempt)
         elif peer.wanted:
             self.keep_connected(peer)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from broker.errors import call_error
 from broker.protocol.calls.answering import StartCall
@@ -25,14 +25,25 @@ from broker.protocol.registration import Operation
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.spoke.calls.operations import Call, Offer, raw_offer
-from broker.spoke.calls.server import unknown_result_error, unknown_result_offer
-from broker.spoke.direct.connection import DirectLink
+from broker.spoke.calls.server import CallServer, unknown_result_error, unknown_result_offer
 
 __all__ = ["CallResumer"]
 
 PREFETCH_ITEMS: Final = 4
 """Items of a stream that are made before they are wanted. One at a time takes twice as long; each waits here, and may
 be as large as a frame."""
+
+
+class ResumableLink(Protocol):
+    """A direct connection as `CallResumer` uses it: its calls keep running in ``server`` after it has ended."""
+
+    node_id: str
+    ended: bool
+    server: CallServer
+
+    @property
+    def serves_shortcut(self) -> bool: ...
+    def close(self, code: int, reason: str) -> None: ...
 
 
 class CallResumer:
@@ -43,16 +54,16 @@ class CallResumer:
         self.cache = ResultCache()
         self.counts = {"resumed": 0, "forgotten": 0}
         """Calls that were asked again here, and those that were not after their connection's end, and were stopped."""
-        self._links: dict[ConnectionResults, DirectLink] = {}
+        self._links: dict[ConnectionResults, ResumableLink] = {}
         self._waiting: dict[CallResults, asyncio.Future[None]] = {}
 
-    def on_link_opened(self, link: DirectLink, word: str) -> ConnectionResults | None:
+    def on_link_opened(self, link: ResumableLink, word: str) -> ConnectionResults | None:
         """A caller has said what it calls its connection. None: there is no room for one more."""
         if (life := self.cache.open(link.node_id, word)) is not None:
             self._links[life] = link
         return life
 
-    def on_link_ended(self, life: ConnectionResults, link: DirectLink, *, permanently: bool) -> None:
+    def on_link_ended(self, life: ConnectionResults, link: ResumableLink, *, permanently: bool) -> None:
         """A connection has ended. ``for_good``: nobody will ask for what came over it, which stops."""
         if permanently:
             link.server.on_connection_lost()
@@ -64,7 +75,7 @@ class CallResumer:
     def on_caller_gone(self, caller: str) -> None:
         """It will not ask again for what came over shortcuts that have ended."""
         for life, link in list(self._links.items()):
-            if life.caller == caller and link.ended and link.peer.calls_by_shortcut:
+            if life.caller == caller and link.ended and link.serves_shortcut:
                 self.on_link_ended(life, link, permanently=True)
 
     def on_result(self, asked: CallResults) -> None:
@@ -100,7 +111,7 @@ class CallResumer:
 
     # Going on with a call.
 
-    def _call_handler(self, asked: CallResults, link: DirectLink) -> Any:
+    def _call_handler(self, asked: CallResults, link: ResumableLink) -> Any:
         async def answer(_input: Any, _call: Call) -> Any:
             try:
                 return _output_or_raise(*await self._next_response(asked, link))
@@ -109,7 +120,7 @@ class CallResumer:
 
         return answer
 
-    def _stream_handler(self, asked: CallResults, link: DirectLink) -> Any:
+    def _stream_handler(self, asked: CallResults, link: ResumableLink) -> Any:
         async def items(_input: Any, _call: Call) -> AsyncIterator[Any]:
             try:
                 while (said := await self._next_response(asked, link))[0] != "call.completed":
@@ -119,7 +130,7 @@ class CallResumer:
 
         return items
 
-    async def _next_response(self, asked: CallResults, link: DirectLink) -> tuple[str, Any]:
+    async def _next_response(self, asked: CallResults, link: ResumableLink) -> tuple[str, Any]:
         """The type and detail of the next message that its caller has not heard. A stream makes items when all that was
         under way when its connection ended has been taken."""
         while (found := self.cache.pop_response(asked)) is None:
@@ -135,7 +146,7 @@ class CallResumer:
         type, detail, _ = decode(found)
         return type, detail
 
-    def _release(self, asked: CallResults, link: DirectLink) -> None:
+    def _release(self, asked: CallResults, link: ResumableLink) -> None:
         """Its caller has all of it, or wants no more."""
         if asked.running:
             link.server.on_message("call.aborted", {"requestId": asked.request_id, "reason": "the caller gave up"})
@@ -147,9 +158,7 @@ class CallResumer:
         """What runs for a connection that is long gone, and was not asked for again, stops."""
         for life in self.cache.tick(self._clock.monotonic()):
             link = self._links.pop(life)
-            self.counts["forgotten"] += link.server.abort_matching(
-                lambda request_id, life=life: request_id not in life.calls
-            )  # type: ignore[misc]
+            self.counts["forgotten"] += link.server.abort_all_except(life.calls)
 
     def _forget(self, life: ConnectionResults) -> None:
         self._links.pop(life, None)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -74,12 +75,11 @@ class KnownHubs:
         relays = tuple(dict.fromkeys((*known.relays, *given.relays)))
         return Ticket(given.node_id, addrs, relays)
 
-    def on_cluster_update(self, detail: Any) -> None:
+    def on_cluster_update(self, hubs: Sequence[Any]) -> None:
         """The hub tells where the realm's other hubs are. Who came by a URL cannot go there."""
         if self.primary == ANYBODY:
             return
-        places = detail.get("hubs") if isinstance(detail, dict) else None
-        for place in (places if isinstance(places, list) else [])[:MAX_HUBS]:
+        for place in hubs[:MAX_HUBS]:
             with contextlib.suppress(TicketError):  # another version's idea of a place
                 one = Ticket.at(place)
                 if one.node_id != self.primary and (one.node_id in self._hubs or len(self._hubs) < MAX_HUBS):

@@ -15,6 +15,7 @@ from typing import Any
 
 from broker.errors import FrameError
 from broker.protocol.codec import decode
+from broker.protocol.registration import RegistrationCredentials
 
 __all__ = ["MAX_PENDING", "Acceptor", "AdmissionCheck", "HubAdmission", "PendingConnections"]
 
@@ -74,8 +75,7 @@ class HubAdmission:
     def __call__(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
         if said is None:
             return self._accept if node_id in self._hubs else None
-        brought = said.get("invite")
-        if not isinstance(brought, str):
+        if (brought := RegistrationCredentials.read_leniently(said).invite) is None:
             return None
         right = hmac.compare_digest(brought.encode("utf-8", "replace"), self.secret.encode())
         return self._accept if right else None

@@ -21,16 +21,16 @@ from broker import _gossip_ext as ext
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
 from broker.events import Event
+from broker.protocol.backoff import backoff_delay
 from broker.protocol.chunks import split_message
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import EventReferences
-from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
-from broker.protocol.registration import parse
+from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE, ClusterHubsMessage
+from broker.protocol.registration import check_registration, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import SwarmHandler, explain
-from broker.spoke.calls.operations import check_registration
 from broker.spoke.component import ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
 from broker.spoke.link.hubs import KnownHubs
@@ -39,10 +39,13 @@ from broker.spoke.link.network import BoundTransport, Network
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.transport import CALLS, TOPICS, Stats, Transport
 
-__all__ = ["QUICK_CLOSE_TIMEOUT", "Link", "LinkListener"]
+__all__ = ["LEAVE_TIMEOUT", "QUICK_CLOSE_TIMEOUT", "Link", "LinkListener"]
 
 log = logging.getLogger("broker.spoke")
 
+LEAVE_TIMEOUT = 3.0
+"""Default seconds that a closing spoke waits for the hub to acknowledge what was published. The hub may delay
+acknowledgements for a slow subscriber's backpressure budget, 2 s by default."""
 CLOSE_TIMEOUT = 1.0
 """Seconds for the last messages to go out."""
 MAX_BACKLOG_BYTES = 8 * 1024 * 1024
@@ -107,7 +110,7 @@ class Link:
         self.endpoint: ext.Endpoint | None = None
         """The transport, if that is iroh's."""
         self.hub_node_id = ""
-        self._token = self.connects = self.disconnects = self.message_bytes = 0
+        self._token = self.connects = self.message_bytes = 0
         self.changes = 0
         """How often this spoke has changed what it offers or subscribes to."""
         self._conn: int | None = None
@@ -181,11 +184,6 @@ class Link:
     def _raise_if_final(self) -> None:
         if isinstance(failure := self.failure(), Closed | Refused):
             raise failure
-
-    async def wait_down(self) -> None:
-        """Returns when the connection is gone, or was never there."""
-        while self._registered:
-            await self._change.wait()
 
     async def wait_closed(self, insist: bool) -> None:
         """Returns after :meth:`close`. Raises Refused when the hub will not have this spoke, unless it ``insist``s."""
@@ -445,7 +443,7 @@ class Link:
             self._signal()
 
     def _on_cluster_update(self, detail: Any) -> None:
-        self.hubs.on_cluster_update(detail)
+        self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
 
     # Inside.
 
@@ -460,7 +458,6 @@ class Link:
         self._backlog.clear()
         self._backlog_bytes, self._coalesced = 0, None
         if was_up:
-            self.disconnects += 1
             self._listener.on_hub_disconnected()
         self._signal()
 
@@ -492,10 +489,11 @@ class Link:
             turn += 1
             if len(self.hubs) > 1 and turn % len(self.hubs):
                 continue
-            most = min(self.options.backoff_first * 2**attempt, self.options.backoff_most)
-            most = min(most, MAX_SWARM_BACKOFF) if self._listener.needs_fast_reconnect() else most
-            attempt = min(attempt + 1, 16)  # 2**16 is far over any bound; keeps the number small
-            await asyncio.sleep(self.rng.uniform(0, most))
+            maximum = self.options.backoff_most
+            if self._listener.needs_fast_reconnect():
+                maximum = min(maximum, MAX_SWARM_BACKOFF)
+            await asyncio.sleep(backoff_delay(self.rng.uniform, attempt, self.options.backoff_first, maximum))
+            attempt += 1
 
     async def _dial(self, ticket: Ticket) -> bool:
         """Dials once. True when the hub has registered."""

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from typing import Any, Protocol
 
 from broker.protocol.stall import POLL_INTERVAL, StallDetector
 from broker.runtime.clock import Alarm
-from broker.spoke.calls.client import CallClient
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 
@@ -20,10 +19,17 @@ __all__ = ["StallWatch"]
 log = logging.getLogger("broker.spoke")
 
 
+class Prober(Protocol):
+    """An object that can send the hub a request whose only purpose is to get a reply."""
+
+    def probe(self) -> asyncio.Future[Any] | None:
+        """Send the request and return a future for its reply, or None if the send queue is full."""
+
+
 class StallWatch(Component):
     """Of one spoke's link."""
 
-    def __init__(self, link: Link, calls: CallClient) -> None:
+    def __init__(self, link: Link, calls: Prober) -> None:
         self._link, self._calls = link, calls
         self._detector = StallDetector(link.options.idle_timeout)
         self._answer: asyncio.Future[Any] | None = None

@@ -179,7 +179,7 @@ async def test_a_broken_address_book_is_a_warning(tmp_path: Path, caplog: pytest
             async with a_hub(data=tmp_path) as hub:
                 hub.dial(ticket)
                 await app.wait_connected(PATIENCE)
-        assert "begins anew" in caplog.text
+        assert "starts empty" in caplog.text
         await until(lambda: not app.connected)
         async with a_hub(data=tmp_path):
             await app.wait_connected(PATIENCE)

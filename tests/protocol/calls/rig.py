@@ -42,7 +42,7 @@ class TableRig:
         return str(effect.detail["requestId"])
 
     def send(self, peer: int, verb: str, request_id: str, **more: Any) -> list[Effect]:
-        handle = getattr(self.table, verb)
+        handle = getattr(self.table, f"on_{verb}")
         effects: list[Effect] = handle(peer, {"requestId": request_id, **more}, self.now)
         return effects
 

@@ -68,7 +68,7 @@ class Link:
         if type == "call.requested":
             effects = self.table.on_requested(peer, {"id": peer}, detail, self.now, 0.0)
         else:
-            effects = getattr(self.table, type.removeprefix("call."))(peer, detail, self.now)
+            effects = getattr(self.table, type.replace("call.", "on_"))(peer, detail, self.now)
         self.perform(effects)
 
     def perform(self, effects: list[hub.Effect]) -> None:

@@ -49,7 +49,7 @@ def test_any_json_gives_effects_or_one_frame_error(said: list[tuple[str, int, An
             if verb == "requested":
                 talk.table.on_requested(peer, {}, detail, talk.now, NOW_MS)
             else:
-                getattr(talk.table, verb)(peer, detail, talk.now)
+                getattr(talk.table, f"on_{verb}")(peer, detail, talk.now)
         except FrameError as error:
             codes.add(error.close_code)
     assert codes <= {24}
@@ -168,7 +168,7 @@ class Everything(RuleBasedStateMachine):
             peer = call.open[leg]
         stray = self.table.stray
         detail = {"requestId": leg, "output": output, "code": "X", "message": "m", "reason": "r"}
-        effects: list[Effect] = getattr(self.table, verb)(peer, detail, self.now)
+        effects: list[Effect] = getattr(self.table, f"on_{verb}")(peer, detail, self.now)
         own_call = verb == "aborted" and (peer, leg) in self.calls
         if own_call:
             self.read(effects, gave_up=(peer, leg))

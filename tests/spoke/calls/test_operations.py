@@ -32,7 +32,7 @@ async def test_a_name_that_hubs_refuse_is_refused_before_it_connects() -> None:
     async with a_hub() as hub:
         for name, says in (("x" * 129, "at most 128 characters"), ("\x1b[2J", "printed"), ("caf\udce9", "half a")):
             spoke = Spoke(name)
-            with pytest.raises(DeclarationError, match=f"no hub takes this spoke: its name .*{says}"):
+            with pytest.raises(DeclarationError, match=f"this spoke cannot register with a hub: its name .*{says}"):
                 spoke.start(hub.ticket)
             await spoke.close()
 
@@ -95,7 +95,7 @@ async def test_a_connected_spoke_hears_which_operation_its_hub_has_no_room_for()
     async with a_hub(limits={"max_frame_bytes": 65_536}) as hub, spokes(hub.ticket, "s") as (spoke,):
         for number in range(16):
             spoke.offer(f"t.{number}", lambda input, _call: input, input_schema=schema)
-        with pytest.raises(DeclarationError, match=r"described in \d+ bytes, 65536 is most"):
+        with pytest.raises(DeclarationError, match=r"described in \d+ bytes, but the frame limit is 65536"):
             spoke.offer("t.more", lambda input, _call: input, input_schema=schema)
         assert await spoke.call("t.15", {}) == {}
         assert "t.more" not in spoke.operations

@@ -75,7 +75,7 @@ async def test_a_spoke_that_says_it_offers_what_no_grant_covers_is_not_asked_for
 
 
 async def test_a_call_that_is_under_way_when_the_connection_dies_goes_on_and_runs_once() -> None:
-    for side in ("asks", "sells"):
+    for side in ("caller", "provider"):
         async with spoke_pair() as all:
             call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
             await all.shop.entered.wait()
@@ -278,7 +278,7 @@ async def test_an_introduced_spoke_refuses_and_calls_go_on_by_way_of_the_hub(mon
                 return asked(self, said)  # type: ignore[arg-type]
 
             monkeypatch.setattr(peers_module.DirectPeers, "_check_introduction", refuses)
-            with pytest.raises(AccessDenied, match=r"full does not take the introduction: .* which is the limit"):
+            with pytest.raises(AccessDenied, match=r"full refused the introduction: .* which is the limit"):
                 await asks.direct("full")
             assert await asks.call("full.get", {"sku": "b"}) == "B"
             assert Numbers(hub)("grants_refused_total", reason="takes_none") == 1

@@ -44,7 +44,7 @@ async def read(
                 done()
 
 
-@pytest.mark.parametrize("side", ["asks", "sells"])
+@pytest.mark.parametrize("side", ["caller", "provider"])
 async def test_a_stream_whose_connection_is_cut_goes_on_and_no_item_is_lost_or_doubled(side: str) -> None:
     async with spoke_pair() as all:
         got: list[int] = []
@@ -165,7 +165,7 @@ async def test_it_waits_until_it_is_asked_for_again() -> None:
         assert (got, made) == ([1, 2], 3), "one is ready, and waits"
 
 
-@pytest.mark.parametrize("side", ["asks", "sells"])
+@pytest.mark.parametrize("side", ["caller", "provider"])
 @pytest.mark.parametrize("at", [1, 2, 30])
 async def test_large_items_that_wait_for_room_when_it_is_cut_are_not_lost_either(at: int, side: str) -> None:
     """They are within its window, and more than a hub queues for one connection."""

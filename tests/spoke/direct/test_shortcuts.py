@@ -207,10 +207,10 @@ async def test_under_load_and_cuts_each_runs_once_and_in_order():
         assert list(all.shop.ran.items()) == [(str(n), 1) for n in range(next(numbers))]
 
 
-@pytest.mark.parametrize("side", ["asks", "sells"])
+@pytest.mark.parametrize("side", ["caller", "provider"])
 async def test_neither_call_nor_answer_overtakes_a_subscription(side):
     async with short() as all:
-        one, other = (all.caller, all.provider) if side == "asks" else (all.provider, all.caller)
+        one, other = (all.caller, all.provider) if side == "caller" else (all.provider, all.caller)
 
         async def job():
             await all.caller.call("shop.get", SKU)
@@ -227,7 +227,7 @@ async def test_neither_call_nor_answer_overtakes_a_subscription(side):
 
 async def test_a_deadline_does_not_wait_for_a_spoke_that_is_stuck():
     async with short() as all:
-        all.caller._calls._caller._grace = 3600
+        all.caller._calls._outgoing._grace = 3600
         with not_reading(all.provider), pytest.raises(CallTimeout):
             await asyncio.wait_for(all.caller.call("shop.get", SKU, timeout=0.05), PATIENCE)
         await until(lambda: Numbers(all.hub)("calls_total", operation="shop.get", code="TIMEOUT") == 1)
@@ -368,7 +368,7 @@ async def test_a_renewal_that_was_refused_leaves_the_grant_to_be_taken_back():
     async with short() as all:
         all.provider._directs.peers.stopping = True
         with pytest.raises(CallError, match="about to stop"):
-            await all.caller._life.shortcuts._request("shop.get")
+            await all.caller._runtime.shortcuts._request("shop.get")
         all.hub.router.kick(all.caller.node_id, "a test")
         await until(lambda: all.provider.direct_counts().get("cut"))
 

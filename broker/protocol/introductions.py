@@ -1,0 +1,89 @@
+"""Schemas of the messages with which a hub introduces two spokes, so that they can connect directly."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
+
+from pydantic import BeforeValidator, Field, StrictBool, StrictFloat, StrictInt, ValidationError
+
+from broker.protocol.messages import LENIENT, Flag, Schema
+from broker.protocol.registration import MAX_ADDRESS_LENGTH, MAX_ADDRS, MAX_RELAYS
+from broker.protocol.values import type_adapter
+
+__all__ = ["IntroduceMessage", "IntroducedMessage", "PeerAddresses", "RevocationMessage", "parse_addresses"]
+
+MAX_REF_LENGTH: Final = 64
+"""Maximum number of characters in the id that matches a ``hub.introduced`` to its ``hub.introduce``."""
+
+_Address = Annotated[str, Field(max_length=MAX_ADDRESS_LENGTH)]
+_FALSY_IS_EMPTY: Final = BeforeValidator(lambda value: value or ())
+"""Field annotation that accepts null, false, 0, "" and {} as an empty list."""
+_Relays = Annotated[tuple[_Address, ...], Field(max_length=MAX_RELAYS, fail_fast=True), _FALSY_IS_EMPTY]
+
+
+@dataclass(frozen=True)
+class PeerAddresses:
+    """The socket addresses and relay URLs at which a spoke reports that it can be dialled."""
+
+    addrs: Annotated[tuple[_Address, ...], Field(max_length=MAX_ADDRS, fail_fast=True), _FALSY_IS_EMPTY]
+    relays: _Relays
+
+
+def parse_addresses(addrs: Any, relays: Any) -> PeerAddresses | None:
+    """Validate the ``addrs`` and ``relays`` that a spoke sent to the hub, and return None if they are malformed.
+
+    They are validated apart from their message because the hub then refuses the introduction but keeps the connection.
+    """
+    try:
+        addresses: PeerAddresses = type_adapter(PeerAddresses).validate_python({"addrs": addrs, "relays": relays})
+    except ValidationError:
+        return None
+    return addresses
+
+
+@dataclass(frozen=True)
+class IntroduceMessage(Schema):
+    """A hub's introduction of the spoke ``id``: its addresses, and a signed grant for direct calls.
+
+    The callee receives it as a ``hub.introduce`` message, and the caller as the result of the ``hub.introduce`` call.
+    """
+
+    TYPE = "hub.introduce"
+    id: Annotated[str, Field(min_length=64, max_length=64)]
+    grant: dict[str, Any]
+    now: StrictInt | StrictFloat | StrictBool
+    """The hub's clock, in Unix milliseconds."""
+    name: Annotated[str | None, LENIENT] = None
+    addrs: Annotated[tuple[_Address, ...], Field(max_length=MAX_ADDRS + 1, fail_fast=True), _FALSY_IS_EMPTY] = ()
+    """The addresses that the spoke reported, and at most one more from which the hub sees it connect."""
+    relays: _Relays = ()
+    ref: Annotated[str, Field(max_length=MAX_REF_LENGTH)] = ""
+    """The id that the callee must quote in its ``hub.introduced``."""
+    shortcut: Flag = False
+    """Whether the introduction is for an automatic direct connection, which no program asked for."""
+
+
+@dataclass(frozen=True)
+class RevocationMessage(Schema):
+    """A ``hub.introduce`` with a null grant: the hub tells a spoke to close its direct connection to ``id``."""
+
+    TYPE = "hub.introduce"
+    id: str
+    grant: None
+    reason: Any = None
+
+
+@dataclass(frozen=True)
+class IntroducedMessage(Schema):
+    """A spoke's reply to the introduction ``ref``: its addresses, or the reason why it ``refused``.
+
+    After reconnecting, a spoke instead sends ``with``: the NodeIds to which it still has direct connections.
+    """
+
+    TYPE = "hub.introduced"
+    ref: Annotated[str | None, LENIENT] = None
+    refused: Any = None
+    addrs: Any = None
+    relays: Any = None
+    peers: Annotated[list[Any] | None, LENIENT, Field(alias="with")] = None
