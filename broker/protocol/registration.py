@@ -189,6 +189,7 @@ _PROBLEMS: Final = {
 """Descriptions in JSON's terms for those of pydantic's error types whose own text names Python types."""
 
 
+@dataclass(frozen=True)
 class _RegisterSchema(Schema):
     """Base class of the schemas that each read some of the fields of a ``hub.register``."""
 

@@ -6,6 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from broker.protocol.registration import Registration
+from broker.spoke.component import ConnectedHub
+from broker.protocol.codec import MAX_FRAME_BYTES
 from broker import Hub, Spoke
 from tests.spoke.direct.rig import link
 
@@ -23,8 +26,13 @@ def hub_handlers(hub: Hub, sender: Spoke) -> Handlers:
 
 
 def spoke_handlers(spoke: Spoke) -> Handlers:
-    """Return a spoke's handlers of the messages from its hub, by message type."""
-    return dict(spoke._runtime.controls)
+    """Return a spoke's handlers of the messages from its hub, by message type.
+
+    The subscriptions are told that the hub has no capabilities; otherwise they ignore ``topic.head`` unread.
+    """
+    runtime = spoke._runtime
+    runtime.subscriptions.on_hub_connected(ConnectedHub(spoke.hub_node_id, Registration(), MAX_FRAME_BYTES))
+    return dict(runtime.controls)
 
 
 def direct_handlers(spoke: Spoke) -> Handlers:

@@ -83,7 +83,7 @@ def test_a_refusal_names_message_and_field(shape, key, value):
 
 @pytest.mark.parametrize("detail", [None, 7, [], "x"])
 def test_a_detail_is_an_object(detail):
-    with pytest.raises(FrameError, match="no object"):
+    with pytest.raises(FrameError, match="detail must be an object"):
         m.PeerList.read(detail)
 
 

@@ -21,9 +21,9 @@ async def answer() -> int:
 @pytest.mark.parametrize("id", ["", "a b", "a.", "ü", "x" * 256, "hub.x"])
 def test_an_id_that_hubs_refuse_is_refused_where_it_is_declared(id: str) -> None:
     app = Spoke()
-    with pytest.raises(ValueError, match="cannot be offered: its id is"):
+    with pytest.raises(ValueError, match=r"cannot be offered: its id (is|must be)"):
         app.operation(id)(answer)
-    with pytest.raises(ValueError, match="cannot be offered: its id is"):
+    with pytest.raises(ValueError, match=r"cannot be offered: its id (is|must be)"):
         app.offer(id, lambda _input, _call: answer())
     assert app.operations == ()
 

@@ -139,7 +139,7 @@ async def test_a_call_whose_answer_was_lost_gives_the_answer_that_it_had() -> No
 async def test_many_calls_over_a_connection_that_is_cut_again_and_again_are_neither_lost_nor_doubled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.spoke.direct.manager.INITIAL_BACKOFF", 0.02)
+    monkeypatch.setattr("broker.spoke.direct.peers.INITIAL_BACKOFF", 0.02)
     async with spoke_pair() as all:
         answers: list[str] = []
 
@@ -299,7 +299,6 @@ async def test_who_is_not_there_or_not_known_by_that_name() -> None:
 
 async def test_a_spoke_that_comes_back_is_connected_with_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.spoke.direct.peers.INITIAL_BACKOFF", 0.02)
-    monkeypatch.setattr("broker.spoke.direct.manager.INITIAL_BACKOFF", 0.02)
     async with spoke_pair() as all:
         first = link(all.caller)
         cut(all.provider)

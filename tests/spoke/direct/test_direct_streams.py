@@ -356,7 +356,7 @@ async def test_what_is_too_much_to_keep_ends_it_and_no_item_comes_twice(monkeypa
 
 
 async def test_many_streams_over_connections_that_are_cut_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.spoke.direct.manager.INITIAL_BACKOFF", 0.02)
+    monkeypatch.setattr("broker.spoke.direct.peers.INITIAL_BACKOFF", 0.02)
     async with spoke_pair() as all:
         done = 0
 

@@ -13,6 +13,7 @@ from broker import _gossip_ext as ext
 from broker.discovery.address_book import AddressBook
 from broker.hub import addresses as whereabouts
 from broker.keys import save
+from broker.protocol.messages import ClusterHubsMessage
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
 from broker.spoke.link.hubs import KnownHubs
@@ -43,9 +44,9 @@ def test_a_stranger_is_not_remembered_and_nonsense_changes_nothing() -> None:
     hubs.on_registered(OTHER, Registration(addrs=("10.0.0.2:2",)), None)
     hubs.on_registered(HUB, Registration(addrs=("x\n",)), None)
     for detail in (None, {}, {"hubs": 7}, {"hubs": [7, {"id": "x"}]}):
-        hubs.on_cluster_update(detail)
+        hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
     assert (len(hubs), hubs.nth(0).addrs) == (1, ("10.0.0.1:1",))
-    hubs.on_cluster_update({"hubs": [{"id": OTHER, "addrs": ["10.0.0.4:4"]}]})
+    hubs.on_cluster_update([{"id": OTHER, "addrs": ["10.0.0.4:4"]}])
     assert (len(hubs), hubs.nth(1).node_id) == (2, OTHER)
 
 
