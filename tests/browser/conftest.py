@@ -1,4 +1,4 @@
-"""One Chromium a module, a fresh profile a test. Whatever a page logs as an error fails its test."""
+"""Browser fixtures: one Chromium per module and a fresh profile per test. An error that a page logs fails the test."""
 
 import pytest_asyncio
 from aiohttp import web
@@ -23,7 +23,7 @@ async def page(browser):
     errors = []
 
     def logged(message):
-        # Chromium's own line for each attempt while a hub is away; no script can prevent it.
+        # Chromium logs each failed WebSocket attempt while the hub is down, and scripts cannot prevent that.
         if message.type == "error" and not message.text.startswith("WebSocket connection to"):
             errors.append(message.text)
 
@@ -36,7 +36,7 @@ async def page(browser):
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def site():
-    """The origin of an application: empty pages, and a copy of broker.js."""
+    """Serve a web application on its own origin: empty pages, and a copy of broker.js."""
 
     async def empty(_):
         return web.Response(

@@ -1,4 +1,4 @@
-"""What the browser tests share."""
+"""Helpers for running JavaScript in the browser tests."""
 
 import asyncio
 
@@ -10,12 +10,15 @@ IN_A_BROWSER = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module"), py
 
 
 async def run(page, code, given=None):
-    """The body of an async function; ``given`` is known there."""
+    """Run ``code`` in the page as the body of an async function with the argument ``given``."""
     return await page.evaluate(f"async given => {{ {code} }}", given)
 
 
 async def wait_for_value(page, expression, wanted=True):
-    """Polled from here: the page's own timers may be a test's, and the console's policy forbids eval."""
+    """Wait until a JavaScript expression equals ``wanted``.
+
+    Python does the polling, because a test may have replaced the page's timers and the console's CSP forbids eval.
+    """
     loop = asyncio.get_running_loop()
     end = loop.time() + PATIENCE
     while (found := await page.evaluate(expression)) != wanted and loop.time() < end:  # noqa: ASYNC110

@@ -1,4 +1,4 @@
-// Plays histories of test_verdicts.py to broker.js, in place of its socket and its timers.
+// Replays the histories from test_verdicts.py to broker.js, with a fake socket and fake timers.
 async histories => {
   let socket, tick, redial, asked;
   window.WebSocket = class {

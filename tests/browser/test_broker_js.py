@@ -56,7 +56,7 @@ async def publish(spoke, values, topic="t.a"):
 
 
 async def accounted_for(page, count):
-    """Events 1 to ``count`` were each read once and in order, or are named lost. Returns those."""
+    """Assert that events 1 to ``count`` were each read once and in order, or reported as lost. Return the lost ones."""
     await wait_for_value(page, "got.length + events.lost", count)
     got, verdict = await page.evaluate("[JSON.stringify(got.map(one => parseInt(one))), events.verdict]")
     lost = {seq for a, b in re.findall(r"\[(\d+), (\d+)]", verdict) for seq in range(int(a), int(b) + 1)}
@@ -64,7 +64,7 @@ async def accounted_for(page, count):
     return lost
 
 
-async def test_the_manual(page, site):
+async def test_the_documented_example_runs(page, site):
     async def stock(sku: str):
         return f"7 of {sku}"
 
@@ -96,8 +96,8 @@ async def test_a_page_answers_fails_streams_and_is_aborted(page, site):
             });
             await hub.call("who");""")  # fmt: skip
         assert await python.call("who", "ü😀") == ["ü😀", python.node_id]
-        for id, why in [("broken", "no such tab"), ("huge", "more than 1048576 bytes")]:
-            with pytest.raises(CallError, match=why):
+        for id, message in [("broken", "no such tab"), ("huge", "more than 1048576 bytes")]:
+            with pytest.raises(CallError, match=message):
                 await python.call(id)
         async with aclosing(aiter(python.stream("count"))) as items:
             assert [await anext(items) for _ in range(1_000)] == list(range(1_000))
@@ -136,7 +136,7 @@ async def test_a_page_reads_streams_and_its_calls_end(page, site):
         assert await page.evaluate("second") == {"retryable": True}
 
 
-async def test_mistakes_are_told_and_cost_no_connection(page, site):
+async def test_invalid_use_raises_errors_and_keeps_the_connection(page, site):
     scopes = {"default": ["some"], "scopes": {"some": {"call": [">"], "publish": ["t.>"], "subscribe": ["t.>"]}}}
     async with joined(page, site, access=scopes) as (hub, _):
         conn = conn_of(hub, "page")
@@ -205,7 +205,7 @@ async def test_a_foreign_page_is_told_what_to_configure(page, site):
             await join(page, site, hub)
 
 
-async def test_a_page_that_never_reads_holds_up_nobody(page, site):
+async def test_a_page_that_never_reads_does_not_block_publishers(page, site):
     async with joined(page, site, topics={"ring_events": 2_000}) as (hub, python):
         await subscribe(page, then="")
         await publish(python, range(1, 1_101))
@@ -217,7 +217,7 @@ async def test_a_page_that_never_reads_holds_up_nobody(page, site):
         assert "LOST" in await page.evaluate("errors")
 
 
-async def test_what_found_no_room_beside_a_reader_comes_again(page, site):
+async def test_events_beyond_the_buffer_limit_are_repaired_later(page, site):
     async with joined(page, site) as (_, python):
         await subscribe(page, then="hub.addEventListener('t.*', e => window.last = e.detail);")
         for first in range(1, 17_001, 1_000):
@@ -240,8 +240,8 @@ async def test_a_page_that_hangs_costs_the_hub_little(page, site):
         assert await accounted_for(page, 1_500)
 
 
-async def test_cuts_lose_and_double_nothing_in_either_direction(page, site):
-    chance = Random(1)
+async def test_reconnects_lose_and_duplicate_nothing_in_either_direction(page, site):
+    rng = Random(1)
     async with joined(page, site) as (hub, python), python.subscribe("up", since="start") as up:
         await subscribe(page)
         for first in range(1, 3_001, 500):
@@ -250,7 +250,7 @@ async def test_cuts_lose_and_double_nothing_in_either_direction(page, site):
                 "window.sent = Promise.all(Array.from({length: 500}, (_, n) => hub.publish('up', given + n)));",
                 first,
             )
-            middle = first + chance.randrange(min(first, 500))  # the first cut is ahead of any event
+            middle = first + rng.randrange(min(first, 500))  # the first cut precedes all events
             await publish(python, range(first, middle))
             cut(hub, "page")
             await publish(python, range(middle, first + 500))
@@ -261,7 +261,7 @@ async def test_cuts_lose_and_double_nothing_in_either_direction(page, site):
 
 
 async def test_ten_minutes_of_sleep(page, site):
-    """The lid closes: the hub gives the connection up, and the page never hears of that."""
+    """The laptop sleeps: the hub drops the connection, and the page is never notified."""
     await page.add_init_script(
         "WebSocket = class extends WebSocket { constructor(...a) { window.socket = super(...a); } }"
     )
@@ -279,8 +279,8 @@ async def test_ten_minutes_of_sleep(page, site):
         await wait_for_value(page, "[got, events.verdict]", [[1, 2, 3], "repaired(2)"])
 
 
-@pytest.mark.parametrize(("remembers", "word"), [(True, "complete"), (False, "unknown")])
-async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, word):
+@pytest.mark.parametrize(("remembers", "verdict"), [(True, "complete"), (False, "unknown")])
+async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, verdict):
     data = tmp_path if remembers else None
     async with joined(page, site, data=data) as (hub, _):
         await subscribe(page)
@@ -290,7 +290,7 @@ async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, word):
     await run(page, "window.sent = hub.publish('up', 'meanwhile');")
     async with hub_for(site, data=data, http=hub.http_address) as hub, spokes(hub.ticket, "python") as (python,):
         await run(page, "await sent; await hub.publish('t.a', 2);")
-        await wait_for_value(page, "[got, events.verdict]", [[1, 2], word])
+        await wait_for_value(page, "[got, events.verdict]", [[1, 2], verdict])
         assert await python.call("page.title") == "app"
         async with python.subscribe("t.a", since="start") as refilled:
             assert details(await take(refilled, 2)) == [1, 2]
@@ -313,7 +313,7 @@ async def test_the_back_button(page, site):
             assert details(await take(state, 1)) == [[[1, 2], "repaired(2)"]]
 
 
-async def test_nothing_wakes_what_was_closed(page, site):
+async def test_a_closed_client_never_reconnects(page, site):
     await page.clock.set_ingress()
     async with joined(page, site) as (hub, _):
         await run(

@@ -1,4 +1,4 @@
-"""The console, used as a person uses it."""
+"""End-to-end tests of the web console in Chromium."""
 
 import os
 import pty
@@ -27,7 +27,7 @@ HTML = """"'><img src=x onerror=alert(1)><i>&amp;"""
 async def console(page, **config):
     async with a_hub(**{"http": "127.0.0.1:0", **config}) as hub:
         await page.goto(hub.console_link())
-        await shows(page, "All is well")
+        await shows(page, "Healthy: the hub is ready")
         yield hub
 
 
@@ -57,10 +57,10 @@ async def test_a_page_offers_what_the_console_and_a_spoke_over_iroh_call(page):
         await go(page, "operations")
         await page.get_by_role("link", name="page.greet").click()
         assert await python.call("page.greet", "iroh") == "hello, iroh"
-        for typed, told in [("console", "input is not JSON"), ('"console"', "hello, console")]:
+        for typed, expected in [("console", "input is not JSON"), ('"console"', "hello, console")]:
             await page.get_by_label("input").fill(typed)
             await press(page, "Call")
-            await shows(page, told)
+            await shows(page, expected)
         assert {url.split("/")[2] for url in asked} == {hub.http_address}
 
 
@@ -74,12 +74,12 @@ async def test_a_stranger_is_invited_and_banned(page, browser):
         await press(page, "Invite")
         await other.get_by_label("Invite link").fill(await page.get_by_label("Link for another browser").input_value())
         await press(other, "Connect")
-        await shows(other, "This browser is no administrator")
+        await shows(other, "This browser is not an administrator")
         await go(page, "spokes")
         await rows(page, "Spokes").get_by_text(list(hub.router.sessions.by_node)[-1][:10]).click()
         page.on("dialog", lambda dialog: dialog.accept())
         await press(page, "Ban")
-        await shows(other, "The hub sent this browser away")
+        await shows(other, "The hub refused this browser")
         await expect(rows(page, "Admissions").first).to_contain_text("banned")
         await press(page, "Unban")
         await shows(page, "The ban is lifted")
@@ -87,7 +87,7 @@ async def test_a_stranger_is_invited_and_banned(page, browser):
         await expect(other.locator("#state")).to_have_text("live")
 
 
-async def test_by_keyboard_alone_and_back(page):
+async def test_keyboard_navigation_and_the_back_button(page):
     async def order(sku: str, count: int, size: Literal["s", "m"], gift: bool, tags: list[str], note: str = "none"):
         return [sku, count, size, gift, tags, note]
 
@@ -158,7 +158,7 @@ async def test_the_browser_itself_refuses_html(browser):
         assert await run(page, "try { document.body.innerHTML = '<i>'; } catch (e) { return e.name; }") == "TypeError"
 
 
-async def test_a_loss_leads_to_who_had_it(page):
+async def test_a_loss_alert_links_to_the_affected_spoke(page):
     async with console(page, topics={"ring_events": 16}) as hub, a_peer(hub.ticket, name="sleepy") as peer:
         peer.say("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
         peer.say("topic.pause", {"topics": ["t"]})
@@ -166,7 +166,7 @@ async def test_a_loss_leads_to_who_had_it(page):
             peer.say("t", number)
         peer.say("topic.resume", {"topics": ["t"]})
         await shows(page, "Urgent: 40 events lost")
-        await expect(page.get_by_text("All is well")).to_be_hidden()
+        await expect(page.get_by_text("Healthy: the hub is ready")).to_be_hidden()
         await page.get_by_role("link", name="See spokes").click()
         await expect(rows(page, "Spokes").first).to_have_text(re.compile("^sleepy.*40$"))
 
@@ -188,17 +188,17 @@ async def test_the_tail_counts_a_flood_and_filters(page):
         await until(lambda: not Numbers(hub)("patterns"))
 
 
-async def test_it_says_that_the_hub_is_away_and_goes_on(page, tmp_path):
+async def test_the_console_shows_a_disconnect_and_reconnects(page, tmp_path):
     async with console(page, data=tmp_path) as hub, spokes(hub.ticket, "before"):
         await go(page, "spokes")
         await shows(page, "before")
-    await shows(page, "What you see is old")
+    await shows(page, "The data shown is out of date")
     async with a_hub(data=tmp_path, http=hub.http_address) as hub, spokes(hub.ticket, "after"):
         await expect(rows(page, "Spokes")).to_have_text([re.compile("^after"), re.compile("^console")])
         await expect(page.get_by_role("alert")).to_be_hidden()
 
 
-async def test_a_thousand_spokes_and_only_what_changes_is_touched(page):
+async def test_a_table_of_a_thousand_spokes_updates_only_changed_rows(page):
     async with console(page, **CROWDED) as hub, crowd(hub, 1_000) as sockets:
         await go(page, "spokes")
         await press(page, "100 of 1,001. Show more")
@@ -220,7 +220,7 @@ async def test_a_thousand_spokes_and_only_what_changes_is_touched(page):
 
 @contextmanager
 def in_a_terminal(*args):
-    """The link that `broker hub` shows. It is killed afterwards."""
+    """Run `broker hub` in a pseudo-terminal and yield the console link that it prints. Kill it afterwards."""
     ours, its = pty.openpty()
     with open(ours) as shown, subprocess.Popen([*COMMAND, "hub", *args], stdout=its, env=environment()) as process:
         os.close(its)
@@ -245,12 +245,12 @@ async def test_a_newcomer_follows_the_link_and_the_hub_is_killed(page, tmp_path)
         await shows(page, re.compile("complete|repaired"))
 
 
-async def test_kept_topics_and_names(page, tmp_path):
+async def test_durable_topics_and_consumer_groups(page, tmp_path):
     async with console(page, data=tmp_path) as hub, spokes(hub.ticket, HTML) as (worker,):
         await go(page, "topics")
-        async with worker.subscribe("jobs", name="mail"):
-            await expect(rows(page, "Names")).to_contain_text(HTML)
-        await expect(rows(page, "Names")).to_contain_text("nobody")
+        async with worker.subscribe("jobs", group="mail"):
+            await expect(rows(page, "Groups")).to_contain_text(HTML)
+        await expect(rows(page, "Groups")).to_contain_text("none")
         for number in range(3):
             await worker.publish("jobs", number)
         await expect(page.locator("[data-title=Waiting]")).to_have_text("3")
@@ -263,4 +263,4 @@ async def test_changing_the_page_while_the_hub_is_unreachable_logs_no_error(page
         await page.wait_for_load_state("load")
     await go(page, "spokes")
     assert await run(page, "const image = new Image(); image.src = 'icon.svg'; await image.decode(); return true;")
-    await shows(page, "What you see is old")
+    await shows(page, "The data shown is out of date")

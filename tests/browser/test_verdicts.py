@@ -1,5 +1,7 @@
-"""broker.js says what a Python spoke says, after each of the same generated messages. That those words are true is the
-simulator's matter."""
+"""broker.js gives the same verdicts as a Python spoke after each message of randomly generated histories.
+
+The simulator checks that the Python verdicts are correct.
+"""
 
 import json
 import os
@@ -24,13 +26,14 @@ SEQUENCES = [("t.a", "ann", "1"), ("t.a", "ann", "2"), ("t.b", "bob", "1")]
 
 
 class History:
-    """A hub that says what chance has it say, and the clock of the Python subscriptions that hear it."""
+    """A fake hub that sends random messages to Python subscriptions and records their verdicts. It is also
+    their clock."""
 
     def __init__(self, seed):
-        self.chance = chance = Random(seed)
+        self.rng = rng = Random(seed)
         self.steps, self.words, self.asked, self.all = [], [], [], []
-        self.now = self.answered = self.number = self.life = 0
-        self.newest = {key: chance.choice([0, 0, 3]) for key in SEQUENCES[: chance.randint(1, 3)]}
+        self.now = self.answered = self.number = self.incarnation = 0
+        self.newest = {key: rng.choice([0, 0, 3]) for key in SEQUENCES[: rng.randint(1, 3)]}
         self.owner = SubscriptionManager(self.hear, self)
         self.up("h")
         self.subscribe()
@@ -41,10 +44,10 @@ class History:
             self.answer,
             self.mark,
             self.repair,
-            *chance.sample(faults, chance.randint(1, 7)),
+            *rng.sample(faults, rng.randint(1, 7)),
         ]
         for _ in range(40):
-            chance.choice(moves)()
+            rng.choice(moves)()
 
     def monotonic(self):
         return self.now
@@ -72,11 +75,11 @@ class History:
         self.owner.on_hub_connected(ConnectedHub(hub, Registration(capabilities=(BEGIN,)), 1 << 20))
 
     def some(self):
-        key = self.chance.choice(list(self.newest))
-        return key, self.chance.randint(1, self.newest[key] + 1)
+        key = self.rng.choice(list(self.newest))
+        return key, self.rng.randint(1, self.newest[key] + 1)
 
     def rows(self):
-        pick = self.chance.choice
+        pick = self.rng.choice
         return [[*key, pick([1, n // 2 + 1, n + 1]), n] for key, n in self.newest.items() if pick([1, 1, 0])]
 
     def send(self, key, seq):
@@ -85,11 +88,11 @@ class History:
         self.owner.on_event(event, [encode(*event)], 0)
         self.did("say", event._asdict())
 
-    # Moves.
+    # Random actions.
 
     def subscribe(self):
         if len(self.all) < 3:
-            pattern, since = self.chance.choice(["t.a", "t.*", ">"]), self.chance.choice([None, None, "start", 2])
+            pattern, since = self.rng.choice(["t.a", "t.*", ">"]), self.rng.choice([None, None, "start", 2])
             one = Subscription(
                 (pattern,),
                 since=since,
@@ -105,10 +108,10 @@ class History:
 
     def answer(self):
         if self.answered < len(self.asked):
-            detail = {"at": self.rows(), "mark": [str(self.life), self.number - self.chance.randint(0, 1)]}
-            if self.asked[self.answered]["since"] and self.chance.random() < 0.3:
-                detail["gap"] = self.chance.choice(["life", "forgot"])
-            if self.chance.random() < 0.2:
+            detail = {"at": self.rows(), "mark": [str(self.incarnation), self.number - self.rng.randint(0, 1)]}
+            if self.asked[self.answered]["since"] and self.rng.random() < 0.3:
+                detail["gap"] = self.rng.choice(["life", "forgot"])
+            if self.rng.random() < 0.2:
                 detail["more"] = True
             self.owner.controls["topic.begin"]({**detail, "tag": self.asked[self.answered]["tag"]})
             self.did("answer", {**detail, "tag": self.answered})
@@ -122,36 +125,36 @@ class History:
         self.send(*self.some())
 
     def skip(self):
-        self.newest[self.some()[0]] += self.chance.randint(1, 2)
+        self.newest[self.some()[0]] += self.rng.randint(1, 2)
 
     def repair(self):
-        for one in self.chance.choice(self.all).verdicts:
+        for one in self.rng.choice(self.all).verdicts:
             for first, last in one.missing[:1]:
                 for seq in range(first, last + 1):
                     self.send((one.topic, one.author, one.epoch), seq)
 
     def lose(self):
         (topic, author, epoch), first = self.some()
-        last = first + self.chance.randint(0, 2)
+        last = first + self.rng.randint(0, 2)
         self.say("topic.lost", {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last})
 
     def tell(self):
-        self.say("topic.begin", {"at": self.rows(), "asked": self.chance.random() < 0.5})
+        self.say("topic.begin", {"at": self.rows(), "asked": self.rng.random() < 0.5})
 
     def mark(self):
         self.number += 1
-        self.say("topic.begin", {"mark": [str(self.life), self.number]})
+        self.say("topic.begin", {"mark": [str(self.incarnation), self.number]})
 
     def reconnect(self):
         self.owner.on_hub_disconnected()
         self.did("down")
-        if self.chance.random() < 0.3:
-            self.life, self.number = self.life + 1, 1
-        self.up(hub := self.chance.choice(["h", "h", "h", "another"]))
+        if self.rng.random() < 0.3:
+            self.incarnation, self.number = self.incarnation + 1, 1
+        self.up(hub := self.rng.choice(["h", "h", "h", "another"]))
         self.did("up", hub)
 
     def wait(self):
-        """Nobody answers for holes."""
+        """Let time pass without answering any repair request."""
         if self.answered == len(self.asked):
             self.mark()
             for _ in range(8):
@@ -166,7 +169,7 @@ def by_sequence(details):
     return sorted(details, key=lambda detail: detail[:3])
 
 
-async def test_words_events_and_marks_are_those_of_python(page, site):
+async def test_verdicts_events_and_watermarks_match_python(page, site):
     histories = [History(seed) for seed in range(SEEDS)]
     await page.goto(f"{site}/app")
     results = json.loads(await page.evaluate(REPLAY, json.dumps([one.steps for one in histories])))
@@ -181,25 +184,25 @@ async def test_words_events_and_marks_are_those_of_python(page, site):
     assert all(last[word] > SEEDS / 20 for word in ("complete", "repaired", "pending", "unknown", "lost")), last
 
 
-async def words_after(page, site, rows, *steps):
+async def verdicts_after(page, site, rows, *steps):
     begin = [["subscribe", {"pattern": "t"}], ["answer", {"tag": 0, "mark": ["l", 1], "at": rows}]]
     await page.goto(f"{site}/app")
     (result,) = json.loads(await page.evaluate(REPLAY, json.dumps([[*begin, *steps]])))
     return [word for (word,) in result["words"][1:]]
 
 
-async def test_with_more_sequences_than_it_remembers_nobody_knows(page, site):
+async def test_the_verdict_is_unknown_beyond_the_sequence_limit(page, site):
     rows = [["t", str(author), "1", 1, 0] for author in range(65_537)]
     one_more = ["say", {"type": "topic.begin", "detail": {"at": rows[:1]}}]
-    assert await words_after(page, site, rows[1:], one_more) == ["complete", "unknown"]
+    assert await verdicts_after(page, site, rows[1:], one_more) == ["complete", "unknown"]
 
 
-async def test_a_late_beginning_ahead_of_the_answer_stays_in_doubt(page, site):
+async def test_a_late_start_reported_before_the_subscribe_reply_stays_unknown(page, site):
     late = ["say", {"type": "topic.begin", "detail": {"at": [["t", "ann", "1", 4, 3]], "asked": True}}]
     answer = ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]
-    assert (await words_after(page, site, [], ["down"], ["up", "h"], late, late, answer))[-1] == "unknown"
+    assert (await verdicts_after(page, site, [], ["down"], ["up", "h"], late, late, answer))[-1] == "unknown"
 
 
-async def test_a_gap_that_the_hub_tells_unasked(page, site):
+async def test_unknown_history_that_the_hub_reports_unprompted(page, site):
     gap = ["say", {"type": "topic.begin", "detail": {"gap": "forgot"}}]
-    assert await words_after(page, site, [], gap) == ["complete", "unknown"]
+    assert await verdicts_after(page, site, [], gap) == ["complete", "unknown"]

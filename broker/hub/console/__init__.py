@@ -1,2 +1,5 @@
-"""The console and ``broker.js``: their files (static/, served by files.py), and what the hub tells them (watch.py,
-health.py). The console is a spoke like any other, and can do what its NodeId may."""
+"""The web console and the JavaScript client ``broker.js``.
+
+files.py serves the files in static/, watch.py streams the hub's lists to the console, and health.py evaluates alerts.
+The console connects as an ordinary spoke, so the scopes of its NodeId decide what it may do.
+"""

@@ -1,5 +1,7 @@
-"""The files of the console and ``broker.js`` on the hub's HTTP port. They are the same for everybody and tell nothing
-of the hub: that takes a login at ``/ws``."""
+"""Serves the static files of the web console and ``broker.js`` on the hub's HTTP port.
+
+The files need no authentication because they contain no data about the hub. All data requires a login at ``/ws``.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +22,24 @@ CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""With the last two the browser itself refuses to read a string as HTML."""
+"""The console's Content-Security-Policy. Its last two directives make the browser refuse to parse any
+string as HTML."""
 HEADERS: Final = {
     "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
     "Vary": "Accept, Accept-Encoding",
-    # A page of a foreign origin gets as far as an error that names web.origins.
+    # Lets a page of any origin load broker.js, so that it can show an error that mentions web.origins.
     "Access-Control-Allow-Origin": "*",
 }
 ICON_CACHING: Final = "max-age=86400"
-"""Chromium loads the icon again at each change of page, which without caching fails while the hub is unreachable."""
+"""The icon's Cache-Control. Chromium reloads the icon at each page change, which would fail while the hub is down."""
 
 
 def routes(status: Callable[[], str]) -> list[web.RouteDef]:
-    """``status`` is the text at ``/`` for whoever does not ask for HTML."""
+    """Return the HTTP routes of the console. ``/`` serves the text from ``status`` to clients that do not
+    accept HTML."""
 
     async def front(request: web.Request) -> web.Response:
         if "text/html" in request.headers.get("Accept", ""):
@@ -50,18 +54,19 @@ def routes(status: Callable[[], str]) -> list[web.RouteDef]:
 
 
 def _file_response(request: web.Request, path: Path) -> web.Response:
-    body, packed, tag = _read(path)
+    body, gzipped, tag = _read(path)
     headers = {**HEADERS, "ETag": tag}
     if path.suffix == ".svg":
         headers["Cache-Control"] = ICON_CACHING
     if request.headers.get("If-None-Match") == tag:
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
-        body, headers["Content-Encoding"] = packed, "gzip"
+        body, headers["Content-Encoding"] = gzipped, "gzip"
     return web.Response(body=body, headers=headers, content_type=CONTENT_TYPES[path.suffix], charset="utf-8")
 
 
 @cache
 def _read(path: Path) -> tuple[bytes, bytes, str]:
+    """Return a static file's content, its gzipped content and its ETag."""
     body = path.read_bytes()
     return body, gzip.compress(body, mtime=0), f'W/"{hashlib.sha256(body).hexdigest()[:16]}"'

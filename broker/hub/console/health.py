@@ -1,7 +1,7 @@
-"""What is wrong with a hub and since when, judged from its own metrics: no Prometheus is needed.
+"""Evaluates alerts from the hub's own metrics, so that the console can show them without Prometheus.
 
-The rules are those of grafana/prometheus/alerts.yml that a hub can judge alone; a test keeps names, severities and
-waits equal. Not here: when it is looked at, and who is told (watch.py).
+The rules are those of grafana/prometheus/alerts.yml that need only one hub's metrics. A test keeps their names,
+severities and waiting times equal. watch.py decides when to evaluate them, and sends the result to the console.
 """
 
 from __future__ import annotations
@@ -16,21 +16,26 @@ from prometheus_client.core import Metric
 __all__ = ["READING_INTERVAL", "RULES", "Health"]
 
 READING_INTERVAL: Final = 10.0
-"""Seconds between the readings that are kept."""
+"""Seconds between two stored readings of the hub's metrics."""
 MAX_READINGS: Final = 60
 WINDOW: Final = 180.0
-"""Seconds over which counters are judged."""
+"""Seconds over which an alert rule measures the increase of a counter."""
 RESOLVED_ALERT_RETENTION: Final = 86_400.0
-"""Seconds for which an alert is shown after its end."""
+"""Seconds for which the console still shows an alert after it has resolved."""
 MIN_BAD_CALLS: Final = 5
-"""Failed or slow calls below which a share says nothing: a quiet hub is not in trouble for one mistyped call."""
+"""The number of failed or slow calls up to which no alert fires, so that one mistyped call on a quiet hub
+is ignored."""
 
 Reading = dict[str, float]
 
 
 class AlertRule(NamedTuple):
-    """``judge`` gets the newest reading and what has grown in the window, and says what is wrong, or something false.
-    That counts when it has lasted for ``wait`` seconds. ``page`` is where the console shows more."""
+    """The definition of one alert that the console can show.
+
+    ``condition`` receives the newest reading and each counter's increase over the window. It returns a summary of the
+    problem, or a false value if there is none. The alert fires once the problem has lasted for ``wait`` seconds.
+    ``page`` is the console page that has details.
+    """
 
     name: str
     severity: str
@@ -43,138 +48,146 @@ class AlertRule(NamedTuple):
 RULES: Final = (
     AlertRule(
         "EventsLost", "page", 0,
-        lambda _, grown: grown["lost"] and f"{grown['lost']:,.0f} events lost in three minutes",
-        "They were gone before a subscriber read them. Make it faster, or raise topics.keep or topics.ring_events.",
+        lambda _, increase: increase["lost"] and f"{increase['lost']:,.0f} events lost in the last 3 minutes",
+        "The hub removed them before a subscriber read them. Make the subscriber faster, or raise topics.retention or "
+        "topics.ring_events.",
         "spokes",
     ),
     AlertRule(
         "CallsFailing", "page", 30,
-        lambda _, grown: grown["failed"] > max(MIN_BAD_CALLS, 0.05 * grown["calls"])
-        and f"{grown['failed'] / grown['calls']:.0%} of the calls fail",
-        "Call the operation that fails, and read its error. One that is not listed has lost its spoke.",
+        lambda _, increase: increase["failed"] > max(MIN_BAD_CALLS, 0.05 * increase["calls"])
+        and f"{increase['failed'] / increase['calls']:.0%} of calls are failing",
+        "Call the failing operation to see its error. If it is not listed, its spoke has disconnected.",
         "operations",
     ),
     AlertRule(
         "SlowConsumer", "warn", 30,
-        lambda now, _: now["slow"] and f"subscribers do not keep up ({now['slow']:,.0f})",
-        "They may hold publishers up, and lose events when the ring has gone round. Look who is behind.",
+        lambda now, _: now["slow"] and f"subscribers are lagging ({now['slow']:,.0f})",
+        "They can delay publishers, and lose events that leave the hub's buffer. Check which ones are behind.",
         "topics",
     ),
     AlertRule(
         "DeliveriesDropped", "warn", 0,
-        lambda _, grown: grown["dropped"] and f"{grown['dropped']:,.0f} deliveries given up in three minutes",
-        "A subscriber stayed behind until the hub no longer had its events. It has been told which.",
+        lambda _, increase: increase["dropped"]
+        and f"{increase['dropped']:,.0f} deliveries dropped in the last 3 minutes",
+        "A subscriber lagged until the hub no longer had its events. It has been told which ones it lost.",
         "topics",
     ),
     AlertRule(
         "SubscribersMissEvents", "warn", 0,
-        lambda _, grown: grown["missed"]
-        and f"subscribers dropped or lost {grown['missed']:,.0f} events in three minutes",
-        "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired. See who drops.",
+        lambda _, increase: increase["missed"]
+        and f"subscribers dropped or lost {increase['missed']:,.0f} events in the last 3 minutes",
+        "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired.",
         "spokes",
     ),
     AlertRule(
         "GossipIneffective", "warn", 120,
         lambda now, _: now["ineffective"]
-        and f"gossip serves nobody or saves nothing ({now['ineffective']:,.0f} topics)",
+        and f"gossip saves no bandwidth ({now['ineffective']:,.0f} topics)",
         "The log names the topics. Check that subscribers can reach each other, or use streams (topics.carriers).",
         "topics",
     ),
     AlertRule(
         "CallsSlow", "warn", 60,
-        lambda _, grown: grown["slow_calls"] > max(MIN_BAD_CALLS, 0.01 * grown["calls"])
-        and f"{grown['slow_calls']:,.0f} calls in three minutes took over a second",
-        "If the hub's loop does not lag, the time is spent in the spoke that answers.",
+        lambda _, increase: increase["slow_calls"] > max(MIN_BAD_CALLS, 0.01 * increase["calls"])
+        and f"{increase['slow_calls']:,.0f} calls took over a second in the last 3 minutes",
+        "If the hub's event loop is not lagging, the time is spent in the spoke that handles the calls.",
         "operations",
     ),
     AlertRule(
         "LoopLag", "warn", 30,
-        lambda _, grown: grown["late_turns"] > max(1, 0.01 * grown["turns"])
-        and "the event loop comes over 250 ms late",
-        "The hub has too little processor, or too many events for one process.",
+        lambda _, increase: increase["late_turns"] > max(1, 0.01 * increase["turns"])
+        and "the event loop lags by over 250 ms",
+        "The hub has too little CPU, or too many events for one process.",
         "topics",
     ),
     AlertRule(
         "SpokesStayOnRelay", "warn", 120,
         lambda now, _: now["relayed"] > now["spokes"] / 2 and "most spokes have no direct path",
-        "All works, by a detour. Look whether the relay has TLS and an open UDP port.",
+        "Their traffic takes a detour through the relay. Check that the relay has TLS and an open UDP port.",
         "spokes",
     ),
     AlertRule(
         "ConnectionsRefused", "warn", 30,
-        lambda _, grown: grown["refused"] > 0.2 * WINDOW
-        and f"{grown['refused']:,.0f} connections refused in three minutes",
-        "Somebody who is banned or not admitted keeps knocking. If it should get in, invite it.",
+        lambda _, increase: increase["refused"] > 0.2 * WINDOW
+        and f"{increase['refused']:,.0f} connections refused in the last 3 minutes",
+        "A peer that is banned or not admitted keeps trying to connect. If it should have access, invite it.",
         "access",
     ),
     AlertRule(
         "ProtocolErrors", "warn", 0,
-        lambda _, grown: grown["errors"] and f"peers broke the rules ({grown['errors']:,.0f} in three minutes)",
-        "A bad message, or one beyond its scopes. Who was closed for it is among those who left.",
+        lambda _, increase: increase["errors"]
+        and f"peers violated the protocol ({increase['errors']:,.0f} in the last 3 minutes)",
+        "A peer sent a message that is invalid or outside its scopes. Check the recent disconnects.",
         "spokes",
     ),
     AlertRule(
         "HubMemory", "warn", 30,
-        lambda now, _: now["memory"] > 2e9 and f"the hub holds {now['memory'] / 1e9:.1f} GB",
+        lambda now, _: now["memory"] > 2e9 and f"the hub uses {now['memory'] / 1e9:.1f} GB of memory",
         "Lower topics.log_bytes_total, and look for spokes with long queues.",
         "spokes",
     ),
     AlertRule(
         "StoreFails", "page", 0,
-        lambda _, grown: grown["store_errors"] and "the store fails",
-        "While commits fail nothing kept is acknowledged. The log says why; give the disk room, and the hub goes on.",
+        lambda _, increase: increase["store_errors"] and "the store reports errors",
+        "While commits fail, no event of a durable topic is acknowledged. The log gives the cause. If the disk is "
+        "full, free some space; the hub then recovers by itself.",
     ),
     AlertRule(
         "StoreSlow", "warn", 0,
-        lambda now, grown: (now["commit_age"] > 1 or grown["slow_commits"] > 0.01 * grown["commits"])
-        and "commits take over a second",
-        "Publishers wait for the disk. Look at who else uses it, or stop keeping the busiest topics (topics.keep).",
+        lambda now, increase: (now["commit_age"] > 1 or increase["slow_commits"] > 0.01 * increase["commits"])
+        and "store commits take over a second",
+        "Publishers wait for the disk. Check what else uses it, or stop storing the busiest topics (topics.retention).",
         "topics",
     ),
     AlertRule(
         "StoreFull", "warn", 0,
-        lambda _, grown: grown["evicted"] and f"{grown['evicted']:,.0f} events removed early, for lack of room",
-        "The hub has met store.bytes, store.free_bytes or topics.most_topics.",
+        lambda _, increase: increase["evicted"] and f"{increase['evicted']:,.0f} stored events were evicted early",
+        "The hub has reached store.bytes, store.free_bytes or topics.max_topics.",
         "topics",
     ),
     AlertRule(
         "ClockJumped", "warn", 0,
         lambda now, _: now["clock_jumped"] and "the hub's clock has jumped",
-        "Set it right within a day and before a restart: then the hub believes it, and removes what seems too old.",
+        "If it is wrong, correct it within a day and before a restart. Otherwise the hub trusts it, and deletes "
+        "events that appear too old.",
     ),
     AlertRule(
         "NameLoses", "page", 0,
-        lambda _, grown: grown["name_lost"] > 0 and f"names lost {grown['name_lost']:,.0f} events in three minutes",
-        "They were removed or expired before a member handled them. Add members, or raise topics.keep.",
+        lambda _, increase: increase["name_lost"] > 0
+        and f"consumer groups lost {increase['name_lost']:,.0f} events in the last 3 minutes",
+        "They were removed or expired before a member acknowledged them. Add members, or raise topics.retention.",
         "topics",
     ),
     AlertRule(
         "NameNearLoss", "page", 0,
-        lambda now, _: now["aged"] > 0.5 and f"a name's oldest event has used {now['aged']:.0%} of its time",
-        "It will be removed unhandled. Add members, or raise topics.keep.",
+        lambda now, _: now["aged"] > 0.5
+        and f"a consumer group's oldest event has used {now['aged']:.0%} of its retention time",
+        "The event may be removed before it is processed. Add members, or raise topics.retention.",
         "topics",
     ),
     AlertRule(
         "NameUnattended", "warn", 300,
-        lambda now, _: now["unattended"] and f"{now['unattended']:,.0f} events wait for names without a member",
-        "Start their workers. A name that nobody needs any more is forgotten with “broker name”.",
+        lambda now, _: now["unattended"]
+        and f"{now['unattended']:,.0f} events are waiting for consumer groups that have no member",
+        "Start their workers, or delete groups that are no longer needed with “broker group --forget”.",
         "topics",
     ),
     AlertRule(
         "DeadLetters", "warn", 0,
-        lambda _, grown: grown["dead"] > 0 and f"{grown['dead']:,.0f} events given up after their last try",
-        "Mend the handler, then have them tried again with “broker name”.",
+        lambda _, increase: increase["dead"] > 0 and f"{increase['dead']:,.0f} events became dead letters",
+        "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",
         "topics",
     ),
 )  # fmt: skip
 
 
 class Health:
-    """The readings of the last ten minutes, and the alerts that follow from them."""
+    """Stores ten minutes of readings of the hub's metrics, and tracks the alerts that result from them."""
 
     def __init__(self, collect: Callable[[], Iterable[Metric]], not_ready: Callable[[], str | None]) -> None:
         self._collect = collect
-        ready = AlertRule("NotReady", "page", 0, lambda *_: not_ready() or "", "New spokes cannot get in; see /readyz.")
+        ready = AlertRule("NotReady", "page", 0, lambda *_: not_ready() or "", "Spokes cannot connect; see /readyz.")
         self._rules = (ready, *RULES)
         self._readings: deque[Reading] = deque(maxlen=MAX_READINGS)
         self._families: dict[str, Metric] = {}
@@ -182,24 +195,34 @@ class Health:
         self._alerts: dict[str, dict[str, Any]] = {}
 
     def evaluate(self, now: float, time: float) -> dict[str, Any]:
-        """Takes a reading. Returns ``alerts``, worst first, and ``figures``, each oldest first. ``time``: ``now`` in
-        Unix seconds."""
+        """Read the metrics and update the alerts.
+
+        Args:
+            now: The monotonic time in seconds.
+            time: The same moment in Unix seconds.
+
+        Returns:
+            ``alerts``, most severe first, and ``figures``: the time series for the console's graphs, oldest value
+            first.
+        """
         self._families = {family.name: family for family in self._collect()}
         reading = self._take_reading(now)
         before = [one for one in self._readings if one["at"] <= now - 1]
         if not self._readings or now >= self._readings[-1]["at"] + READING_INTERVAL:
             self._readings.append(reading)
-        # From ahead of the window: what happened while the hub hung for longer is in it too.
+        # Compare with a reading from before the window, so that nothing is missed if the hub stalled for longer than
+        # it.
         base = next((one for one in reversed(before) if one["at"] <= now - WINDOW), self._readings[0])
-        grown = _increase(base, reading)
+        increase = _increase(base, reading)
         for rule in self._rules:
-            self._update_alert(rule, rule.condition(reading, grown), now, time)
+            self._update_alert(rule, rule.condition(reading, increase), now, time)
         alerts = [one for one in self._alerts.values() if (one["until"] or time) > time - RESOLVED_ALERT_RETENTION]
         alerts.sort(key=lambda one: (one["until"] is not None, one["severity"] != "page", one["since"]))
         return {"alerts": alerts, "figures": _figures([*before, reading])}
 
     def sum_by(self, label: str, name: str, suffix: str = "") -> dict[str, float]:
-        """The sums of a metric by the values of one label, as of the last reading."""
+        """Sum the samples of metric ``name`` whose names end with ``suffix``, grouped by ``label``, as of the last
+        reading."""
         sums: dict[str, float] = {}
         for sample in self._families[name].samples if name in self._families else ():
             if sample.name.endswith(suffix):
@@ -208,7 +231,7 @@ class Health:
         return sums
 
     def failures(self) -> dict[str, float]:
-        """Calls that have failed, by operation."""
+        """Return the total number of failed calls by operation. Calls that the caller aborted do not count."""
         sums: dict[str, float] = {}
         for _, labels, count, *_ in self._families["broker_calls"].samples:
             failed = labels["code"] not in ("OK", "ABORTED")
@@ -262,8 +285,8 @@ class Health:
         elif alert is not None and alert["until"] is None:
             alert["summary"] = summary
         elif (lasted := now - self._pending_since.setdefault(rule.name, now)) >= rule.wait:
-            told = {key: getattr(rule, key) for key in ("name", "severity", "advice", "page")}
-            self._alerts[rule.name] = {**told, "summary": summary, "since": round(time - lasted), "until": None}
+            fields = {key: getattr(rule, key) for key in ("name", "severity", "advice", "page")}
+            self._alerts[rule.name] = {**fields, "summary": summary, "since": round(time - lasted), "until": None}
 
 
 def _increase(before: Reading, after: Reading) -> Reading:

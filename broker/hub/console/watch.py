@@ -1,8 +1,8 @@
-"""``hub.watch``: a list of the hub as a stream, all rows first and then what changes.
+"""The operation ``hub.watch``, which streams one of the hub's lists to the console: all rows first, then changes.
 
-A list is made once a second for all its watchers, and not without them. Nothing queues for a watcher without credit:
-when it has some again, it is told the difference between what it knows and what is. Not here: the rows of the listings
-(calls/listings.py), what is wrong (health.py).
+Each list is built once a second and shared by its watchers, and is not built while it has none. Nothing is queued for
+a watcher that has no stream credit. When it gets credit again, it receives the difference between its last snapshot
+and the current one. The rows come from hub/calls/listings.py, and the alerts from health.py.
 """
 
 from __future__ import annotations
@@ -33,22 +33,23 @@ __all__ = ["ConsoleWatch"]
 
 REFRESH_INTERVAL: Final = 1.0
 IDLE_FACTOR: Final = 20
-"""After making lists the hub rests so many times as long as that took, if it is more than EVERY."""
+"""Limits the CPU share of watching: the next refresh waits at least this many times as long as the last one took."""
 ITEM_INTERVAL: Final = 0.02
-"""Seconds between the items of one change: a connection's lane does not take them all at once."""
+"""Seconds between the stream items of one large update, which would not fit into a connection's send queue together."""
 MAX_ITEM_BYTES: Final = 65_536
 MAX_ROWS: Final = 5_000
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
-"""Of one list."""
+"""The size of one list's JSON rows at which the list is truncated."""
 MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 256, 32
-"""Of a hub, and of a NodeId. A tab of the console has up to three."""
+"""The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to three."""
 MAX_DEPARTURES: Final = 100
 
 KeyedRows = Iterable[tuple[str, Row]]
 
 
 class Snapshot(NamedTuple):
-    """The JSON of rows by their keys. ``cut``: there are more."""
+    """The rows of one list at one moment, as JSON by row key. ``truncated`` is true if a limit excluded
+    further rows."""
 
     rows: dict[str, bytes]
     truncated: bool
@@ -56,7 +57,8 @@ class Snapshot(NamedTuple):
 
 @dataclass(slots=True)
 class Watcher:
-    """It knows ``told`` when it has had ``items``."""
+    """One open ``hub.watch`` stream. Once the queued ``items`` have been delivered, the client has the snapshot
+    ``sent``."""
 
     list: str
     node_id: str
@@ -66,7 +68,7 @@ class Watcher:
 
 
 class ConsoleWatch(Component):
-    """All watchers of a hub."""
+    """The hub component that implements ``hub.watch`` and keeps all its watchers up to date."""
 
     def __init__(
         self,
@@ -76,11 +78,11 @@ class ConsoleWatch(Component):
         listings: Listings,
         operations: HubOperations,
         health: Health,
-        agenda: Scheduler,
+        scheduler: Scheduler,
         clock: Clock,
     ) -> None:
         self._sessions, self._topics, self._listings, self._health = sessions, topics, listings, health
-        self._clock, self._touch = clock, partial(agenda.schedule_flush, self)
+        self._clock, self._schedule_flush = clock, partial(scheduler.schedule_flush, self)
         self._hub: Row = {"name": name, "version": VERSION, "started": round(clock.time())}
         self._departures: deque[tuple[str, Row]] = deque(maxlen=MAX_DEPARTURES)
         self._departure_ids = count()
@@ -94,29 +96,37 @@ class ConsoleWatch(Component):
         self._watchers: list[Watcher] = []
         self._snapshots: dict[str, Snapshot] = {}
         self._previous_event_counts: tuple[float, dict[str, int]] = (-math.inf, {})
-        """When topics were last listed, and the events of each then."""
+        """The time at which topics were last listed, and each topic's event count then, for computing rates."""
         self._refreshed_at, self._refresh_cost, self._idle_interval = -math.inf, 0.0, math.inf
         schema = {"type": "object", "properties": {"list": {"enum": sorted(self._lists)}}, "required": ["list"]}
         operations.add(
-            "hub.watch", "a list, and then its changes", self._on_watch, kind="subscription", input_schema=schema
+            "hub.watch",
+            "Stream one of the hub's lists: all rows first, then changes.",
+            self._on_watch,
+            kind="subscription",
+            input_schema=schema,
         )
 
     def start(self) -> None:
-        """From now on health is read without watchers too: who comes later wants to know since when."""
+        """Start evaluating alerts even without watchers, so that a console that opens later sees when each
+        alert began."""
         self._idle_interval = READING_INTERVAL
         self._refresh(self._clock.monotonic())
-        self._touch()
+        self._schedule_flush()
 
     def _on_watch(self, input: Any, caller: str) -> HubStream:
         name = input.get("list") if isinstance(input, dict) else None
         if not isinstance(name, str) or name not in self._lists:
-            raise ValidationFailed(f"list is one of {', '.join(sorted(self._lists))}")
+            raise ValidationFailed(f"list must be one of {', '.join(sorted(self._lists))}")
         callers = [one.node_id for one in self._watchers if one.stream.is_open]
         if len(callers) >= MAX_WATCHERS or callers.count(caller) >= MAX_WATCHERS_PER_NODE:
-            why = f"a hub has {MAX_WATCHERS} watchers at most, a NodeId {MAX_WATCHERS_PER_NODE}: close some tabs of the console"
-            raise ExecutionFailed(why, details={"retryable": True})
-        self._watchers.append(watcher := Watcher(name, caller, HubStream(self._touch)))
-        self._touch()
+            message = (
+                f"too many hub.watch streams (at most {MAX_WATCHERS} per hub and {MAX_WATCHERS_PER_NODE} per NodeId); "
+                "close some console tabs"
+            )
+            raise ExecutionFailed(message, details={"retryable": True})
+        self._watchers.append(watcher := Watcher(name, caller, HubStream(self._schedule_flush)))
+        self._schedule_flush()
         return watcher.stream
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
@@ -137,10 +147,10 @@ class ConsoleWatch(Component):
     def flush(self, now: float) -> float | None:
         self._watchers = [one for one in self._watchers if one.stream.is_open]
         ready = [one for one in self._watchers if one.stream.credit]
-        every = REFRESH_INTERVAL if ready else self._idle_interval
-        if every == math.inf:
+        interval = REFRESH_INTERVAL if ready else self._idle_interval
+        if interval == math.inf:
             return None
-        if now >= self._next_refresh(every):
+        if now >= self._next_refresh(interval):
             self._refresh(now)
         for one in ready:
             if not one.items and (snapshot := self._snapshot(one.list)) is not one.sent:
@@ -148,10 +158,10 @@ class ConsoleWatch(Component):
                 one.sent = snapshot
             if one.items:
                 one.stream.send(one.items.popleft())
-        return now + ITEM_INTERVAL if any(one.items for one in ready) else self._next_refresh(every)
+        return now + ITEM_INTERVAL if any(one.items for one in ready) else self._next_refresh(interval)
 
-    def _next_refresh(self, every: float) -> float:
-        return self._refreshed_at + max(every, min(READING_INTERVAL, IDLE_FACTOR * self._refresh_cost))
+    def _next_refresh(self, interval: float) -> float:
+        return self._refreshed_at + max(interval, min(READING_INTERVAL, IDLE_FACTOR * self._refresh_cost))
 
     def _refresh(self, now: float) -> None:
         self._hub |= self._health.evaluate(now, self._clock.time())
@@ -170,7 +180,7 @@ class ConsoleWatch(Component):
             self._refresh_cost += self._clock.monotonic() - began
         return self._snapshots[name]
 
-    # What the rows have beyond those of the listings. A count is null where the metrics have no label for the row.
+    # These methods add metrics to the listings' rows. A count is null if the row's name is beyond the label limit.
 
     def _operation_rows(self) -> KeyedRows:
         calls, failed = self._health.sum_by("operation", "broker_calls"), self._health.failures()
@@ -190,15 +200,15 @@ class ConsoleWatch(Component):
             events[name] = row["events"]
             if 0 < now - then < 2 * READING_INTERVAL:
                 row["rate"] = round(max(0, row["events"] - before.get(name, 0)) / (now - then), 1)
-            if (channel := self._topics.by_name.get(name)) is not None and channel.lagging:
-                peer = max(channel.lagging, key=channel.ring.lag_of)
+            if (state := self._topics.by_name.get(name)) is not None and state.lagging:
+                peer = max(state.lagging, key=state.ring.lag_of)
                 session = self._sessions.get(peer)
-                row |= {"behind": channel.ring.lag_of(peer), "slowest": session and session.name}
+                row |= {"behind": state.ring.lag_of(peer), "slowest": session and session.name}
             yield name, row
 
 
 def _diff_items(before: Snapshot | None, after: Snapshot, max_bytes: int) -> Iterator[Row]:
-    """The items that lead from one to the other, of about ``most`` bytes each."""
+    """Yield the stream items that turn the snapshot ``before`` into ``after``, each of at most about ``max_bytes``."""
     if before == after:
         return
     known = {} if before is None else before.rows

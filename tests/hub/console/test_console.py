@@ -1,4 +1,4 @@
-"""What the hub does for the console, without a browser: its files, hub.watch, and the alerts."""
+"""The hub's side of the web console, without a browser: static files, hub.watch and alerts."""
 
 import gzip
 import re
@@ -42,7 +42,7 @@ async def test_files():
         assert (await http.get("/..%2Ffiles.py")).status == 404
 
 
-async def test_who_had_no_credit_is_told_the_difference():
+async def test_a_watcher_that_regains_credit_receives_the_difference():
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
         peer.say("__subscribe", {"topics": ["stays", "goes"]})
         ask(peer, "topics", "other")
@@ -58,7 +58,7 @@ async def test_who_had_no_credit_is_told_the_difference():
         assert (list(change["rows"]), change["gone"]) == (["comes"], ["goes"])
 
 
-async def test_a_long_list_comes_in_parts_and_says_that_it_is_cut(monkeypatch):
+async def test_a_long_list_is_sent_in_chunks_and_marked_as_truncated(monkeypatch):
     monkeypatch.setattr(watch, "MAX_ROWS", 200)
     names = [f"t{number:03}" for number in range(201)]
     async with a_hub(limits={"max_frame_bytes": 16_384}) as hub, a_peer(hub.ticket) as peer:
@@ -71,7 +71,7 @@ async def test_a_long_list_comes_in_parts_and_says_that_it_is_cut(monkeypatch):
         assert items[-1]["cut"]
 
 
-async def test_watchers_are_bounded_end_and_hold_up_no_drain():
+async def test_watchers_are_limited_and_do_not_delay_a_drain():
     async with a_hub() as hub:
         async with a_peer(hub.ticket) as peer:
             for wrong in ("nothing", [], None):
@@ -86,7 +86,7 @@ async def test_watchers_are_bounded_end_and_hold_up_no_drain():
         await until(lambda: not hub.router.operations.streams)
 
 
-async def test_a_watch_ends_with_the_scope_for_it():
+async def test_a_watch_ends_when_its_scope_is_revoked():
     access = {"default": ["look"], "scopes": {"look": {"call": ["hub.watch"]}, "blind": {}}}
     async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
         ask(peer, "spokes")
@@ -147,11 +147,11 @@ def test_rates_and_readiness():
 
 async def test_alerts_of_the_store(tmp_path):
     async with a_hub(data=tmp_path) as hub:
-        health, kept = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.store
+        health, store = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.store
         health.evaluate(0, 0)
-        kept.errors += 1
-        kept.commits.add(2.0)
-        kept.retention.removed["room"] += 1
+        store.errors += 1
+        store.commits.add(2.0)
+        store.retention.removed["room"] += 1
         assert [one["name"] for one in health.evaluate(1, 1)["alerts"]] == ["StoreFails", "StoreSlow", "StoreFull"]
 
 
@@ -159,7 +159,7 @@ async def test_alerts_of_the_store(tmp_path):
     ("key", "name"),
     [("lost", "NameLoses"), ("aged", "NameNearLoss"), ("waiting", "NameUnattended"), ("dead", "DeadLetters")],
 )
-def test_alerts_of_names(key, name):
+def test_alerts_of_consumer_groups(key, name):
     registry, row = HubMetrics().registry, dict.fromkeys(FAMILIES, 0)
     busy = {**row, "connected": 1, "waiting": 9}
     registry.register(GroupMetrics(lambda: {"mail": row, "busy": busy}))

@@ -1,12 +1,12 @@
-// Access: who may enter. Invite, ban, kick.
+// The Access page: lists admitted, invited and banned NodeIds, with forms to invite, kick and ban.
 import { explain, form, h, heading, labelled, moment, nodeIds, searchField, set, short, table } from "./dom.js";
 
 const LIFETIMES = [["an hour", 3600], ["a day", 86400], ["a week", 604800]];
 const STATES = { admitted: "admitted", banned: "banned", invites: "invited" };
 const DONE = {
-  Kick: ({ connections }) => `Kicked. Connections ended: ${connections}.`,
-  Ban: ({ connections }) => `Banned. Connections ended: ${connections}.`,
-  Unban: ({ changed }) => (changed ? "The ban is lifted." : "It was not banned."),
+  Kick: ({ connections }) => `Kicked. Connections closed: ${connections}.`,
+  Ban: ({ connections }) => `Banned. Connections closed: ${connections}.`,
+  Unban: ({ changed }) => (changed ? "The ban is lifted." : "This NodeId was not banned."),
 };
 
 export function access({ hub, about, listing, whileOpen }) {
@@ -17,8 +17,8 @@ export function access({ hub, about, listing, whileOpen }) {
     { title: "Scopes", value: row => row.scopes?.join(", "), width: 2 },
     { title: "By", value: row => row.by },
     { title: "Link expires", value: row => row.expires, text: moment },
-  ], { search, empty: "Nobody is on a list.", rank: row => row.list !== "admitted" });
-  const invites = inviting(hub, refresh), tools = h(".split", invites, removing(hub, about, refresh));
+  ], { search, empty: "No NodeId is admitted, invited or banned.", rank: row => row.list !== "admitted" });
+  const invites = inviteForm(hub, refresh), tools = h(".split", invites, banForm(hub, about, refresh));
   tools.hidden = true;
   async function refresh() {
     try {
@@ -26,18 +26,18 @@ export function access({ hub, about, listing, whileOpen }) {
       all.show(rows.map((row, at) => [`${row.list} ${row.node_id ?? at}`, row]));
       if (scopes) invites.offer(scopes); // an older hub does not list them
       tools.hidden = false;
-      set(policy, (open ? "This hub is open: everybody who is not banned may enter." : "Only those who are admitted may enter.") +
-        (durable ? "" : " It has no data directory, and forgets invites and bans when it stops."));
+      set(policy, (open ? "This hub is open: every NodeId that is not banned may connect." : "Only admitted NodeIds may connect.") +
+        (durable ? "" : " The hub has no data directory, so invites and bans are lost when it stops."));
     } catch (error) {
       all.fail(error);
-      if (error.code === "ACCESS_DENIED") set(policy, `This browser is no administrator. The link that “broker hub” prints makes it one. Its NodeId is ${hub.nodeId}.`);
+      if (error.code === "ACCESS_DENIED") set(policy, `This browser is not an administrator. To become one, open the link that “broker hub” prints. This browser’s NodeId is ${hub.nodeId}.`);
     }
   }
   whileOpen(refresh);
   return [heading("Access", search), policy, tools, all];
 }
 
-/** A card with a form, below which stands what `action` gives, or why it failed. */
+/** Build a card with a form. The result of `action`, or its error, appears below the form. */
 function tool(title, action, refresh, ...fields) {
   const result = h(".stack", { role: "status" });
   async function run(button) {
@@ -47,7 +47,7 @@ function tool(title, action, refresh, ...fields) {
   return h("section.card.stack", h("h2", title), form(run, fields), result);
 }
 
-function inviting(hub, refresh) {
+function inviteForm(hub, refresh) {
   const scopes = h("input"), ttl = h("select", LIFETIMES.map(([text, value]) => h("option", { value }, text)));
   const toCopy = value => h("input.mono", { value, readOnly: true, onfocus: ({ target }) => target.select() });
   const offered = h(".bar"), chosen = () => scopes.value.match(/[^\s,]+/g) ?? [];
@@ -55,7 +55,7 @@ function inviting(hub, refresh) {
   function toggle(name) {
     scopes.value = (chosen().includes(name) ? chosen().filter(one => one !== name) : [...chosen(), name]).join(", ");
   }
-  /** Shows a button for each scope that the hub defines. */
+  /** Show a button for each scope that the hub defines. */
   function offer(defined) {
     const button = name => h("button", { type: "button", onclick: () => toggle(name) }, name);
     offered.replaceChildren(h("span.dim", "Available:"), ...[...defined, "admin"].map(button));
@@ -70,18 +70,18 @@ function inviting(hub, refresh) {
       labelled("Ticket", "for a program", toCopy(ticket)),
     ];
   }
-  const fields = h(".split", labelled("Scopes", "“admin” administers", scopes), labelled("Link expires in", "", ttl));
+  const fields = h(".split", labelled("Scopes", "“admin” grants administration", scopes), labelled("Link expires in", "", ttl));
   const submit = h(".bar", h("button.primary", "Invite"));
-  return Object.assign(tool("Let somebody in", invite, refresh, fields, offered, unrestricted, submit), { offer });
+  return Object.assign(tool("Create an invite", invite, refresh, fields, offered, unrestricted, submit), { offer });
 }
 
-function removing(hub, value, refresh) {
+function banForm(hub, value, refresh) {
   const id = h("input.mono", { value, required: true, pattern: "\\s*[0-9a-fA-F]{64}\\s*", spellcheck: false });
   async function act(verb) {
     const node_id = id.value.trim();
-    if (verb !== "Unban" && !confirm(`${verb} ${short(node_id)}? Its connections end at once.`)) return [];
+    if (verb !== "Unban" && !confirm(`${verb} ${short(node_id)}? Its connections will be closed immediately.`)) return [];
     return [h("p.good", DONE[verb](await hub.call(`hub.${verb.toLowerCase()}`, { node_id })))];
   }
   const buttons = h(".bar", h("button", "Kick"), h("button.bad", "Ban"), h("button", "Unban"));
-  return tool("Send somebody away", act, refresh, labelled("NodeId", "or click one in a table", id), buttons);
+  return tool("Kick or ban", act, refresh, labelled("NodeId", "or click one in a table", id), buttons);
 }

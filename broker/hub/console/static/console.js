@@ -1,4 +1,4 @@
-// The console's frame: the way in, the connection's state, pages and keys.
+// The console's entry point: login, connection status, navigation between pages, and keyboard shortcuts.
 import { connect } from "./broker.js";
 import { explain, form, h, labelled, moment, set, short } from "./dom.js";
 import { access } from "./access.js";
@@ -15,14 +15,14 @@ const $ = selector => document.querySelector(selector), main = $("main");
 const capital = word => word[0].toUpperCase() + word.slice(1);
 let hub, visit, invite;
 
-/** Runs `work` now, and again each time that the hub is back. */
+/** Run `work` now if the hub is connected, and again after each reconnect. */
 function whileOpen(signal, work) {
   const run = () => hub.state === "open" && work();
   hub.addEventListener("__state", run, { signal });
   run();
 }
 
-/** Keeps a view in step with a list of `hub.watch`. */
+/** Keep a view up to date with one of the lists that `hub.watch` streams. */
 function watch(signal, list, view) {
   whileOpen(signal, async function follow() {
     const all = new Map();
@@ -41,7 +41,7 @@ function watch(signal, list, view) {
   });
 }
 
-/** A listing of the hub with the rows of all its pages. */
+/** Call one of the hub's listing operations and return the rows of all its pages. */
 async function listing(signal, operation) {
   const rows = [];
   for (let after; ; ) {
@@ -69,21 +69,21 @@ function show() {
 }
 
 function showState() {
-  const away = hub.state === "connecting", trouble = $("#trouble");
-  if (away && trouble.hidden) {
-    set(trouble, `No hub since ${moment(Date.now() / 1000)}: ${hub.error.message}. What you see is old. Trying again…`);
+  const disconnected = hub.state === "connecting", trouble = $("#trouble");
+  if (disconnected && trouble.hidden) {
+    set(trouble, `Disconnected from the hub since ${moment(Date.now() / 1000)}: ${hub.error.message}. The data shown is out of date. Reconnecting…`);
   }
-  trouble.hidden = !away;
-  main.classList.toggle("stale", away);
-  set($("#state"), away ? "reconnecting" : "live", away ? "bad" : "good");
-  if (hub.state === "closed") door(hub.error);
+  trouble.hidden = !disconnected;
+  main.classList.toggle("stale", disconnected);
+  set($("#state"), disconnected ? "reconnecting" : "live", disconnected ? "bad" : "good");
+  if (hub.state === "closed") showLogin(hub.error);
 }
 
-/** Why this browser is not in, and how it gets there. */
-function door(error) {
-  const stranger = error.details?.code === NOT_ADMITTED, nodeId = error.details?.nodeId;
+/** Show why the browser is not connected, and a form for an invite or a token. */
+function showLogin(error) {
+  const notAdmitted = error.details?.code === NOT_ADMITTED, nodeId = error.details?.nodeId;
   const secret = h("input", { type: "password", autocomplete: "off", pattern: ".*[0-9a-f]{64}\\s*" });
-  function again() {
+  function retry() {
     const [given] = secret.value.match(/(tok_)?[0-9a-f]{64}/) ?? [];
     if (given?.startsWith("tok_")) return enter(given);
     invite = given ?? invite;
@@ -93,13 +93,13 @@ function door(error) {
   $("nav").replaceChildren();
   set($("#state"), "not connected", "dim");
   main.replaceChildren(h(".card.door.stack",
-    h("h1", stranger ? "This browser needs an invite" : error.code === "REFUSED" ? "The hub sent this browser away" : "No connection"),
-    h(stranger ? "p.dim" : "p.bad", capital(error.message)),
-    stranger && [
-      h("p", "Open the link that ", h("code", "broker hub"), " printed in its terminal. It works once. An administrator makes a new one on the Access page, or with:"),
+    h("h1", notAdmitted ? "This browser needs an invite" : error.code === "REFUSED" ? "The hub refused this browser" : "No connection"),
+    h(notAdmitted ? "p.dim" : "p.bad", capital(error.message)),
+    notAdmitted && [
+      h("p", "Open the link that ", h("code", "broker hub"), " printed in its terminal. It works once. An administrator can create a new one on the Access page, or with:"),
       h("pre", `broker invite TICKET --key DATA/admin.key \\\n  --scopes admin --web ${location.origin}`),
     ],
-    form(again, labelled("Invite link or token", "", secret), h(".bar", h("button.primary", "Connect"))),
+    form(retry, labelled("Invite link or token", "", secret), h(".bar", h("button.primary", "Connect"))),
     nodeId && h("p.dim", "This browser’s NodeId is ", h("code", nodeId))));
 }
 
@@ -108,7 +108,7 @@ async function enter(token) {
   try {
     hub = await connect(undefined, { name: "console", invite, token, parse: parseMessage });
   } catch (error) {
-    return door(error);
+    return showLogin(error);
   }
   hub.addEventListener("__state", showState);
   $("nav").replaceChildren(...[...PAGES.keys()].map(name => h("a", { href: `#${name}` }, capital(name))));
@@ -136,5 +136,5 @@ addEventListener("keydown", event => {
   event.preventDefault();
   $("[type=search]")?.focus();
 });
-if ((invite = invited())) history.replaceState(null, "", "#now"); // the secret leaves the address bar
+if ((invite = invited())) history.replaceState(null, "", "#now"); // remove the secret from the address bar
 enter();

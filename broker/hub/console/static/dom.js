@@ -1,6 +1,6 @@
-// What the pages are made of. Strings become text nodes and nothing else.
+// DOM helpers and value formatters for the console's pages. Strings only ever become text nodes, never HTML.
 
-/** `h("a.dim", {href}, "text")`. What is null or false is left out. */
+/** Create an element, as in `h("a.dim", {href}, "text")`. Children that are null or false are skipped. */
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split("."), element = document.createElement(tag || "div");
   element.classList.add(...classes);
@@ -9,7 +9,7 @@ export function h(selector, ...children) {
   return element;
 }
 
-/** Writes only what differs: the rest is not laid out again, and stays selected. */
+/** Set an element's text and class only if they differ, which avoids a layout and preserves the selection. */
 export function set(element, text, className = element.className) {
   if (element.textContent !== text) element.textContent = text;
   if (element.className !== className) element.className = className;
@@ -19,7 +19,7 @@ const digits = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 export const count = n => digits.format(n < 100 ? n : Math.round(n));
 export const short = id => id.slice(0, 10);
 export const link = (page, about) => `#${page}/${encodeURIComponent(about)}`;
-export const clip = (text, most) => (text.length > most ? `${text.slice(0, most)}… (${count(text.length)} characters)` : text);
+export const clip = (text, limit) => (text.length > limit ? `${text.slice(0, limit)}… (${count(text.length)} characters)` : text);
 export const pretty = value => clip(JSON.stringify(value, null, 2), 20000);
 export const explain = error => (error.code ? `${error.code}: ${error.message}` : error.message);
 
@@ -30,47 +30,47 @@ const scaled = units => n => {
 export const bytes = scaled([[1, "B"], [2 ** 10, "KiB"], [2 ** 20, "MiB"], [2 ** 30, "GiB"]]);
 export const duration = scaled([[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
 
-/** Of Unix seconds; with the day unless that is today. */
+/** Format Unix seconds as a local time, with the date unless it is today. */
 export function moment(seconds) {
   const date = new Date(seconds * 1000), day = date.toDateString();
   return (day === new Date().toDateString() ? "" : day.slice(4, 11)) + date.toTimeString().slice(0, 8);
 }
 
-/** Shows [key, value] pairs in `parent`, reusing elements by key. `make()` gives an element and what fills it. */
+/** Return a function that renders [key, value] pairs in `parent`, reusing elements by key. `make()` returns `{element, fill}`. */
 export function rows(parent, make) {
   const shown = new Map();
   return entries => {
     const wanted = new Map(entries), focused = document.activeElement;
     for (const [key, { element }] of shown) if (!wanted.has(key) && shown.delete(key)) element.remove();
-    let place = parent.firstChild;
+    let next = parent.firstChild;
     for (const [key, value] of wanted) {
       const one = shown.get(key) ?? shown.set(key, make()).get(key);
       if (one.value !== value) one.fill((one.value = value));
-      if (one.element === place) place = place.nextSibling;
-      else parent.insertBefore(one.element, place);
+      if (one.element === next) next = next.nextSibling;
+      else parent.insertBefore(one.element, next);
     }
-    if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // a row that moves loses it
+    if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // a moved row loses focus
   };
 }
 
 export const searchField = (ariaLabel, value = "") => h("input", { type: "search", ariaLabel, placeholder: ariaLabel, value });
 export const heading = (title, ...tools) => h(".bar", h("h1", title), tools);
 
-/** A column of numbers. Above zero they have the tone `alarm`. */
+/** Define a numeric column. Values above zero get the CSS class `alarm`. */
 export const numbers = (title, key, text = count, alarm = "") =>
   ({ title, value: row => row[key], text, kind: "number", tone: row => (row[key] ? alarm : "dim") });
 export const nodeIds = { title: "NodeId", value: row => row.node_id, text: short, kind: "mono", width: 1.2, href: row => link("access", row.node_id) };
 
-const AT_FIRST = 100; // rows of a table; searching and sorting take in all
-const words = new Intl.Collator("en", { numeric: true });
-const compare = (a, b) => (typeof (a ?? b) === "string" ? words.compare(a ?? "", b ?? "") : (a ?? -1) - (b ?? -1));
+const INITIAL_ROWS = 100; // rows shown initially; searching and sorting cover all rows
+const collator = new Intl.Collator("en", { numeric: true });
+const compare = (a, b) => (typeof (a ?? b) === "string" ? collator.compare(a ?? "", b ?? "") : (a ?? -1) - (b ?? -1));
 
 /**
- * A table to sort and search; `show(entries)` fills it. Until a title is pressed, rows of higher `rank` come first.
+ * Build a sortable, searchable table; `show(entries)` fills it. Rows of higher `rank` come first until a header is clicked.
  * A column is `{title, value(row), text?(value), tone?(row), href?(row), kind?, width?}`.
  */
 export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
-  let entries, most = AT_FIRST, order = (a, b) => rank(b) - rank(a) || compare(columns[0].value(a), columns[0].value(b));
+  let entries, limit = INITIAL_ROWS, order = (a, b) => rank(b) - rank(a) || compare(columns[0].value(a), columns[0].value(b));
   const heads = columns.map(({ title, value, kind }, at) => {
     function onclick() {
       const down = heads[at].ariaSort ? heads[at].ariaSort === "ascending" : kind === "number";
@@ -81,9 +81,9 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     }
     return h(kind === "number" ? ".number" : "", { role: "columnheader" }, h("button", { onclick }, title));
   });
-  const body = h("", { role: "rowgroup" }), note = h("p", "Asking the hub…"), fill = rows(body, () => tableRow(columns));
+  const body = h("", { role: "rowgroup" }), note = h("p", "Loading…"), fill = rows(body, () => tableRow(columns));
   function showMore() {
-    most *= 10;
+    limit *= 10;
     draw();
   }
   const more = h("button.more", { hidden: true, onclick: showMore });
@@ -94,9 +94,9 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     const wanted = search?.value.trim().toLowerCase();
     const has = row => columns.some(({ value }) => value(row)?.toLowerCase?.().includes(wanted));
     const found = [...entries].filter(([, row]) => !wanted || has(row));
-    fill(found.sort((a, b) => order(a[1], b[1])).slice(0, most));
-    set(Object.assign(more, { hidden: found.length <= most }), `${count(most)} of ${count(found.length)}. Show more`);
-    const cut = entries.cut ? `Only the first ${count(entries.size)} are here; “broker ls” lists all.` : "";
+    fill(found.sort((a, b) => order(a[1], b[1])).slice(0, limit));
+    set(Object.assign(more, { hidden: found.length <= limit }), `${count(limit)} of ${count(found.length)}. Show more`);
+    const cut = entries.cut ? `Only the first ${count(entries.size)} rows are shown; “broker ls” lists all.` : "";
     set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty));
   }
   search?.addEventListener("input", draw);
@@ -125,8 +125,8 @@ function tableRow(columns) {
   return { element: h(".row", { role: "row" }, cells), fill };
 }
 
-/** A canvas, emptied and sharp, and the colours of the scheme. */
-export function easel(canvas) {
+/** Clear a canvas and scale it to the device's resolution. Returns its context, its size and a lookup for theme colours. */
+export function prepareCanvas(canvas) {
   const { clientWidth: width, clientHeight: height } = canvas, style = getComputedStyle(canvas);
   Object.assign(canvas, { width: width * devicePixelRatio, height: height * devicePixelRatio });
   const pen = canvas.getContext("2d"), colours = {};
@@ -136,7 +136,7 @@ export function easel(canvas) {
 
 export const labelled = (name, hint, input) => h("label", h("span", name, " ", h("small", hint)), input);
 
-/** A form that is sent nowhere: `action` gets the button that was pressed. */
+/** Build a form that calls `action` with the clicked button instead of being submitted. */
 export function form(action, ...children) {
   function onsubmit(event) {
     event.preventDefault();

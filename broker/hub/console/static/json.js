@@ -21,14 +21,14 @@ class Rounded extends Number {
 
 const isLarge = value => typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
 
-/** Parses a message from the hub. */
+/** Parse a message from the hub. */
 export function parseMessage(text) {
   if (!/[:,[]\s*-?\d{16}/.test(text)) return JSON.parse(text); // a reviver is several times slower
   return JSON.parse(text, (_, value, context) =>
     (!isLarge(value) ? value : JSON.rawJSON ? new Exact(context.source) : new Rounded(value)));
 }
 
-/** Parses JSON that the user typed. Throws SyntaxError, or RangeError for a number that would arrive changed. */
+/** Parse JSON that the user typed. Throws SyntaxError, or RangeError for a number that would arrive changed. */
 export function parseInput(text) {
   return JSON.parse(text, (_, value, context) => {
     if (!isLarge(value)) return value;
@@ -40,7 +40,7 @@ export function parseInput(text) {
   });
 }
 
-/** Parses the value of a number field, which allows more than JSON does ("007", ".5"). Throws like parseInput. */
+/** Parse the value of a number field, which allows more than JSON does ("007", ".5"). Throws like parseInput. */
 export function parseNumber(text, isInteger) {
   if (INTEGER.test(text)) return parseInput(String(BigInt(text)));
   if (isInteger && isLarge(Number(text))) throw new RangeError(`${text} would be rounded; write it with digits only`);

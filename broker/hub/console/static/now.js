@@ -1,5 +1,5 @@
-// Now: what is wrong, since when, and what to do.
-import { bytes, count, duration, easel, explain, h, heading, moment, rows, set } from "./dom.js";
+// The Now page: alerts with advice, figures of the last ten minutes, and recent disconnects.
+import { bytes, count, duration, prepareCanvas, explain, h, heading, moment, rows, set } from "./dom.js";
 import { departures } from "./spokes.js";
 
 const FIGURES = [
@@ -8,23 +8,23 @@ const FIGURES = [
 ];
 
 export function now({ watch }) {
-  const word = h(".card.alert.dim", "Asking the hub…"), list = h(".stack"), fill = rows(list, alert);
+  const banner = h(".card.alert.dim", "Loading…"), list = h(".stack"), fill = rows(list, alert);
   const figures = FIGURES.map(figure), left = departures();
   watch("hub", {
     show(all) {
       const { alerts, figures: values } = all.get("hub");
-      word.hidden = alerts.some(one => !one.until);
-      set(word, "All is well: the hub is ready, and no alert fires.", "card alert good");
+      banner.hidden = alerts.some(one => !one.until);
+      set(banner, "Healthy: the hub is ready and no alert is firing.", "card alert good");
       fill(alerts.map(one => [one.name, one]));
       for (const one of figures) one.show(values);
     },
     fail(error) {
-      word.hidden = false;
-      set(word, explain(error), "card alert bad");
+      banner.hidden = false;
+      set(banner, explain(error), "card alert bad");
     },
   });
   watch("departures", { show: all => left.show([...all].slice(-5)), fail: left.fail });
-  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Who left last"), left];
+  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Recent disconnects"), left];
 }
 
 function alert() {
@@ -32,7 +32,7 @@ function alert() {
   const element = h("section", h(".bar", title, when), h("p", what, " ", where));
   function fill({ name, severity, summary, advice, page, since, until }) {
     element.className = `card alert ${until ? "dim" : severity === "page" ? "bad" : "warn"}`;
-    set(title, until ? `Over: ${name}` : `${severity === "page" ? "Urgent" : "Warning"}: ${summary}`);
+    set(title, until ? `Resolved: ${name}` : `${severity === "page" ? "Urgent" : "Warning"}: ${summary}`);
     set(when, until ? `${moment(since)} to ${moment(until)}` : `${name} · since ${moment(since)}`);
     set(what, advice);
     set(Object.assign(where, { href: `#${page}`, hidden: !page }), `See ${page} →`);
@@ -43,11 +43,11 @@ function alert() {
 function figure([key, title, text]) {
   const number = h("b", "–"), canvas = h("canvas", { role: "img" });
   function show({ [key]: values }) {
-    const { pen, width, height, colour } = easel(canvas), most = Math.max(...values);
+    const { pen, width, height, colour } = prepareCanvas(canvas), peak = Math.max(...values);
     const points = values.length > 1 ? values : [values[0], values[0]];
     set(number, text(values.at(-1)));
-    canvas.title = `at most ${text(most)}`;
-    points.forEach((value, at) => pen.lineTo((at / (points.length - 1)) * width, height - 1 - (value / (most || 1)) * (height - 6)));
+    canvas.title = `maximum: ${text(peak)}`;
+    points.forEach((value, at) => pen.lineTo((at / (points.length - 1)) * width, height - 1 - (value / (peak || 1)) * (height - 6)));
     Object.assign(pen, { strokeStyle: colour("accent"), fillStyle: colour("accent"), lineWidth: 1.5 }).stroke();
     pen.lineTo(width, height);
     pen.lineTo(0, height);

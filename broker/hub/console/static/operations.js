@@ -1,25 +1,25 @@
-// Operations: does this service answer? A form from its schema, the answer, the time.
+// The Operations page: lists operations, and calls one through a form that is generated from its input schema.
 import { count, duration, explain, form, h, heading, labelled, link, numbers, pretty, searchField, set, table } from "./dom.js";
 import { parseInput, parseNumber } from "./json.js";
 
-const ITEMS = 100; // of a stream, that stay on the page
+const ITEMS = 100; // stream items that stay on the page
 
 export function operations({ hub, signal, about, watch }) {
   const search = searchField("Search operations");
-  const panel = h(".card.stack.sticky", h("p.dim", about ? `Nobody offers ${about} now.` : "Choose an operation to call it."));
+  const panel = h(".card.stack.sticky", h("p.dim", about ? `No connected spoke offers ${about}.` : "Choose an operation to call it."));
   const all = table("Operations", [
     { title: "Operation", value: row => row.operation, href: row => link("operations", row.operation), width: 2.4 },
     { title: "Offered by", value: row => row.spokes.map(one => one.name ?? one.node_id).join(", "), width: 2 },
     numbers("Calls", "calls"),
     numbers("Failed", "failed", count, "bad"),
-  ], { search, empty: "Nothing is on offer.", rank: row => !row.operation.startsWith("hub.") });
+  ], { search, empty: "No operations are offered.", rank: row => !row.operation.startsWith("hub.") });
   let chosen;
   watch("operations", {
     show(rows) {
       all.show(rows);
-      if (chosen) return; // what was typed stays
+      if (chosen) return; // do not discard the user's input
       chosen = [...rows.values()].find(row => row.operation === about);
-      if (chosen) panel.replaceChildren(...caller(hub, signal, chosen));
+      if (chosen) panel.replaceChildren(...callPanel(hub, signal, chosen));
       panel.querySelector("input, select, textarea")?.focus();
     },
     fail: all.fail,
@@ -27,7 +27,7 @@ export function operations({ hub, signal, about, watch }) {
   return [heading("Operations", search), h(".split", all, panel)];
 }
 
-function caller(hub, leaving, { operation, kind, description, input_schema }) {
+function callPanel(hub, leaving, { operation, kind, description, input_schema }) {
   const input = fields(input_schema), status = h("p", { role: "status" }), output = h("pre");
   const stop = h("button", { type: "button", hidden: true, onclick: () => running.abort() }, "Stop");
   const streams = kind === "subscription";
@@ -58,7 +58,7 @@ function caller(hub, leaving, { operation, kind, description, input_schema }) {
   return [h(".bar", h("h2", operation), h("span.pill.dim", kind)), h("p.dim", description), form(call, input.elements, buttons), status, output];
 }
 
-/** Fields for the properties of a JSON Schema, which a peer wrote and may be anything. */
+/** Build form fields for the properties of a JSON Schema. The schema comes from a peer and may be malformed. */
 function fields(schema) {
   const required = name => Array.isArray(schema.required) && schema.required.includes(name);
   const all = Object.entries(schema?.properties ?? {}).map(([name, one]) => field(name, one ?? {}, required(name)));

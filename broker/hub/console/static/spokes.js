@@ -1,8 +1,8 @@
-// Spokes: who is here, by which path, who is slow, who left.
-import { bytes, count, easel, h, heading, moment, nodeIds, numbers, searchField, set, table } from "./dom.js";
+// The Spokes page: connected spokes with their paths and lag, and recent disconnects.
+import { bytes, count, prepareCanvas, h, heading, moment, nodeIds, numbers, searchField, set, table } from "./dom.js";
 
 const TONES = { direct: "good", relay: "other", websocket: "accent", behind: "bad" };
-const NAMED = 16; // spokes up to which the map has lines and names
+const MAX_LABELLED_SPOKES = 16; // with more spokes than this, the map omits lines and names
 const GOLDEN_ANGLE = 2.39996;
 const path = row => (row.transport === "iroh" ? row.path : row.transport);
 const names = { title: "Name", value: row => row.name, width: 2 };
@@ -18,21 +18,21 @@ export function spokes({ watch, about }) {
     numbers("Queued", "queued_bytes", bytes),
     numbers("Behind", "lagging", count, "warn"),
     numbers("Lost", "dropped", count, "bad"),
-  ], { search, empty: "Nobody is here.", rank: row => 2 * !!row.lagging + !!row.dropped });
+  ], { search, empty: "No spoke is connected.", rank: row => 2 * !!row.lagging + !!row.dropped });
   watch("spokes", { show: all => [picture, here].forEach(view => view.show(all)), fail: here.fail });
   watch("departures", left);
-  return [heading("Spokes", search), picture, here, h("h2", "Who left"), left];
+  return [heading("Spokes", search), picture, here, h("h2", "Recent disconnects"), left];
 }
 
 export const departures = search => table("Departures", [
   names,
   nodeIds,
   { title: "When", value: row => row.at, text: moment, width: 1.2 },
-  { title: "How", value: row => row.how.replaceAll("_", " "), tone: row => (/normal|going/.test(row.how) ? "" : "warn"), width: 1.2 },
+  { title: "Close code", value: row => row.how.replaceAll("_", " "), tone: row => (/normal|going/.test(row.how) ? "" : "warn"), width: 1.2 },
   { title: "Reason", value: row => row.reason, width: 3.8 },
-], { search, empty: "Nobody has left.", rank: row => row.at });
+], { search, empty: "No spoke has disconnected.", rank: row => row.at });
 
-/** The hub in the middle: a few spokes in a ring, many like a sunflower's seeds. A click looks one up. */
+/** Draw the spokes around the hub: in a circle if there are few, otherwise in a spiral. A click searches for a spoke. */
 function map(search) {
   let dots = [];
   const under = ({ offsetX, offsetY }) => dots.find(({ x, y, radius }) => Math.hypot(x - offsetX, y - offsetY) < radius + 3)?.row;
@@ -44,7 +44,7 @@ function map(search) {
   });
   const legend = Object.values(TONES).map(tone => h(`span.${tone}`));
   function show(all) {
-    const { pen, width, height, colour } = easel(canvas), few = all.size <= NAMED, [cx, cy] = [width / 2, height / 2];
+    const { pen, width, height, colour } = prepareCanvas(canvas), few = all.size <= MAX_LABELLED_SPOKES, [cx, cy] = [width / 2, height / 2];
     const radius = Math.min(6, Math.sqrt((width * height) / all.size) / 5);
     dots = [...all.values()].map((row, at) => {
       const angle = few ? (at / all.size) * 2 * Math.PI + 0.3 : at * GOLDEN_ANGLE;

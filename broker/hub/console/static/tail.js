@@ -1,8 +1,8 @@
-// Tail: what passes now, and whether that is all.
+// The Tail page: live events of a topic or pattern, with the subscription's verdict.
 import { clip, count, explain, form, h, heading, link, moment, pretty, searchField, set, short } from "./dom.js";
 
-const EVERY = 200, AT_ONCE = 10; // 50 lines a second
-const LINES = 300;
+const RENDER_INTERVAL = 200, LINES_PER_RENDER = 10; // milliseconds, and lines: 50 lines per second
+const MAX_LINES = 300;
 const TONES = { complete: "good", repaired: "good", pending: "dim", unknown: "warn", lost: "bad" };
 
 export function tail({ hub, signal, about }) {
@@ -13,19 +13,19 @@ export function tail({ hub, signal, about }) {
   if (!about) {
     pattern.type = "search";
     const all = h("a", { href: link("tail", ">") }, "follow everything");
-    return [heading("Tail", choice), h("p.card", "Name a topic or pattern, pick one under ", h("a", { href: "#topics" }, "Topics"), ", or ", all, ". Publishers never wait for this page.")];
+    return [heading("Tail", choice), h("p.card", "Enter a topic or pattern, pick one under ", h("a", { href: "#topics" }, "Topics"), ", or ", all, ". Publishers never wait for this page.")];
   }
   let frozen = false, seen = 0, shown = 0, events;
-  const freeze = h("button", { onclick: () => set(freeze, (frozen = !frozen) ? "Go on" : "Freeze") }, "Freeze");
+  const freeze = h("button", { onclick: () => set(freeze, (frozen = !frozen) ? "Resume" : "Freeze") }, "Freeze");
   const fresh = [];
   const timer = setInterval(() => {
-    const word = events.verdict;
+    const status = events.verdict;
     shown += fresh.length;
     lines.prepend(...fresh.splice(0).reverse().map(line));
-    while (lines.children.length > LINES) lines.lastChild.remove();
-    set(verdict, word.length > 40 ? `lost(${count(events.lost)} events)` : word, `pill ${TONES[word.split("(")[0]]}`);
+    while (lines.children.length > MAX_LINES) lines.lastChild.remove();
+    set(verdict, status.length > 40 ? `lost(${count(events.lost)} events)` : status, `pill ${TONES[status.split("(")[0]]}`);
     set(counts, `${count(seen)} events, ${count(seen - shown)} not shown${events.why && `; ${events.why}`}`);
-  }, EVERY);
+  }, RENDER_INTERVAL);
   search.oninput = () => lines.replaceChildren();
   async function follow() {
     events = hub.subscribe(about);
@@ -34,7 +34,7 @@ export function tail({ hub, signal, about }) {
       seen++;
       const wanted = search.value.toLowerCase();
       if (frozen || (wanted && !`${event.type} ${JSON.stringify(event.detail)}`.toLowerCase().includes(wanted))) continue;
-      if (fresh.push(event) > AT_ONCE) fresh.shift();
+      if (fresh.push(event) > LINES_PER_RENDER) fresh.shift();
     }
   }
   follow().catch(error => {

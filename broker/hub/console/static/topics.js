@@ -1,8 +1,8 @@
-// Topics: which stands still or loses, and for whom.
+// The Topics page: rates, losses and lag of each topic, and the backlog of each consumer group.
 import { count, duration, h, heading, link, numbers, searchField, table } from "./dom.js";
 
 export function topics({ watch, about }) {
-  const search = searchField("Search topics and names", about);
+  const search = searchField("Search topics and groups", about);
   const all = table("Topics", [
     { title: "Topic", value: row => row.topic, href: row => link("tail", row.topic), width: 2.4 },
     { title: "Carrier", value: row => row.carrier },
@@ -15,18 +15,18 @@ export function topics({ watch, about }) {
     numbers("Behind", "behind", count, "warn"),
     { title: "Slowest", value: row => row.slowest, width: 1.6 },
   ], { search, empty: "No topic has events or subscribers yet.", rank: row => 2 * !!row.behind + !!row.lost });
-  const names = table("Names", [
-    { title: "Name", value: row => row.name, width: 1.6 },
+  const groups = table("Groups", [
+    { title: "Group", value: row => row.name, width: 1.6 },
     { title: "Topics", value: row => row.patterns.join(", "), width: 1.8 },
-    { title: "Members", value: row => row.members.join(", ") || "nobody", tone: row => (row.connected ? "" : "warn"), width: 2 },
+    { title: "Members", value: row => row.members.join(", ") || "none", tone: row => (row.connected ? "" : "warn"), width: 2 },
     numbers("Waiting", "waiting"),
-    numbers("In work", "out"),
+    numbers("In progress", "out"),
     numbers("Oldest", "oldest", seconds => (seconds ? duration(seconds) : "")),
     numbers("Failing", "failed", count, "warn"),
-    numbers("Dead", "dead", count, "bad"),
+    numbers("Dead letters", "dead", count, "bad"),
     numbers("Lost", "lost", count, "bad"),
-  ], { search, empty: "No subscription has a name.", rank: row => !!(row.dead || row.lost) + !row.connected });
+  ], { search, empty: "There are no consumer groups.", rank: row => !!(row.dead || row.lost) + !row.connected });
   watch("topics", all);
-  watch("names", names);
-  return [heading("Topics", search), all, h("h2", "Subscriptions with a name"), names];
+  watch("names", groups);
+  return [heading("Topics", search), all, h("h2", "Consumer groups"), groups];
 }
