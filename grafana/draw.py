@@ -1,9 +1,7 @@
-"""Draws the dashboards of boards/ with Grafana's own builders.
+"""Generates the Grafana dashboards that boards/ defines, using Grafana's foundation SDK.
 
-    python -m grafana.draw           writes dashboards/*.json
-    python -m grafana.draw --check   exits with 1 when they are not current
-
-Not here: what is shown (boards/), recording rules and alerts (prometheus/*.yml).
+python -m grafana.draw           writes dashboards/*.json
+python -m grafana.draw --check   exits with 1 if they are out of date
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ FOLDER: Final = Path(__file__).with_name("dashboards")
 SOURCE: Final = DataSourceRef(type_val="prometheus", uid="prometheus")
 TAG: Final = "broker"
 ANNOTATION_STEP: Final = 60
-"""Seconds between the moments at which Grafana asks for annotations: each must see what has been since the last."""
+"""Seconds between the points at which Grafana evaluates annotation queries. Each query must look back this far."""
 
 
 def _thresholds(panel: Panel) -> builders.ThresholdsConfig:
@@ -84,19 +82,20 @@ def _variable(name: str, metric: str) -> builders.QueryVariable:
 
 
 def _restarts() -> builders.AnnotationQuery:
-    """A line wherever a process began anew, however long it was away: where its start is new, not where it changes."""
+    """Build the annotation that marks process restarts. It tests for a recent start time, so it works after any
+    downtime."""
     query = builders.AnnotationQuery().name("restarts").datasource(SOURCE).enable(True).icon_color("purple")
     return query.expr(f'process_start_time_seconds{{job=~"hub|spoke|observer|relay"}} > time() - {ANNOTATION_STEP}')
 
 
 def _chaos() -> builders.AnnotationQuery:
-    """Where something was broken on purpose: the chaos profile says so itself."""
+    """Build the annotation that marks injected faults, which the services of the chaos profile report as a metric."""
     query = builders.AnnotationQuery().name("chaos").datasource(SOURCE).enable(True).icon_color("red")
     return query.expr(f"max_over_time(broker_chaos_active[{ANNOTATION_STEP}s]) == 1")
 
 
 def dashboard(board: Board) -> str:
-    """The dashboard as Grafana reads it, JSON."""
+    """Return a dashboard's JSON for Grafana."""
     drawn = builders.Dashboard(board.title).uid(board.uid).description(board.text).tags([TAG]).readonly()
     drawn = drawn.refresh("5s").time("now-15m", "now").tooltip(DashboardCursorSync.CROSSHAIR)
     drawn = drawn.annotation(_restarts()).annotation(_chaos())
@@ -120,7 +119,7 @@ def main() -> int:
             if "--check" not in sys.argv:
                 path.write_text(text)
     if stale and "--check" in sys.argv:
-        sys.stderr.write(f"not current: {', '.join(stale)}; `make dashboards` writes them\n")
+        sys.stderr.write(f"out of date: {', '.join(stale)}; run `make dashboards`\n")
         return 1
     return 0
 

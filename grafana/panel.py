@@ -1,4 +1,5 @@
-"""What a dashboard is made of. Not here: which there are (boards/), how they are drawn (draw.py, pictures.py)."""
+"""The data classes that describe a dashboard. boards/ defines the dashboards, and draw.py and pictures.py
+render them."""
 
 from __future__ import annotations
 
@@ -8,14 +9,22 @@ from typing import Literal
 __all__ = ["RANGE", "Board", "Panel"]
 
 RANGE = "[30s]"
-"""In the testbed, which is scraped every 2 s. Grafana takes the range that fits whatever interval there is."""
+"""The rate window that panel queries use, suited to the testbed. draw.py replaces it with ``$__rate_interval``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Panel:
-    """One picture. ``queries`` are legend: expression, with ranges of `RANGE`; ``warn`` and ``bad`` colour a value from
-    there on. ``empty`` says why nothing may be there while all is well; without it, nothing there is a fault.
-    ``profile``: the one of docker-compose.yml with which alone there is something. ``width``: of 24."""
+    """One graph or single value on a dashboard.
+
+    Attributes:
+        queries: The PromQL expression for each legend. Rates use the window RANGE.
+        width: Columns, out of 24.
+        warn: The value from which the panel is orange.
+        bad: The value from which the panel is red.
+        text: The panel's description.
+        empty: Why the panel may have no data in a healthy system. Without it, the tests require data.
+        profile: The profile of docker-compose.yml without which the panel has no data.
+    """
 
     title: str
     unit: str
@@ -29,17 +38,18 @@ class Panel:
     profile: str = ""
     stacked: bool = False
     exemplars: bool = False
-    """Single calls are marked, with their ids."""
+    """Whether the graph marks single calls, with their request ids."""
 
     @property
     def empty_reason(self) -> str:
-        """Why there may be nothing; no word, and there must be something."""
-        return self.empty or (self.profile and f"there is none without the profile {self.profile}")
+        """The reason why the panel may have no data, or an empty string if it must have some."""
+        return self.empty or (self.profile and f"this needs the testbed's profile {self.profile}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Board:
-    """``variables`` are name: the metric whose label of that name is offered."""
+    """A dashboard. ``variables`` maps each filter variable to a metric whose label of the same name supplies its
+    values."""
 
     uid: str
     title: str

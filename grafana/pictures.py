@@ -1,9 +1,9 @@
-"""Draws what the dashboards of boards/ show, from the same queries, for readers who have no Grafana at hand.
+"""Renders the dashboards as images for the documentation, from the same queries and without Grafana.
 
     python -m grafana.pictures [--seconds 120]      writes docs/images/*.png
 
-The only file here that needs matplotlib (the dependency group ``pictures``; `make pictures` installs it). Not here:
-what is shown (boards/), and the testbed that it is taken of (stage.py).
+This needs matplotlib, from the dependency group ``pictures``, which `make pictures` installs. stage.py runs the
+testbed that supplies the data.
 """
 
 from __future__ import annotations
@@ -28,56 +28,56 @@ FOLDER: Final = Path(__file__).parent.parent / "docs/images"
 COLUMNS: Final = 24
 WIDTH: Final = 17.0
 HEIGHTS: Final = {"stat": 1.1, "series": 2.5}
-"""Inches of a row of panels; a board is WIDTH wide."""
+"""The height in inches of a row of panels, by the kind of panel."""
 LEFT, RIGHT, TOP, BOTTOM = 0.75, 0.1, 0.35, 0.3
-"""Inches around a panel's picture, for ticks and title."""
+"""The margins in inches around a panel's plot, for ticks and title."""
 LEGEND: Final = 1.55
-"""Inches beside it."""
+"""The width in inches of the legend beside a plot."""
 HEAD: Final = 0.45
-"""Inches of the board's title."""
+"""The height in inches of the dashboard's title."""
 DPI: Final = 80
 COLOURS: Final = 64
-"""Of a picture: enough for lines, and a fifth of the bytes."""
+"""The size of an image's palette. It is enough for line plots, and reduces the file to a fifth of its size."""
 MAX_LINES: Final = 11
-"""In one panel; a legend takes no more."""
+"""The maximum number of series in one panel. No more fit into its legend."""
 POINTS: Final = 120
 TICKS: Final = 5
 GOOD, WARN, BAD, PALE = "#2b8a3e", "#e8890c", "#d6336c", "#868e96"
 
 
 def query(expression: str) -> str:
-    """With every variable of the dashboard set to all."""
+    """Return a PromQL expression with every dashboard variable set to match all values."""
     return re.sub(r"\$\w+", ".*", expression)
 
 
 def legend(form: str, labels: dict[str, str]) -> str:
-    """As Grafana fills it in."""
+    """Fill a legend template with a series' labels, as Grafana does."""
     return re.sub(r"{{\s*(\w+)\s*}}", lambda found: labels.get(found[1], ""), form).strip() or "value"
 
 
 def format_value(value: float, unit: str) -> str:
-    """A value with its unit, in Grafana's words for units."""
+    """Format a value for display. ``unit`` is a Grafana unit name, such as ``Bps`` or ``percentunit``."""
     if unit == "percentunit":
         return f"{value * 100:.3g}%"
     if unit in ("bytes", "Bps"):
         return _scaled(value, 1024, ("", "Ki", "Mi", "Gi", "Ti")) + ("B/s" if unit == "Bps" else "B")
     if unit == "s" and value:
-        for size, word in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")):
+        for size, suffix in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")):
             if abs(value) >= size * 0.9995:
-                return f"{value / size:.3g} {word}"
+                return f"{value / size:.3g} {suffix}"
     tail = {"cps": "/s", "s": " s"}.get(unit, "")
     return _scaled(value, 1000, ("", "k", "M", "G")).rstrip() + tail
 
 
-def _scaled(value: float, base: int, words: tuple[str, ...]) -> str:
+def _scaled(value: float, base: int, prefixes: tuple[str, ...]) -> str:
     size = 0
-    while abs(value) >= base and size + 1 < len(words):
+    while abs(value) >= base and size + 1 < len(prefixes):
         value, size = value / base, size + 1
-    return f"{value:.3g} {words[size]}"
+    return f"{value:.3g} {prefixes[size]}"
 
 
 def rows(board: Board) -> list[tuple[str, list[Panel]]]:
-    """(title or nothing, panels that are beside each other), from the top."""
+    """Lay out a dashboard's panels in lines, from the top. Return (row title or "", panels) for each line."""
     found: list[tuple[str, list[Panel]]] = []
     for title, panels in board.rows.items():
         line: list[Panel] = []
@@ -91,7 +91,7 @@ def rows(board: Board) -> list[tuple[str, list[Panel]]]:
 
 
 def step(top: float, unit: str) -> float:
-    """Between two ticks of an axis from 0 to ``top``: 1, 2 or 5 of something."""
+    """Return a round distance between ticks for an axis from 0 to ``top``: 1, 2 or 5 times a power of ten."""
     base = 1024 if unit in ("bytes", "Bps") else 1000
     size: float = 1
     while top / size >= base:
@@ -109,7 +109,7 @@ def _colour(panel: Panel, value: float) -> str:
 
 
 def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> bytes:
-    """The board as a PNG."""
+    """Render a dashboard for the time from ``start`` to ``end``, and return the PNG."""
     pyplot: Any = importlib.import_module("matplotlib.pyplot")
     lines = rows(board)
     height = HEAD + sum(HEIGHTS[panels[0].kind] for _, panels in lines)
@@ -173,13 +173,13 @@ def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: 
         times = sorted({at for _, points in found for at, _ in points})
         heights = [[dict(points).get(at, 0.0) for at in times] for _, points in found]
         axes.stackplot([at - start for at in times], heights, labels=[name for name, _ in found], alpha=0.6)
-        most: float = max(map(sum, zip(*heights, strict=True)))
+        peak: float = max(map(sum, zip(*heights, strict=True)))
     else:
         for name, points in found:
             axes.plot([at - start for at, _ in points], [value for _, value in points], label=name, linewidth=1.3)
-        most = max(value for _, points in found for _, value in points)
-    between = step(most, panel.unit) if most > 0 else 1.0
-    top = max(most * 1.08, between)
+        peak = max(value for _, points in found for _, value in points)
+    between = step(peak, panel.unit) if peak > 0 else 1.0
+    top = max(peak * 1.08, between)
     axes.set_ylim(0, top)
     axes.set_yticks([between * number for number in range(int(top / between) + 1)])
     for limit, colour in ((panel.warn, WARN), (panel.bad, BAD)):
@@ -192,12 +192,12 @@ def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: 
 
 def main(say: Callable[[str], None] = print) -> None:
     parser = argparse.ArgumentParser(prog="python -m grafana.pictures", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=120, help="how long the testbed lives")
+    parser.add_argument("--seconds", type=float, default=120, help="how long to run the testbed")
     seconds = parser.parse_args().seconds
     importlib.import_module("matplotlib").use("Agg")
     FOLDER.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="broker-pictures-") as directory:
-        say(f"a testbed lives for {seconds:g} s; something happens to it")
+        say(f"running a testbed with injected faults for {seconds:g} s")
         with stage(Path(directory) / "lab", seconds) as (prometheus, start, end):
             began = time.monotonic()
             for board in BOARDS:

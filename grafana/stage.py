@@ -1,8 +1,4 @@
-"""What the pictures are taken of: a testbed of processes on this machine, read by a real Prometheus with the testbed's
-own rules. Something happens to it.
-
-Not here: the drawing (pictures.py), and the testbed that people start (docker-compose.yml, ``broker lab``).
-"""
+"""Runs the testbed that pictures.py plots: local processes, scraped by a real Prometheus, with two injected faults."""
 
 from __future__ import annotations
 
@@ -27,15 +23,15 @@ __all__ = ["Prometheus", "stage"]
 RULES: Final = Path(__file__).with_name("prometheus")
 SPOKES: Final = 10
 EVENTS, CALLS = 20.0, 5.0
-"""A second and spoke."""
+"""The events and calls that each spoke generates per second."""
 TIMEOUT: Final = 60.0
 SCRAPE_INTERVAL: Final = "1s"
 WARM_UP_SECONDS: Final = 35.0
-"""Seconds of traffic before the pictures begin: a rate looks back 30 s."""
+"""Seconds of traffic before the plotted period begins, because rates look back 30 s."""
 
 
 class Prometheus:
-    """A running one."""
+    """A client for the query API of a running Prometheus server."""
 
     def __init__(self, address: str) -> None:
         self._api = f"http://{address}/api/v1"
@@ -47,87 +43,89 @@ class Prometheus:
         return found
 
     def now(self, expression: str) -> list[tuple[dict[str, str], float]]:
-        """(labels, value) of each series."""
+        """Run an instant query, and return (labels, value) for each series."""
         return [(row["metric"], float(row["value"][1])) for row in self._get("query", query=expression)]
 
     def range(
         self, expression: str, start: float, end: float, step: float
     ) -> list[tuple[dict[str, str], list[tuple[float, float]]]]:
-        """(labels, [(time, value), ...]) of each series."""
+        """Run a range query, and return (labels, [(time, value), ...]) for each series."""
         rows = self._get("query_range", query=expression, start=start, end=end, step=step)
         return [(row["metric"], [(float(at), float(value)) for at, value in row["values"]]) for row in rows]
 
     def wait_until(self, expression: str, minimum: float) -> None:
-        """Returns when the sum over the expression's series is that much."""
+        """Wait until the sum of a query's series is at least ``minimum``."""
         _wait_until(lambda: sum(value for _, value in self.now(expression)) >= minimum, f"{expression} >= {minimum:g}")
 
 
-def _wait_until(true: Callable[[], bool], what: str) -> None:
+def _wait_until(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + TIMEOUT
     while True:
         try:
-            if true():
+            if condition():
                 return
         except OSError:
-            pass  # it does not answer yet
+            pass  # Prometheus is still starting
         if time.monotonic() > deadline:
-            raise SystemExit(f"not within {TIMEOUT:g} s: {what}; the logs are in the lab's directory")
+            raise SystemExit(f"timed out after {TIMEOUT:g} s waiting for {what}; the logs are in the lab's directory")
         time.sleep(0.2)
 
 
 @contextmanager
 def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, float]]:
-    """A testbed that has lived for some time: its Prometheus, and from when to when. It is killed and started again a
-    hub, a third of the time before the end, and one spoke stands still for a while."""
+    """Run a testbed for ``seconds``, then yield its Prometheus and the start and end times of the run.
+
+    One spoke is paused for the second third of the run. At the start of the last third, a hub is killed and restarted.
+    """
     program = shutil.which("prometheus")
     if program is None:
-        raise SystemExit("prometheus is needed for the pictures: `make system-packages` as root, or Debian's package")
-    cluster = _build_lab(directory)
+        raise SystemExit("prometheus is not installed; run `make system-packages` as root")
+    lab = _build_lab(directory)
     try:
-        for name in cluster.members:
-            if not cluster.is_running(name):
-                cluster.start(name)
+        for name in lab.members:
+            if not lab.is_running(name):
+                lab.start(name)
         with _prometheus(program, directory) as prometheus:
             prometheus.wait_until("sum(broker_spokes_connected)", SPOKES + 1)
             time.sleep(WARM_UP_SECONDS)
             began = time.time()
             time.sleep(seconds / 3)
-            cluster.send("spoke2", signal.SIGSTOP)
+            lab.send("spoke2", signal.SIGSTOP)
             time.sleep(seconds / 3)
-            cluster.send("spoke2", signal.SIGCONT)
-            cluster.stop("hub1", signal.SIGKILL)
+            lab.send("spoke2", signal.SIGCONT)
+            lab.stop("hub1", signal.SIGKILL)
             prometheus.wait_until("sum(1 - up)", 1)
-            cluster.start("hub1")
+            lab.start("hub1")
             time.sleep(seconds / 3)
             yield prometheus, began, time.time()
     finally:
-        cluster.down()
+        lab.down()
 
 
 def _build_lab(directory: Path) -> ProcessLab:
-    cluster = ProcessLab(directory, network=None)
-    cluster.create()
-    relay = cluster.add_relay("relay")
-    cluster.start("relay")
-    cluster.add_hub("hub1", *relay)
-    cluster.start("hub1")
-    cluster.add_hub("hub2", "--join", f"@{cluster.invite('hub2')}", *relay)
+    lab = ProcessLab(directory, network=None)
+    lab.create()
+    relay = lab.add_relay("relay")
+    lab.start("relay")
+    lab.add_hub("hub1", *relay)
+    lab.start("hub1")
+    lab.add_hub("hub2", "--join", f"@{lab.invite('hub2')}", *relay)
     for number in range(1, SPOKES + 1):
-        cluster.add_node(f"spoke{number}", "hub1", rate=EVENTS, size=0, calls=CALLS)
-    cluster.add_observer("observer", "hub1")
-    return cluster
+        lab.add_node(f"spoke{number}", "hub1", rate=EVENTS, size=0, calls=CALLS)
+    lab.add_observer("observer", "hub1")
+    return lab
 
 
 @contextmanager
 def _prometheus(program: str, directory: Path) -> Iterator[Prometheus]:
-    """Reads every member of the lab, under its name, with the testbed's rules and alerts."""
+    """Run a Prometheus server that scrapes every lab member under its name, with the testbed's rules and alerts."""
     folder = directory / "pictures"
     folder.mkdir()
     targets = folder / "targets.json"
-    cluster = ProcessLab.load(directory)
+    lab = ProcessLab.load(directory)
     rows = [
         {"targets": [one.http], "labels": {"job": one.role, "instance": one.name}}
-        for one in cluster.with_role("hub", "spoke", "observer", "relay")
+        for one in lab.with_role("hub", "spoke", "observer", "relay")
     ]
     targets.write_text(json.dumps(rows))
     every = {

@@ -1,8 +1,7 @@
-"""What the dashboards show, a file each: panels with their units, expressions and limits. Nothing here
-knows how it is drawn.
+"""The definitions of the Grafana dashboards, one per file: their panels, units, queries and thresholds.
 
-Each expression is run on a real Prometheus with the testbed's data (tests/testbed). Not here: drawing (draw.py), and
-what the metrics mean (docs/hub.md).
+tests/testbed runs every query on a real Prometheus. draw.py generates the JSON, and docs/reference/metrics.md
+describes the metrics.
 """
 
 from __future__ import annotations

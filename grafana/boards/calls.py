@@ -1,4 +1,4 @@
-"""The board Calls. Not here: the others, and how a board is drawn (grafana/draw.py)."""
+"""The Grafana dashboard "Calls"."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["CALLS"]
 CALLS: Final = Board(
     uid="calls",
     title="Calls",
-    text="Rates, codes and percentiles.",
+    text="Call rates, result codes and latency percentiles.",
     variables={"operation": "broker_calls_total"},
     rows={
         "Rates": [
@@ -32,13 +32,13 @@ CALLS: Final = Board(
                 },
             ),
         ],
-        "Time": [
+        "Latency": [
             Panel(
-                title="Time of a call",
+                title="Call latency",
                 unit="s",
                 width=12,
                 exemplars=True,
-                text="The points are single calls; their trace_id is the requestId that the caller gave.",
+                text="The points are single calls; their trace_id is the caller's requestId.",
                 warn=0.5,
                 bad=1,
                 queries={
@@ -57,19 +57,19 @@ CALLS: Final = Board(
                 },
             ),
         ],
-        "In flight and astray": [
+        "Calls in flight, stray responses and limits": [
             Panel(title="In flight", unit="none", queries={"{{instance}}": "broker_calls_in_flight"}),
             Panel(
-                title="Answers astray",
+                title="Stray responses",
                 unit="cps",
                 queries={"{{instance}}": "rate(broker_stray_answers_total[30s])"},
-                text="Answers to calls that were over, unknown, or another's.",
+                text="Responses to calls that had already ended, were unknown or were assigned to another spoke.",
             ),
             Panel(
-                title="Limits met",
+                title="Limits reached",
                 unit="cps",
                 queries={"{{limit}}": "sum by (limit) (rate(broker_limited_total[30s]))"},
-                empty="no limit has been met since the hubs started",
+                empty="no limit has been reached since the hubs started",
             ),
         ],
     },

@@ -1,4 +1,4 @@
-"""The board Nodes and paths. Not here: the others, and how a board is drawn (grafana/draw.py)."""
+"""The Grafana dashboard "Nodes and paths"."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["NODES"]
 NODES: Final = Board(
     uid="nodes",
     title="Nodes and paths",
-    text="What each process costs, how its bytes travel, who comes and goes.",
+    text="Network paths, connections, and the resource usage of each process.",
     variables={"instance": "broker_build_info"},
     rows={
         "Paths": [
@@ -40,8 +40,8 @@ NODES: Final = Board(
                 queries={
                     "{{instance}} {{path}}": "sum by (instance, path) (broker_spokes_connected)",
                 },
-                text="Behind NAT all begin by way of a relay. Who stays on it is behind routers that draw ports, or has"
-                " no UDP.",
+                text="Behind NAT, every connection starts through a relay. A spoke stays on the relay if it is behind"
+                " symmetric NAT or cannot use UDP.",
             ),
             Panel(
                 title="Changes of path",
@@ -49,16 +49,16 @@ NODES: Final = Board(
                 queries={
                     "{{job}} to {{to}}": "sum by (job, to) (rate(broker_path_changes_total[30s]))",
                 },
-                text="After a connection's first message. Each has two ends, and both are counted.",
+                text="Path changes after a connection's first message. Both ends of a connection count them.",
             ),
             Panel(
-                title="Holes tried, relays reached and lost",
+                title="Hole punching and relay connections",
                 unit="cps",
                 queries={
-                    "{{job}} holes": "sum by (job) (rate(broker_holepunch_attempts_total[30s]))",
-                    "{{job}} reached": "sum by (job) (rate(broker_relay_connects_total[30s]))",
-                    "{{job}} lost": "sum by (job) (rate(broker_relay_disconnects_total[30s]))",
-                    "{{job}} not reached": "sum by (job) (rate(broker_relay_connects_failed_total[30s]))",
+                    "{{job}} hole punches": "sum by (job) (rate(broker_holepunch_attempts_total[30s]))",
+                    "{{job}} connects": "sum by (job) (rate(broker_relay_connects_total[30s]))",
+                    "{{job}} disconnects": "sum by (job) (rate(broker_relay_disconnects_total[30s]))",
+                    "{{job}} failed connects": "sum by (job) (rate(broker_relay_connects_failed_total[30s]))",
                 },
             ),
             Panel(
@@ -69,7 +69,7 @@ NODES: Final = Board(
                     "{{instance}} {{relay}}": "broker_relay_reachable",
                     "{{instance}} home {{relay}}": "broker_relay_home",
                 },
-                text="1: the hub's probe of itself came through. Nothing where that is not known.",
+                text="1 if the hub's probe to itself arrived through the relay. No value if that is unknown.",
             ),
             Panel(
                 title="Probes",
@@ -83,16 +83,16 @@ NODES: Final = Board(
                 },
             ),
             Panel(
-                title="Time of a probe",
+                title="Probe duration",
                 unit="s",
                 profile="nat",
                 warn=1,
                 bad=2,
                 queries={"{{instance}}": "broker_relay_probe_seconds"},
-                text="From the hub through its relay back to itself. After 2 s it is given up.",
+                text="The time from the hub through its relay back to the hub. A probe times out after 2 s.",
             ),
             Panel(
-                title="Who uses the relay",
+                title="Relay clients",
                 unit="none",
                 profile="nat",
                 queries={
@@ -101,7 +101,7 @@ NODES: Final = Board(
                 },
             ),
             Panel(
-                title="What the relay passes on",
+                title="Relay throughput",
                 unit="Bps",
                 profile="nat",
                 queries={
@@ -110,22 +110,22 @@ NODES: Final = Board(
                 },
             ),
             Panel(
-                title="Let in, refused, dropped",
+                title="Accepted, refused, dropped",
                 unit="cps",
                 profile="nat",
                 warn=0.2,
                 queries={
-                    "let in": "sum(rate(broker_relay_server_accepted_total[30s]))",
+                    "accepted": "sum(rate(broker_relay_server_accepted_total[30s]))",
                     "refused": "sum(rate(broker_relay_server_refused_total[30s]))",
-                    "cut off": "sum(rate(broker_relay_server_cut_total[30s]))",
-                    "packets for who was not there": "sum(rate(broker_relay_server_packets_dropped_total[30s]))",
-                    "packets for who was too slow": (
+                    "revoked": "sum(rate(broker_relay_server_cut_total[30s]))",
+                    "packets for absent clients": "sum(rate(broker_relay_server_packets_dropped_total[30s]))",
+                    "packets for slow clients": (
                         'sum(rate(broker_relay_server_packets_total{direction="in"}[30s]))'
                         ' - sum(rate(broker_relay_server_packets_total{direction="out"}[30s]))'
                         " - sum(rate(broker_relay_server_packets_dropped_total[30s]))"
                     ),
                 },
-                text="Packets are dropped whose NodeId is not there, or reads so slowly that 512 wait for it.",
+                text="The relay drops a packet if its receiver is not connected, or already has 512 packets queued.",
             ),
         ],
         "The network": [
@@ -149,7 +149,7 @@ NODES: Final = Board(
                 },
             ),
             Panel(
-                title="Sent again, and slowed down",
+                title="Retransmissions and congestion events",
                 unit="none",
                 queries={
                     "{{job}} bytes/s": "sum by (job) (rate(broker_quic_lost_bytes_total[30s]))",
@@ -163,35 +163,35 @@ NODES: Final = Board(
                 queries={
                     "{{job}} {{alpn}} {{path}}": "sum by (job, alpn, path) (broker_quic_connections)",
                 },
-                text="Each has two ends, and both are counted.",
+                text="Open QUIC connections. Each is counted at both of its ends.",
             ),
             Panel(
                 title="Dropped by the kernel",
                 unit="cps",
                 bad=0.001,
                 queries={"{{job}}": "sum by (job) (rate(broker_udp_receive_drops_total[30s]))"},
-                text="Datagrams that found the UDP socket's buffer full.",
+                text="Datagrams that were dropped because the UDP socket's receive buffer was full.",
             ),
             Panel(
-                title="The network's own work",
+                title="Networking CPU",
                 unit="percentunit",
                 queries={"{{instance}}": 'rate(broker_tokio_busy_seconds_total{instance=~"$instance"}[30s])'},
-                text="Share of a core that the tasks of iroh and of the extension take.",
+                text="The share of one CPU core that the tasks of iroh and of the Rust extension use.",
             ),
         ],
-        "Coming and going": [
+        "Connections": [
             Panel(
-                title="Spokes with a hub",
+                title="Spokes connected to a hub",
                 unit="none",
                 warn=1,
                 queries={"connected": "sum(broker_spoke_connected)", "known": 'count(up{job=~"spoke|observer"})'},
             ),
             Panel(
-                title="Connected and gone",
+                title="Connects and disconnects",
                 unit="cps",
                 queries={
-                    "{{instance}} come": "rate(broker_connects_total[30s])",
-                    "{{instance}} gone": "sum by (instance) (rate(broker_disconnects_total[30s]))",
+                    "{{instance}} connects": "rate(broker_connects_total[30s])",
+                    "{{instance}} disconnects": "sum by (instance) (rate(broker_disconnects_total[30s]))",
                 },
             ),
             Panel(
@@ -201,7 +201,7 @@ NODES: Final = Board(
                 queries={"{{reason}}": "sum by (reason) (rate(broker_refused_total[30s]))"},
             ),
         ],
-        "What it costs": [
+        "Resource usage": [
             Panel(
                 title="Processor",
                 unit="percentunit",
@@ -221,21 +221,21 @@ NODES: Final = Board(
                 queries={"{{instance}}": "instance:broker_loop_lag_seconds:p99"},
             ),
             Panel(
-                title="Items a wake-up brings",
+                title="Items per event loop wake-up",
                 unit="none",
                 width=12,
                 queries={
                     "{{job}}, mean": "sum by (job) (rate(broker_border_batch_items_sum[30s]))"
                     " / sum by (job) (rate(broker_border_batch_items_count[30s]))"
                 },
-                text="How much work one hand-over from the extension brings: batching under load.",
+                text="The mean size of the batches that the Rust extension passes to Python. It grows under load.",
             ),
             Panel(
-                title="Breaches of the protocol",
+                title="Protocol errors",
                 unit="cps",
                 width=12,
                 queries={"{{code}}": "sum by (code) (rate(broker_protocol_errors_total[30s]))"},
-                empty="no peer has broken the protocol since the hubs started",
+                empty="no peer has violated the protocol since the hubs started",
             ),
         ],
     },

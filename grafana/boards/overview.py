@@ -1,4 +1,4 @@
-"""The board Overview. Not here: the others, and how a board is drawn (grafana/draw.py)."""
+"""The Grafana dashboard "Overview"."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OBSERVED: Final = "only the testbed has an observer"
 OVERVIEW: Final = Board(
     uid="overview",
     title="Overview",
-    text="Is it healthy, who is slow, what was lost.",
+    text="Health, traffic, slow consumers and lost events.",
     rows={
         "Health": [
             Panel(
@@ -27,7 +27,7 @@ OVERVIEW: Final = Board(
                     "hubs": 'count(last_over_time(up{job="hub"}[5m]) unless on (job, node) (up{job="hub"} == 1))'
                     " or vector(0)"
                 },
-                text="Of those that were there in the last five minutes.",
+                text="Hubs that are down now and were scrape targets in the last five minutes.",
             ),
             Panel(
                 title="Targets down",
@@ -36,8 +36,8 @@ OVERVIEW: Final = Board(
                 width=4,
                 bad=1,
                 queries={"down": "(count(up == 0) or vector(0)) + (sum(node:up:gone) or vector(0))"},
-                text="Targets that Prometheus cannot reach, and those that have vanished in the last five minutes:"
-                " a container that is gone has no address any more.",
+                text="Targets that Prometheus cannot reach, plus those that disappeared in the last five minutes."
+                " A removed container has no address, so it is no longer a target.",
             ),
             Panel(
                 title="Spokes connected",
@@ -53,7 +53,7 @@ OVERVIEW: Final = Board(
                 width=4,
                 bad=1,
                 queries={"lost": "sum(broker_events_lost_total)"},
-                text="Deliveries that the hubs could not make any more, since they began.",
+                text="Deliveries that failed because a hub no longer had the events, since the hubs started.",
             ),
             Panel(
                 title="Sequences lost or unknown",
@@ -61,8 +61,8 @@ OVERVIEW: Final = Board(
                 kind="stat",
                 width=4,
                 bad=1,
-                queries={"not whole": 'sum(broker_observer_sequences{verdict=~"lost|unknown"})'},
-                text="As the observer sees it; all others are complete, repaired, or still waited for.",
+                queries={"lost or unknown": 'sum(broker_observer_sequences{verdict=~"lost|unknown"})'},
+                text="According to the observer. All other sequences are complete, repaired or pending.",
                 empty=OBSERVED,
             ),
             Panel(
@@ -96,13 +96,13 @@ OVERVIEW: Final = Board(
                 text=DELIVERED,
             ),
         ],
-        "Who is slow": [
+        "Lag": [
             Panel(
                 title="Slow consumers",
                 unit="none",
                 warn=1,
                 queries={"{{instance}}": "broker_slow_consumers"},
-                text="Subscribers that lag and are read from a ring.",
+                text="Lagging subscribers, which a hub serves from its buffer instead of live.",
             ),
             Panel(title="Queued bytes", unit="bytes", queries={"{{instance}}": "broker_queue_bytes"}),
             Panel(
@@ -113,7 +113,7 @@ OVERVIEW: Final = Board(
                 queries={"{{instance}}": 'instance:broker_loop_lag_seconds:p99{job="hub"}'},
             ),
         ],
-        "What was lost": [
+        "Losses and repairs": [
             Panel(
                 title="Deliveries dropped and lost",
                 unit="cps",
@@ -130,7 +130,7 @@ OVERVIEW: Final = Board(
                 title="Repaired",
                 unit="cps",
                 queries={"repaired": "sum(rate(broker_events_repaired_total[30s]))"},
-                text="What hubs send from memory: after a hole, a reconnect or a lag, and to who asks for the past.",
+                text="Deliveries that were not live: repairs of gaps, catch-up after a reconnect or lag, and replays.",
             ),
             Panel(
                 title="Verdicts",

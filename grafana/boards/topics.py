@@ -1,4 +1,4 @@
-"""The board Topics and gossip. Not here: the others, and how a board is drawn (grafana/draw.py)."""
+"""The Grafana dashboard "Topics and gossip"."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LATENCY = 'sum by (le) (rate(broker_delivery_seconds_bucket{topic=~"$topic"}[30s
 TOPICS: Final = Board(
     uid="topics",
     title="Topics and gossip",
-    text="Which way topics travel, what became of their events, and how the swarms are.",
+    text="Traffic by topic, delivery to subscribers, and the state of the gossip swarms.",
     variables={"topic": "broker_events_published_total"},
     rows={
         "Topics": [
@@ -50,8 +50,8 @@ TOPICS: Final = Board(
                 unit="cps",
                 queries={"{{carrier}}": "sum by (carrier) (rate(broker_events_duplicates_total[30s]))"},
             ),
-            Panel(title="Events kept", unit="none", queries={"{{instance}}": "broker_ring_events"}),
-            Panel(title="Bytes kept", unit="bytes", queries={"{{instance}}": "broker_ring_bytes"}),
+            Panel(title="Events buffered", unit="none", queries={"{{instance}}": "broker_ring_events"}),
+            Panel(title="Bytes buffered", unit="bytes", queries={"{{instance}}": "broker_ring_bytes"}),
         ],
         "Subscribers": [
             Panel(
@@ -59,7 +59,7 @@ TOPICS: Final = Board(
                 unit="none",
                 stacked=True,
                 queries={"{{carrier}}": 'sum by (carrier) (broker_topic_subscribers{topic=~"$topic"})'},
-                text="Counted once per topic. gossip: those that the hub sends nothing by stream.",
+                text="Counted once per topic. gossip means that the hub sends the subscriber nothing by stream.",
             ),
             Panel(
                 title="Delivery latency",
@@ -82,7 +82,7 @@ TOPICS: Final = Board(
                 unit="Bps",
                 width=12,
                 queries={"delivered by gossip": f"sum({GOSSIP_BYTES})", "sent by hubs": f"sum({SWARM_BYTES})"},
-                text="Without gossip the hubs would have sent what it delivered. The difference is the saving.",
+                text="Without gossip, the hubs would have sent all delivered bytes. The difference is the saving.",
             ),
             Panel(
                 title="Saved by topic",
@@ -125,7 +125,7 @@ TOPICS: Final = Board(
                 unit="cps",
                 bad=0.1,
                 queries={"{{reason}}": "sum by (reason) (rate(broker_swarm_bad_batches_total[30s]))"},
-                text="stale is harmless: the same batch by two ways.",
+                text="Rejected gossip batches. stale is harmless: the same batch arrived by two routes.",
             ),
             Panel(
                 title="Repairs",
@@ -133,7 +133,9 @@ TOPICS: Final = Board(
                 queries={"{{direction}}": "sum by (direction) (rate(broker_swarm_repairs_total[30s]))"},
             ),
             Panel(
-                title="Overrun, left out, left behind",
+                title="Gossip overload",
+                text="overrun: a process read gossip too slowly. left out: events that did not fit into the gossip"
+                " queue. left behind: slow members that a publisher stopped waiting for.",
                 unit="cps",
                 warn=0.001,
                 queries={
@@ -143,16 +145,16 @@ TOPICS: Final = Board(
                 },
             ),
             Panel(
-                title="Messages of the overlay",
+                title="Gossip messages",
                 unit="cps",
                 queries={
                     "{{kind}} {{direction}}": "sum by (kind, direction)"
                     ' (rate(broker_gossip_messages_total{job="hub"}[30s]))'
                 },
-                text="Control messages are what the overlay costs beside the events.",
+                text="Control messages are the gossip protocol's overhead; data messages carry the events.",
             ),
             Panel(
-                title="Joins, and neighbours that come and go",
+                title="Joins and neighbour changes",
                 unit="cps",
                 queries={
                     "joined by {{by}}": "sum by (by) (rate(broker_swarm_joins_total[30s]))",
@@ -160,7 +162,7 @@ TOPICS: Final = Board(
                 },
             ),
             Panel(
-                title="Gossip connections ended here",
+                title="Gossip connections closed",
                 unit="cps",
                 queries={
                     "{{reason}}": "sum by (reason) (rate(broker_gossip_connections_ended_total[30s]))",

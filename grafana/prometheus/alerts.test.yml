@@ -3,7 +3,7 @@ rule_files: [rules.yml, alerts.yml]
 evaluation_interval: 2s
 
 tests:
-  - name: a hub that goes away
+  - name: a hub goes down
     interval: 2s
     input_series:
       - {series: 'up{job="hub", instance="a"}', values: "1x5 0x20"}
@@ -14,10 +14,10 @@ tests:
         alertname: HubDown
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
-            exp_annotations: {summary: "hub a does not answer", runbook: docs/runbook.md#hubdown}
+            exp_annotations: {summary: "hub a cannot be scraped", runbook: docs/runbook.md#hubdown}
       - {eval_time: 40s, alertname: SpokeDown, exp_alerts: []}
 
-  - name: a store in trouble
+  - name: the store fails, is slow and is full, and the clock jumps
     interval: 2s
     input_series:
       - {series: 'broker_store_errors_total{job="hub", instance="a"}', values: "0x10 2x20"}
@@ -30,19 +30,19 @@ tests:
         alertname: StoreFails
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
-            exp_annotations: {summary: "the store of a fails", runbook: docs/runbook.md#storefails}
+            exp_annotations: {summary: "the store of a has failed commits, failed reads or damaged events", runbook: docs/runbook.md#storefails}
       - {eval_time: 14s, alertname: StoreSlow, exp_alerts: []}
       - eval_time: 40s
         alertname: StoreSlow
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
-            exp_annotations: {summary: "commits of a take over a second", runbook: docs/runbook.md#storeslow}
+            exp_annotations: {summary: "store commits of a take over a second", runbook: docs/runbook.md#storeslow}
       - {eval_time: 14s, alertname: StoreFull, exp_alerts: []}
       - eval_time: 40s
         alertname: StoreFull
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
-            exp_annotations: {summary: "a removes events early, for lack of room", runbook: docs/runbook.md#storefull}
+            exp_annotations: {summary: "a is evicting events early because a storage limit was reached", runbook: docs/runbook.md#storefull}
       - {eval_time: 14s, alertname: ClockJumped, exp_alerts: []}
       - eval_time: 40s
         alertname: ClockJumped
@@ -50,7 +50,7 @@ tests:
           - exp_labels: {severity: warn, job: hub, instance: a}
             exp_annotations: {summary: "the clock of a has jumped", runbook: docs/runbook.md#clockjumped}
 
-  - name: a hub whose target vanishes
+  - name: a hub's scrape target disappears
     interval: 2s
     input_series:
       - {series: 'up{job="hub", instance="a", node="hub1"}', values: "1x5 stale"}
@@ -61,10 +61,10 @@ tests:
         alertname: HubDown
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a, node: hub1}
-            exp_annotations: {summary: "hub a does not answer", runbook: docs/runbook.md#hubdown}
+            exp_annotations: {summary: "hub a cannot be scraped", runbook: docs/runbook.md#hubdown}
       - {eval_time: 400s, alertname: HubDown, exp_alerts: []}
 
-  - name: a hub that comes back at another address
+  - name: a hub restarts at another address
     interval: 2s
     input_series:
       - {series: 'up{job="hub", instance="a", node="hub1"}', values: "1x5 stale"}
@@ -74,7 +74,7 @@ tests:
       - {eval_time: 24s, alertname: HubDown, exp_alerts: []}
       - {eval_time: 60s, alertname: HubDown, exp_alerts: []}
 
-  - name: a spoke that goes away, and one without a hub
+  - name: one spoke goes down and another loses its hub
     interval: 2s
     input_series:
       - {series: 'up{job="spoke", instance="s"}', values: "1x5 0x30"}
@@ -85,14 +85,14 @@ tests:
         alertname: SpokeDown
         exp_alerts:
           - exp_labels: {severity: warn, job: spoke, instance: s}
-            exp_annotations: {summary: "spoke s does not answer", runbook: docs/runbook.md#spokedown}
+            exp_annotations: {summary: "spoke s cannot be scraped", runbook: docs/runbook.md#spokedown}
       - eval_time: 40s
         alertname: SpokeWithoutHub
         exp_alerts:
           - exp_labels: {severity: warn, job: spoke, instance: t}
-            exp_annotations: {summary: "spoke t has no connection to a hub", runbook: docs/runbook.md#spokewithouthub}
+            exp_annotations: {summary: "spoke t is not connected to a hub", runbook: docs/runbook.md#spokewithouthub}
 
-  - name: of two services one container is killed, and all are; one comes back elsewhere
+  - name: one service loses some containers, one loses all, and one restarts at another address
     interval: 2s
     input_series:
       - {series: 'up{job="spoke", instance="a", node="some"}', values: "1x200"}
@@ -106,9 +106,9 @@ tests:
         alertname: SpokesGone
         exp_alerts:
           - exp_labels: {severity: warn, job: spoke, node: some}
-            exp_annotations: {summary: "1 containers of some are gone", runbook: docs/runbook.md#spokesgone}
+            exp_annotations: {summary: "1 container(s) of service some disappeared", runbook: docs/runbook.md#spokesgone}
           - exp_labels: {severity: warn, job: spoke, node: all}
-            exp_annotations: {summary: "1 containers of all are gone", runbook: docs/runbook.md#spokesgone}
+            exp_annotations: {summary: "1 container(s) of service all disappeared", runbook: docs/runbook.md#spokesgone}
       - {eval_time: 400s, alertname: SpokesGone, exp_alerts: []}
     promql_expr_test:
       - expr: sum by (node) (node:up:gone)
@@ -118,7 +118,7 @@ tests:
           - {labels: '{node="all"}', value: 1}
           - {labels: '{node="back"}', value: 0}
 
-  - name: a relay that goes away, and the hub that needs it
+  - name: a relay goes down and a hub becomes unreachable
     interval: 2s
     input_series:
       - {series: 'up{job="relay", instance="r", node="relay"}', values: "1x5 stale"}
@@ -131,17 +131,17 @@ tests:
         alertname: RelayDown
         exp_alerts:
           - exp_labels: {severity: page, job: relay, instance: r, node: relay}
-            exp_annotations: {summary: "relay r does not answer", runbook: docs/runbook.md#relaydown}
+            exp_annotations: {summary: "relay r cannot be scraped", runbook: docs/runbook.md#relaydown}
       - {eval_time: 24s, alertname: HubNotReachableByRelay, exp_alerts: []}
       - eval_time: 40s
         alertname: HubNotReachableByRelay
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
             exp_annotations:
-              summary: "hub a is not reached through any of its relays"
+              summary: "hub a is unreachable through all of its relays"
               runbook: docs/runbook.md#hubnotreachablebyrelay
 
-  - name: spokes that find no direct path, and a relay that lets them not in
+  - name: spokes find no direct path and a relay refuses connections
     interval: 2s
     input_series:
       - {series: 'broker_spokes_connected{job="hub", instance="a", transport="iroh", path="relay"}', values: "3x120"}
@@ -164,7 +164,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: relay, instance: r}
             exp_annotations:
-              summary: "relay r refuses 1 connections a second"
+              summary: "relay r is refusing 1 connections per second"
               runbook: docs/runbook.md#relayrefuses
 
   - name: events are lost, once
@@ -178,10 +178,10 @@ tests:
         alertname: EventsLost
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
-            exp_annotations: {summary: "hub a lost 60 events in three minutes", runbook: docs/runbook.md#eventslost}
+            exp_annotations: {summary: "hub a lost 60 events in the last 3 minutes", runbook: docs/runbook.md#eventslost}
       - {eval_time: 250s, alertname: EventsLost, exp_alerts: []}
 
-  - name: a topic whose first events are lost and dropped before anybody looks
+  - name: a new topic loses and drops events before its first scrape
     interval: 2s
     input_series:
       - {series: 'broker_events_lost_total{job="hub", instance="a", topic="other"}', values: "0x60"}
@@ -193,16 +193,16 @@ tests:
         alertname: EventsLost
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
-            exp_annotations: {summary: "hub a lost 60 events in three minutes", runbook: docs/runbook.md#eventslost}
+            exp_annotations: {summary: "hub a lost 60 events in the last 3 minutes", runbook: docs/runbook.md#eventslost}
       - eval_time: 40s
         alertname: DeliveriesDropped
         exp_alerts:
           - exp_labels: {severity: warn, instance: a}
             exp_annotations:
-              summary: "hub a gave up 60 deliveries in three minutes"
+              summary: "hub a dropped 60 deliveries to slow subscribers in the last 3 minutes"
               runbook: docs/runbook.md#deliveriesdropped
 
-  - name: the same, and one breach, seen once a minute
+  - name: lost events and one protocol error, at a scrape interval of one minute
     interval: 1m
     input_series:
       - {series: 'broker_events_lost_total{job="hub", instance="a", topic="other"}', values: "0x20"}
@@ -213,16 +213,16 @@ tests:
         alertname: EventsLost
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a}
-            exp_annotations: {summary: "hub a lost 60 events in three minutes", runbook: docs/runbook.md#eventslost}
+            exp_annotations: {summary: "hub a lost 60 events in the last 3 minutes", runbook: docs/runbook.md#eventslost}
       - eval_time: 7m
         alertname: ProtocolErrors
         exp_alerts:
           - exp_labels: {severity: warn, instance: a, code: bad_json}
             exp_annotations:
-              summary: "a peer of a broke the protocol: bad_json"
+              summary: "a peer of a violated the protocol: bad_json"
               runbook: docs/runbook.md#protocolerrors
 
-  - name: a verdict that stays open
+  - name: a verdict stays pending
     interval: 2s
     input_series:
       - {series: 'broker_observer_sequences{job="observer", instance="o", verdict="pending"}', values: "0x5 2x40"}
@@ -233,10 +233,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, instance: o}
             exp_annotations:
-              summary: "observer o misses events and has not got them for 30 s"
+              summary: "observer o has been missing events for 30 s"
               runbook: docs/runbook.md#verdictpending
 
-  - name: somebody is slow, and is given up
+  - name: subscribers lag and deliveries are dropped
     interval: 2s
     input_series:
       - {series: 'broker_slow_consumers{job="hub", instance="a"}', values: "0x5 3x40"}
@@ -248,7 +248,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
             exp_annotations:
-              summary: "3 subscribers of hub a do not keep up"
+              summary: "3 subscribers of hub a are lagging"
               runbook: docs/runbook.md#slowconsumer
       - {eval_time: 16s, alertname: DeliveriesDropped, exp_alerts: []}
       - eval_time: 60s
@@ -256,7 +256,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, instance: a}
             exp_annotations:
-              summary: "hub a gave up 10 deliveries in three minutes"
+              summary: "hub a dropped 10 deliveries to slow subscribers in the last 3 minutes"
               runbook: docs/runbook.md#deliveriesdropped
 
   - name: subscribers drop events at one hub, and lose the first events of a topic at another
@@ -275,11 +275,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
             exp_annotations:
-              summary: "subscribers of hub a dropped or lost 10 events in three minutes"
+              summary: "subscribers of hub a dropped or lost 10 events in the last 3 minutes"
               runbook: docs/runbook.md#subscribersmissevents
           - exp_labels: {severity: warn, job: hub, instance: b}
             exp_annotations:
-              summary: "subscribers of hub b dropped or lost 7 events in three minutes"
+              summary: "subscribers of hub b dropped or lost 7 events in the last 3 minutes"
               runbook: docs/runbook.md#subscribersmissevents
 
   - name: gossip does not pay off, for one reason and then the other
@@ -294,7 +294,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a, topic: t}
             exp_annotations:
-              summary: "gossip serves nobody or saves nothing for topic t at hub a"
+              summary: "gossip saves no bandwidth for topic t at hub a"
               runbook: docs/runbook.md#gossipineffective
 
   - name: calls fail, one in ten
@@ -312,10 +312,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
-              summary: "10% of the calls through a fail"
+              summary: "10% of the calls through a are failing"
               runbook: docs/runbook.md#callsfailing
 
-  - name: calls that never failed do so all at once, and nobody calls again
+  - name: an operation's first failures fall into one scrape and no calls follow
     interval: 2s
     input_series:
       - {series: 'broker_calls_total{job="hub", instance="a", operation="other", code="OK"}', values: "0x110"}
@@ -329,7 +329,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
-              summary: "50% of the calls through a fail"
+              summary: "50% of the calls through a are failing"
               runbook: docs/runbook.md#callsfailing
 
   - name: calls take two seconds
@@ -345,10 +345,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub}
             exp_annotations:
-              summary: "one call in a hundred takes 1.99s"
+              summary: "the 99th percentile of call latency is 1.99s"
               runbook: docs/runbook.md#callsslow
 
-  - name: a loop that is late
+  - name: the event loop lags
     interval: 2s
     input_series:
       - {series: 'broker_loop_lag_seconds_bucket{job="hub", instance="a", le="0.25"}', values: "0x60"}
@@ -361,10 +361,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
             exp_annotations:
-              summary: "the event loop of a is 497.5ms late"
+              summary: "the event loop of a lags by 497.5ms (99th percentile)"
               runbook: docs/runbook.md#looplag
 
-  - name: strangers knock, a peer breaks the rules, memory grows
+  - name: connections are refused, a peer violates the protocol and memory grows
     interval: 2s
     input_series:
       - {series: 'broker_refused_total{job="hub", instance="a", reason="banned"}', values: "0+2x120"}
@@ -377,7 +377,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, instance: a, reason: banned}
             exp_annotations:
-              summary: "a refuses 1 connections a second: banned"
+              summary: "a is refusing 1 connections per second: banned"
               runbook: docs/runbook.md#connectionsrefused
       - {eval_time: 16s, alertname: ProtocolErrors, exp_alerts: []}
       - eval_time: 60s
@@ -385,7 +385,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, instance: a, code: bad_json}
             exp_annotations:
-              summary: "a peer of a broke the protocol: bad_json"
+              summary: "a peer of a violated the protocol: bad_json"
               runbook: docs/runbook.md#protocolerrors
       - {eval_time: 30s, alertname: HubMemory, exp_alerts: []}
       - eval_time: 60s
@@ -393,10 +393,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a}
             exp_annotations:
-              summary: "hub a holds 2.794GiB"
+              summary: "hub a uses 2.794GiB of memory"
               runbook: docs/runbook.md#hubmemory
 
-  - name: a name loses its members, gives up an event, and falls behind
+  - name: a consumer group loses its members, has a dead letter and falls behind
     interval: 1m
     input_series:
       - {series: 'broker_name_waiting{job="hub", instance="a", name="w"}', values: "7x12"}
@@ -411,7 +411,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a, name: w}
             exp_annotations:
-              summary: "name w has lost events"
+              summary: "consumer group w lost events before it acknowledged them"
               runbook: docs/runbook.md#nameloses
       - {eval_time: 4m, alertname: NameNearLoss, exp_alerts: []}
       - eval_time: 8m
@@ -419,7 +419,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: hub, instance: a, name: w}
             exp_annotations:
-              summary: "the oldest event of name w is past half of the time that it is kept"
+              summary: "the oldest unacknowledged event of consumer group w has used over half of its retention time"
               runbook: docs/runbook.md#namenearloss
       - {eval_time: 4m, alertname: NameUnattended, exp_alerts: []}
       - eval_time: 8m
@@ -427,7 +427,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a, name: w}
             exp_annotations:
-              summary: "events wait for name w, which has no member"
+              summary: "events are waiting for consumer group w, which has no member"
               runbook: docs/runbook.md#nameunattended
       - {eval_time: 4m, alertname: DeadLetters, exp_alerts: []}
       - eval_time: 8m
@@ -435,5 +435,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, job: hub, instance: a, name: w}
             exp_annotations:
-              summary: "name w has given events up"
+              summary: "consumer group w has new dead letters"
               runbook: docs/runbook.md#deadletters

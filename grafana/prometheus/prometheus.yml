@@ -1,5 +1,5 @@
-# What the testbed's Prometheus reads. Hubs and the observer are there by name, also while they are dead (up == 0). Nodes
-# are found by DNS: a service's name gives the address of each container, so that `--scale spoke=50` needs no change here.
+# Scrape configuration of the testbed. Hubs and the observer are static targets, so they remain (up == 0) while they are
+# down. Nodes are discovered by DNS, which returns every container of a service, so `--scale spoke=50` needs no change.
 global:
   scrape_interval: 2s
   scrape_timeout: 2s
@@ -8,8 +8,8 @@ global:
 rule_files: [rules.yml, alerts.yml]
 
 scrape_configs:
-  # `node` is the service's name: what scenarios and people call a hub. What only the profile `nat` has is asked for
-  # less often: mostly there is no such name.
+  # `node` is the Compose service name, by which scenarios refer to a hub. Services of the profile `nat` are looked up
+  # less often, because they usually do not exist.
   - job_name: hub
     relabel_configs: &node [{source_labels: [__meta_dns_name], regex: (.+), target_label: node}]
     static_configs: [{targets: ["hub1:9464"], labels: {node: hub1}}, {targets: ["hub2:9464"], labels: {node: hub2}}]
@@ -27,6 +27,6 @@ scrape_configs:
     dns_sd_configs: [{names: [relay], type: A, port: 9464, refresh_interval: 5s}]
   - job_name: prometheus
     static_configs: [{targets: ["127.0.0.1:9090"]}]
-  # Who is there only sometimes says so in a file: the services of the chaos profile, while they run.
+  # The services of the chaos profile register themselves in a file while they run.
   - job_name: sometimes
     file_sd_configs: [{files: [/targets/*.json], refresh_interval: 2s}]

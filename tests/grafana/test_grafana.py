@@ -1,5 +1,7 @@
-"""The dashboards and alerts as files: current, complete, and with somewhere to read on. That their expressions give
-data is seen on a real Prometheus (tests/testbed)."""
+"""The dashboard and alert files are up to date, complete and documented.
+
+tests/testbed checks on a real Prometheus that their queries return data.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +99,7 @@ def test_a_picture_has_every_panel_once_and_in_its_place(board: Board) -> None:
         (1, "percentunit", "100%"),
     ],
 )
-def test_a_picture_says_amounts_as_grafana_does(value: float, unit: str, text: str) -> None:
+def test_pictures_format_values_as_grafana_does(value: float, unit: str, text: str) -> None:
     assert format_value(value, unit) == text
 
 
@@ -119,22 +121,22 @@ def test_a_picture_names_lines_as_grafana_does() -> None:
 
 
 @by_uid
-def test_a_panel_says_so_where_only_the_testbed_has_what_it_shows(board: Board) -> None:
-    """Whoever has a hub has the hub's own figures."""
+def test_observer_panels_explain_why_they_may_be_empty(board: Board) -> None:
+    """Only the testbed has an observer, so users with just a hub need to be told why such a panel is empty."""
     for panel in (panel for row in board.rows.values() for panel in row):
         if any("broker_observer_" in query for query in panel.queries.values()):
             assert "testbed" in panel.empty_reason, panel.title
 
 
-def test_marks_are_of_all_that_has_been_since_grafana_last_asked() -> None:
-    """It asks for annotations once a minute, however soon what they mark is over."""
+def test_annotations_cover_the_whole_evaluation_step() -> None:
+    """Grafana evaluates annotation queries once a minute, and a marked event can be much shorter."""
     expressions = [row["expr"] for row in json.loads(dashboard(BOARDS[0]))["annotations"]["list"]]
     assert len(expressions) == 2
     assert all(re.search(r"\[60s\]|time\(\) - 60$", expression) for expression in expressions), expressions
 
 
 def test_ranges_hold_at_any_scrape_interval() -> None:
-    """Prometheus' own is a minute, and a rate needs two samples."""
+    """Prometheus's default scrape interval is a minute, and a rate needs two samples."""
     shown = "".join(json.dumps(json.loads(dashboard(board))["panels"]) for board in BOARDS)
     assert "[$__rate_interval]" in shown
     assert not re.findall(r"\[\d+s\]|\[[12]m\]", shown + ALERTS + (ROOT / "grafana/prometheus/rules.yml").read_text())
@@ -146,17 +148,19 @@ def test_every_alert_has_a_runbook_entry() -> None:
     links = re.findall(r"runbook: docs/runbook\.md#(\w+)", ALERTS)
     assert len(names) > 10
     assert [name.lower() for name in names] == links
-    assert re.findall(r"^#### (\w+)$", runbook, re.MULTILINE) == names, "the runbook has each alert, in their order"
+    assert re.findall(r"^## (\w+)$", runbook, re.MULTILINE) == names, "the runbook has each alert, in their order"
 
 
-def test_the_counters_of_the_alerts_tests_begin_as_a_hubs_do() -> None:
-    """At 0 if a hub tells them from the start; else after it, with their first count. An alert that needs more than
-    that fires in its test alone."""
+def test_counters_in_alert_tests_start_as_a_real_hubs_do() -> None:
+    """A test series may start at 0 only if a real hub exposes it from the start.
+
+    Otherwise it must appear with its first count, or the alert could fire in its test but not in production.
+    """
     hub, clock = HubMetrics(), SystemClock()
-    kept = TopicStore(open_memory_store(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
-    hub.registry.register(StoreMetrics(kept, clock))
+    store = TopicStore(open_memory_store(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
+    hub.registry.register(StoreMetrics(store, clock))
     hub.topic("t")  # it has had events
-    told = [
+    exposed = [
         (sample.name, {*sample.labels.items(), ("job", "hub"), ("instance", "a")})
         for family in hub.registry.collect()
         for sample in family.samples
@@ -166,5 +170,5 @@ def test_the_counters_of_the_alerts_tests_begin_as_a_hubs_do() -> None:
     assert len(series) > 10
     for name, text, first in series:
         labels = {*re.findall(r'(\w+)="(.*?)"', text)} - {("instance", "b")}
-        from_the_start = any(known == name and labels <= having for known, having in told)
+        from_the_start = any(known == name and labels <= having for known, having in exposed)
         assert from_the_start or first.startswith("_"), f"{name}{{{text}}} begins at {first}"
