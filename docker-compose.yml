@@ -1,11 +1,11 @@
-# The testbed: two hubs of one realm, nodes with live traffic, an observer that checks it, Prometheus and Grafana.
+# The testbed: a cluster of two hubs, nodes that generate traffic, an observer that checks it, Prometheus and Grafana.
 #
 #   docker-compose up --build --scale spoke=10          (or: docker compose up ...)
-#   docker-compose --profile nat up --build             besides: a hub and nodes behind routers, a relay between them
+#   docker-compose --profile nat up --build             adds a hub and nodes behind routers, a relay between them
 #   Grafana http://127.0.0.1:3000   Prometheus http://127.0.0.1:9090   a hub's metrics http://127.0.0.1:9464/metrics
 #
-# It works with Compose 1.29 and with v2: nothing in it is of one of them alone. Where no image can be pulled, the base
-# images come from variables (tests/testbed/images.sh makes them). Nothing is baked in: tickets are files in a volume.
+# This file uses only features that both Compose 1.29 and v2 support. Variables select the base images, for machines
+# that cannot pull any (tests/testbed/images.sh builds replacements). Tickets are files in a volume, not part of an image.
 
 x-bare: &bare
   restart: unless-stopped
@@ -26,8 +26,8 @@ x-broker: &broker
       BUILD_IMAGE: ${BUILD_IMAGE:-rust:1.95-slim-bookworm}
   networks: [lab]
 
-# A hub that is killed is begun anew in its container, so that whoever shares its network and processes stays (chaos1).
-# Whatever else ends it ends the container.
+# A hub that receives SIGKILL is restarted inside its container, so that the service that shares its network and PID
+# namespaces (chaos1, chaos2) keeps running. Any other exit ends the container.
 x-hub: &hub
   <<: *broker
   entrypoint:
@@ -38,9 +38,9 @@ x-hub: &hub
     - -c
     - >-
       trap : TERM INT; while python3 -m broker "$$@"; status=$$?; [ $$status = 137 ]; do
-      echo "the hub was killed; once more" >&2; done; exit $$status
+      echo "the hub was killed; restarting" >&2; done; exit $$status
     - broker
-  healthcheck: &often
+  healthcheck: &frequent
     interval: 1s
     timeout: 2s
     retries: 30
@@ -55,7 +55,7 @@ x-tools: &tools
     args: *arguments
   user: root
 
-# Where the image has a volume and nothing is kept there is a tmpfs: each new container would leave a volume behind.
+# Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-router: &router
   <<: *tools
   profiles: [nat]
@@ -66,7 +66,7 @@ x-router: &router
   healthcheck: {disable: true}
   depends_on: [relay]
 
-# Out by way of a router. What that takes is given up before anything else begins.
+# A service behind a router. It sets its default route as root, then drops all privileges before it starts.
 x-behind: &behind
   <<: *tools
   profiles: [nat]
@@ -89,9 +89,9 @@ services:
     volumes: ["hub1:/data", "tickets:/tickets"]
     ports: ["127.0.0.1:${HUB_PORT:-9464}:9464"]
 
-  # An administrator's invite for the second hub: whoever can read the first hub's data is its administrator. Once for
-  # each first hub, told by its key: another one (its volume is new, this one is not) makes another invite. Its ticket
-  # would not do, which changes with its addresses. No node reads the invite.
+  # Creates the invite with which hub2 joins the cluster, using the admin key in hub1's data directory. A new invite is
+  # created only when hub1's key changes, which happens if its volume is new and this one is not. The ticket cannot be
+  # used to detect that, because it changes with hub1's addresses. No node can read the invite.
   invite:
     <<: *broker
     restart: "no"
@@ -114,7 +114,7 @@ services:
     tmpfs: [/tmp, /data]
     command: [lab, node, "@/tickets/hub1", --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     volumes: ["tickets:/tickets:ro"]
-    # They would wait for the ticket by themselves, but fifty at once leave a hub that is starting no processor.
+    # Nodes can wait for the ticket themselves, but fifty starting together would starve the starting hub of CPU.
     depends_on: {hub1: {condition: service_healthy}}
     deploy:
       replicas: ${SPOKES:-10}
@@ -125,8 +125,8 @@ services:
     command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
     volumes: ["tickets:/tickets:ro"]
 
-  # Breaks the hub that most nodes are at, again and again, and judges what is seen: `--profile chaos`. It shares the
-  # hub's network and processes instead of asking the engine, so it can do no harm elsewhere.
+  # The profile `chaos`: repeatedly injects faults into the hub with the most nodes, and checks the outcome. It shares
+  # the hub's network and PID namespaces and has no access to the Docker engine, so it cannot affect anything else.
   chaos1: &chaos
     <<: *tools
     profiles: [chaos]
@@ -147,9 +147,9 @@ services:
     command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --http, "0.0.0.0:9465", --shared, /targets]
     depends_on: *both
 
-  # The profile `nat`: a hub at home and nodes elsewhere, each behind a router that lets in nothing unasked, on a public
-  # network a relay. They begin by way of the relay, and go on directly where the routers let them: HOME_NAT and AWAY_NAT
-  # are port-keeping, symmetric or udp-blocked. Prometheus has a foot in each network, and routes nothing.
+  # The profile `nat`: a hub and nodes behind two routers that drop unsolicited packets, and a relay on a public network.
+  # Connections start through the relay and become direct if the routers allow it. HOME_NAT and AWAY_NAT are
+  # port-keeping, symmetric or udp-blocked. Prometheus is attached to every network but does not route between them.
   relay:
     <<: *broker
     profiles: [nat]
@@ -163,7 +163,7 @@ services:
         exec python3 -m broker relay --open --bind 0.0.0.0:3340 --name $$address --http 0.0.0.0:9464
         --tls-cert /data/relay.pem --tls-key /data/relay.key
     volumes: ["relay:/data", "tickets:/tickets"]
-    healthcheck: *often
+    healthcheck: *frequent
 
   home-router:
     <<: *router
@@ -181,7 +181,7 @@ services:
     environment: {ROUTER: home-router}
     command: [hub, --open, --name, home-hub, --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/home-hub]
     volumes: ["home-hub:/data", "tickets:/tickets"]
-    healthcheck: *often
+    healthcheck: *frequent
     depends_on: {relay: {condition: service_healthy}, home-router: {condition: service_started}}
 
   away-spoke:
@@ -204,7 +204,7 @@ services:
     volumes: ["tickets:/tickets:ro"]
     depends_on: {home-hub: {condition: service_healthy}, away-router: {condition: service_started}}
 
-  # After `down` and `up` it knows the nodes of before for as long as it looks back.
+  # The lookback is short because, after `down` and `up`, queries return the previous nodes for that long.
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=2d, --enable-feature=exemplar-storage, --query.lookback-delta=10s]
@@ -219,7 +219,7 @@ services:
   grafana:
     <<: *bare
     image: ${GRAFANA_IMAGE:-grafana/grafana:11.4.0}
-    # Everybody may look; nobody can log in, so that its well-known first password opens nothing.
+    # Anonymous read-only access. Login is disabled, so Grafana's well-known default password is useless.
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer

@@ -1,4 +1,4 @@
-"""``broker lab``: the testbed's commands. Not here: what a node or an observer does (broker/lab)."""
+"""The ``broker lab`` commands, which run the testbed. The implementation is in ``broker.lab``."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ if TYPE_CHECKING:
 
 __all__ = ["app"]
 
-app = typer.Typer(name="lab", help="The testbed: nodes with a load to order.", no_args_is_help=True)
+app = typer.Typer(name="lab", help="Run a local testbed with generated load and injected faults.", no_args_is_help=True)
 
 Http = Annotated[
-    str | None, typer.Option("--http", metavar="HOST:PORT", help="/metrics, /healthz and /readyz.", show_default=False)
+    str | None,
+    typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.", show_default=False),
 ]
 
 
@@ -47,9 +48,9 @@ Http = Annotated[
 def node(
     ticket: TicketArgument,
     name: SpokeName = None,
-    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events a second.")] = 1.0,
-    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Added to an event.")] = 0,
-    calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls a second, to any node.")] = 1.0,
+    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events per second.")] = 1.0,
+    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Padding per event.")] = 0,
+    calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls per second, to any node.")] = 1.0,
     http: Http = None,
     key: KeyFile = None,
     relay_ca: RelayCaOption = None,
@@ -57,7 +58,10 @@ def node(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a spoke with this host's live data and a load to order. Waits for a ticket file that is not there yet."""
+    """Run a testbed node: a spoke that offers this host's statistics and generates events and calls.
+
+    If the ticket file does not exist yet, the node waits for it.
+    """
     from broker.lab.node import Workload, generate_load, make_node
 
     start_logging(log_level or "info", log_format or "text")
@@ -70,7 +74,7 @@ def node(
 @app.command()
 def observer(
     ticket: TicketArgument,
-    topics: Annotated[list[str], typer.Argument(metavar="TOPIC...", help="Topics or patterns.")],
+    topics: Annotated[list[str], typer.Argument(metavar="TOPIC...", help="Topics or patterns to subscribe to.")],
     name: SpokeName = None,
     http: Http = None,
     relay_ca: RelayCaOption = None,
@@ -78,7 +82,7 @@ def observer(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Reads everything on the topics; its /metrics say what became of it: complete, repaired or lost."""
+    """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
     from broker import Spoke, SpokeOptions
     from broker.lab.observer import VerdictCollector
 
@@ -96,11 +100,11 @@ def observer(
 
 @app.command(hidden=True)
 def misfit(ticket: TicketArgument, kind: Annotated[str, typer.Argument(metavar="json|words|answers")]) -> int:
-    """Runs a peer that breaks the rules."""
+    """Run a peer that repeatedly violates the protocol."""
     from broker.lab.misfit import KINDS, misbehave
 
     if kind not in KINDS:
-        raise UsageError(f"{kind}: one of {', '.join(KINDS)}")
+        raise UsageError(f"unknown kind {kind!r}; use one of {', '.join(KINDS)}")
     start_logging("warning", "text")
     return run(_until_stopped(misbehave(read_ticket(ticket), kind)))
 
@@ -116,12 +120,12 @@ async def _until_stopped(work: Coroutine[Any, Any, None]) -> int:
     return 0
 
 
-# The lab as a whole. Breaking it: lab_chaos.py.
+# Fault injection: lab_chaos.py.
 
 app.command()(lab_chaos.chaos)
 app.command()(lab_chaos.havoc)
 
-# Networks with routers that translate: lab_nat.py.
+# NAT traversal: lab_nat.py.
 
 app.command()(lab_nat.nat)
 for one in (lab_nat.probe, lab_nat.router, lab_nat.certificate):
@@ -131,30 +135,33 @@ for one in (lab_nat.probe, lab_nat.router, lab_nat.certificate):
 @app.command()
 def up(
     hubs: Annotated[
-        int | None, typer.Option("--hubs", metavar="N", min=1, max=9, help="2 if not given; 1 with --nat.")
+        int | None,
+        typer.Option("--hubs", metavar="N", min=1, max=9, help="Number of hubs. Default: 2, or 1 with --nat."),
     ] = None,
-    spokes: Annotated[int, typer.Option("--spokes", metavar="N", min=1, max=100)] = 20,
-    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events a second and spoke.")] = 5.0,
-    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Added to an event.")] = 0,
-    calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls a second and spoke.")] = 1.0,
-    plain: Annotated[bool, typer.Option("--plain", help="All on loopback: no root, and no broken links.")] = False,
-    nat: Annotated[bool, typer.Option("--nat", help="The hub behind a router, the others behind another.")] = False,
+    spokes: Annotated[int, typer.Option("--spokes", metavar="N", min=1, max=100, help="Number of spokes.")] = 20,
+    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events per second per spoke.")] = 5.0,
+    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Padding per event.")] = 0,
+    calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls per second per spoke.")] = 1.0,
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Run on loopback: needs no root, but has no link faults.")
+    ] = False,
+    nat: Annotated[bool, typer.Option("--nat", help="Put the hub and the spokes behind two NAT routers.")] = False,
     directory: Directory = DIRECTORY,
     json: Json = False,
 ) -> int:
-    """Starts hubs, spokes, an observer and (where it is installed) Prometheus as processes of this machine."""
+    """Start a lab: hubs, spokes, an observer and (if it is installed) Prometheus, as local processes."""
     from broker.lab.process_lab import build
 
     if nat and plain:
-        raise UsageError("--nat needs routers, --plain has none: give one of them")
+        raise UsageError("--nat and --plain cannot be combined, because a lab on loopback has no routers")
     count = hubs or (1 if nat else 2)
-    cluster = build(directory, hubs=count, spokes=spokes, rate=rate, size=size, calls=calls, plain=plain, nat=nat)
-    return run(_show(cluster.rows(), json))
+    lab = build(directory, hubs=count, spokes=spokes, rate=rate, size=size, calls=calls, plain=plain, nat=nat)
+    return run(_show(lab.rows(), json))
 
 
 @app.command()
 def status(directory: Directory = DIRECTORY, json: Json = False) -> int:
-    """Who is there, and where its log is."""
+    """List the lab's processes, with their HTTP addresses and log files."""
     from broker.lab.process_lab import ProcessLab
 
     return run(_show(ProcessLab.load(directory).rows(), json))
@@ -162,11 +169,11 @@ def status(directory: Directory = DIRECTORY, json: Json = False) -> int:
 
 @app.command()
 def down(directory: Directory = DIRECTORY) -> int:
-    """Ends everything that `lab up` has started. The logs stay."""
+    """Stop all processes that `broker lab up` started. The logs are preserved."""
     from broker.lab.process_lab import ProcessLab
 
     ProcessLab.load(directory).down()
-    note(f"gone; the logs are in {directory / 'logs'}")
+    note(f"the lab has stopped; its logs are in {directory / 'logs'}")
     return 0
 
 
@@ -181,7 +188,7 @@ async def _show(rows: list[dict[str, Any]], json: bool) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _LabSpoke:
-    """A spoke of the testbed, from its start to a signal."""
+    """Runs a testbed node or observer, with its optional HTTP port, until a signal stops it."""
 
     spoke: Spoke
     ticket: str
@@ -197,13 +204,13 @@ class _LabSpoke:
             stop = stack.enter_context(stop_signal())
             address = None
             if self.http:
-                page = spoke_http(
+                server = spoke_http(
                     self.http,
                     self.spoke,
                     not_ready_reason=lambda: waiting[-1] if waiting else None,
                     collectors=self.collectors,
                 )
-                address = await stack.enter_async_context(page)
+                address = await stack.enter_async_context(server)
             stack.push_async_callback(self.spoke.close)
             working = asyncio.create_task(self._work(work, waiting, address))
             try:
@@ -218,12 +225,12 @@ class _LabSpoke:
 
         writer = LineWriter()
 
-        async def wait(why: str) -> None:
+        async def wait(reason: str) -> None:
             if not waiting:
-                note(why)
+                note(reason)
                 if self.json:
-                    await writer.json({"event": "waiting", "reason": why, "http": http})
-            waiting[:] = [why]
+                    await writer.json({"event": "waiting", "reason": reason, "http": http})
+            waiting[:] = [reason]
 
         await wait_for_ticket(self.ticket, wait)
         self.spoke.start(self.ticket)

@@ -1,6 +1,6 @@
-"""``broker lab chaos`` and ``havoc``: break a testbed on purpose and say how it ended.
+"""``broker lab chaos`` and ``broker lab havoc``, which inject faults into a testbed and report the results.
 
-Not here: how it is broken and judged (broker/lab), and the lab's other commands (lab.py).
+The faults and checks are implemented in ``broker.lab``.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 __all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
 
 IDLE_POLL_INTERVAL = 1.0
-"""Seconds until the next look whether most spokes are here."""
+"""Seconds between checks of whether this container's hub has become the one with the most spokes."""
 DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 
 Directory = Annotated[
     Path,
-    typer.Option("--dir", envvar="BROKER_LAB_DIR", metavar="DIR", help="Where the lab keeps its state and logs."),
+    typer.Option("--dir", envvar="BROKER_LAB_DIR", metavar="DIR", help="Directory for the lab's state and logs."),
 ]
 ScenarioNames = Annotated[
     list[str] | None,
@@ -42,22 +42,24 @@ ScenarioNames = Annotated[
         "--scenario",
         envvar="BROKER_LAB_SCENARIOS",
         metavar="NAME",
-        help="Repeatable. \\[default: all]",
+        help="Scenario to run; repeatable. \\[default: all]",
         show_default=False,
     ),
 ]
-Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Who is hit.")]
+Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
 
 
 def chaos(
     scenario: ScenarioNames = None,
     seed: Seed = 1,
-    listing: Annotated[bool, typer.Option("--list", help="Says what there is, and does nothing.")] = False,
+    listing: Annotated[bool, typer.Option("--list", help="List the scenarios without running them.")] = False,
     directory: Directory = DIRECTORY,
     json: Json = False,
 ) -> int:
-    """Breaks a lab on purpose and judges what is seen. Makes one of 2 hubs and 6 spokes for it if none is up, and one
-    behind NAT for scenarios of that."""
+    """Inject faults into a lab, and check that it recovers.
+
+    If no lab is running, this starts a temporary one with 2 hubs and 6 spokes, and another for the NAT scenarios.
+    """
     from broker.lab.process_lab import STATE_FILE
 
     chosen = _select_scenarios(scenario)
@@ -69,22 +71,36 @@ def chaos(
 
 
 def havoc(
-    hub: Annotated[str, typer.Argument(metavar="HUB", help="Whose network and processes are shared: hub1 or hub2.")],
+    hub: Annotated[
+        str, typer.Argument(metavar="HUB", help="The hub whose namespaces this container shares: hub1 or hub2.")
+    ],
     scenario: ScenarioNames = None,
-    seed: Annotated[int, typer.Option("--seed", metavar="N", help="What is done, and who is hit.")] = 1,
-    rounds: Annotated[int, typer.Option("--rounds", metavar="N", min=0, help="0: until it is stopped.")] = 0,
-    rest: Annotated[float, typer.Option("--rest", metavar="S", min=0, help="Between two scenarios.")] = 15.0,
-    prometheus: Annotated[str, typer.Option("--prometheus", metavar="HOST:PORT")] = "prometheus:9090",
-    http: Annotated[str, typer.Option("--http", metavar="HOST:PORT", help="Metrics and health.")] = "0.0.0.0:9465",
+    seed: Annotated[
+        int, typer.Option("--seed", metavar="N", help="Random seed for the scenario order and the affected spokes.")
+    ] = 1,
+    rounds: Annotated[
+        int, typer.Option("--rounds", metavar="N", min=0, help="Scenarios to run; 0 runs until stopped.")
+    ] = 0,
+    rest: Annotated[float, typer.Option("--rest", metavar="S", min=0, help="Seconds between two scenarios.")] = 15.0,
+    prometheus: Annotated[
+        str, typer.Option("--prometheus", metavar="HOST:PORT", help="The testbed's Prometheus.")
+    ] = "prometheus:9090",
+    http: Annotated[
+        str, typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")
+    ] = "0.0.0.0:9465",
     shared: Annotated[
         Path | None,
         typer.Option(
-            "--shared", metavar="DIR", help="To be found by Prometheus, and to take turns.", show_default=False
+            "--shared",
+            metavar="DIR",
+            help="Shared directory for Prometheus discovery and for running one scenario at a time.",
+            show_default=False,
         ),
     ] = None,
     json: Json = False,
 ) -> int:
-    """Breaks a hub of docker-compose.yml from inside its container, again and again, and judges what is seen."""
+    """Repeatedly inject faults into a hub of docker-compose.yml from inside its container, and check that
+    it recovers."""
     from broker.lab.rounds import Rounds
 
     return run(_run_havoc(Rounds(hub, _select_scenarios(scenario), seed, prometheus), rounds, rest, http, shared, json))
@@ -95,12 +111,12 @@ def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
 
 
 def _select_scenarios(names: list[str] | None) -> list[Scenario]:
-    """All of them without names. UsageError for one that there is not."""
+    """Return the named scenarios, or all if ``names`` is empty. Raise UsageError for an unknown name."""
     from broker.lab.scenario import scenarios
 
     known = scenarios()
     if unknown := [name for name in names or () if name not in known]:
-        raise UsageError(f"there is no scenario {unknown[0]}; they are {', '.join(known)}")
+        raise UsageError(f"there is no scenario {unknown[0]}; use one of {', '.join(known)}")
     return [known[name] for name in names or known]
 
 
@@ -117,35 +133,38 @@ async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
 async def _run_on_existing_lab(
     chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
 ) -> int:
-    """``fitting``: only those that are for such a lab. Status 1 if one of them did not end as it should."""
+    """Run scenarios on the lab in ``directory``, and return the exit status: 1 if any failed.
+
+    With ``only_matching``, skip scenarios that need a lab with NAT if this one has none, and vice versa.
+    """
     from broker.lab.process_lab import ProcessLab
 
-    cluster = ProcessLab.load(directory)
-    nat = cluster.internet is not None
+    lab = ProcessLab.load(directory)
+    nat = lab.internet is not None
     return (
         1
-        if await _run_scenarios(cluster, [one for one in chosen if not only_matching or one.nat == nat], seed, json)
+        if await _run_scenarios(lab, [one for one in chosen if not only_matching or one.nat == nat], seed, json)
         else 0
     )
 
 
 async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
-    """In a lab that is made for it, and one for those behind NAT. Status 1 if one did not end as it should."""
+    """Run scenarios on temporary labs, with and without NAT as needed, and return the exit status: 1 if any failed."""
     from broker.lab.process_lab import build
 
     failed = 0
     for nat in dict.fromkeys(one.nat for one in chosen):
         hubs = 1 if nat else 2
-        cluster = build(directory, hubs=hubs, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
+        lab = build(directory, hubs=hubs, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
         try:
-            failed += await _run_scenarios(cluster, [one for one in chosen if one.nat == nat], seed, json)
+            failed += await _run_scenarios(lab, [one for one in chosen if one.nat == nat], seed, json)
         finally:
-            cluster.down()
+            lab.down()
     return 1 if failed else 0
 
 
-async def _run_scenarios(cluster: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
-    """How many did not end as they should."""
+async def _run_scenarios(lab: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
+    """Run the scenarios in order, print their results, and return the number that failed."""
     from broker.lab.chaos import Chaos
     from broker.lab.faults import LabFaults
 
@@ -153,37 +172,37 @@ async def _run_scenarios(cluster: ProcessLab, chosen: list[Scenario], seed: int,
     for one in chosen:
         note(f"{one.name}: {one.text}")
         stop = threading.Event()
-        judged = Chaos(LabFaults(cluster, seed), one, lambda text: note(f"  {text}"), stop=stop)
-        failed += not await _report_result(await in_thread(judged.run, stop), writer, json)
+        runner = Chaos(LabFaults(lab, seed), one, lambda text: note(f"  {text}"), stop=stop)
+        failed += not await _report_result(await in_thread(runner.run, stop), writer, json)
     return failed
 
 
-async def _report_result(judgement: ScenarioResult, writer: LineWriter, json: bool) -> bool:
-    """Whether it passed."""
+async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool) -> bool:
+    """Print a scenario's result, and return whether it passed."""
     if json:
-        await writer.json(judgement.row())
+        await writer.json(result.row())
     else:
-        note(f"{judgement.scenario}: {'passed' if judgement.passed else 'FAILED'}")
-    return judgement.passed
+        note(f"{result.scenario}: {'passed' if result.passed else 'FAILED'}")
+    return result.passed
 
 
 async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
-    """Status 1 if one of them did not end as it should."""
+    """Run ``count`` scenarios (0: without end) while serving metrics, and return the exit status: 1 if any failed."""
     from broker.lab.rounds import register_scrape_target, take_turn
     from broker.monitoring.http import serve_http
 
     writer, done, failed = LineWriter(), 0, 0
     await asyncio.to_thread(rounds.restore)
-    page = serve_http(http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n")
-    async with page as address:
+    server = serve_http(http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n")
+    async with server as address:
         with register_scrape_target(shared, rounds.hub, address.rpartition(":")[2]):
             while not count or done < count:
                 async with take_turn(shared):
-                    if mine := await asyncio.to_thread(rounds.is_busiest_hub):
+                    if is_busiest := await asyncio.to_thread(rounds.is_busiest_hub):
                         stop = threading.Event()
-                        judgement = await in_thread(rounds.begin(done, note, stop).run, stop)
-                        rounds.end(judgement)
-                        failed += not await _report_result(judgement, writer, json)
+                        result = await in_thread(rounds.begin(done, note, stop).run, stop)
+                        rounds.end(result)
+                        failed += not await _report_result(result, writer, json)
                         done += 1
-                await asyncio.sleep(rest if mine else IDLE_POLL_INTERVAL)
+                await asyncio.sleep(rest if is_busiest else IDLE_POLL_INTERVAL)
     return 1 if failed else 0

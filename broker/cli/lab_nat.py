@@ -1,7 +1,7 @@
-"""``broker lab nat``: who gets through which NATs, and how; ``lab probe``, its caller; ``lab router`` and ``lab
-certificate``, for the same in containers.
+"""``broker lab nat``, which tests NAT traversal, and its hidden helper commands.
 
-Not here: the lab, what a caller measures, what a router does (broker/lab).
+``lab probe`` is the caller that takes the measurements. ``lab router`` and ``lab certificate`` set up the containers
+of the Compose profile ``nat``. The implementation is in ``broker.lab``.
 """
 
 from __future__ import annotations
@@ -37,8 +37,10 @@ from broker.discovery.ticket_file import read_ticket
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from broker import Spoke
     from broker.lab.internet import Nat
     from broker.lab.nat import NatLab, Pair
+    from broker.lab.probe import PathProbe
 
 __all__ = ["certificate", "nat", "probe", "router"]
 
@@ -49,22 +51,28 @@ def nat(
         typer.Option(
             "--pair",
             metavar="HUB/SPOKE",
-            help="port-keeping, symmetric or udp-blocked, each. Repeatable. \\[default: all]",
+            help="NAT types to test, each port-keeping, symmetric or udp-blocked; repeatable. \\[default: all]",
             show_default=False,
         ),
     ] = None,
-    runs: Annotated[int, typer.Option("--runs", metavar="N", min=1, max=1_000, help="Of each pair.")] = 1,
-    watch: Annotated[float, typer.Option("--watch", metavar="S", min=0.1, help="For a path to become direct.")] = 3.0,
-    seconds: Annotated[float, typer.Option("--seconds", metavar="S", min=0.1, help="Of calls after that.")] = 2.0,
-    inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Calls at a time.")] = 16,
+    runs: Annotated[int, typer.Option("--runs", metavar="N", min=1, max=1_000, help="Runs per pair.")] = 1,
+    watch: Annotated[
+        float, typer.Option("--watch", metavar="S", min=0.1, help="Seconds to wait for a direct path.")
+    ] = 3.0,
+    seconds: Annotated[
+        float, typer.Option("--seconds", metavar="S", min=0.1, help="Seconds for which to make calls.")
+    ] = 2.0,
+    inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Concurrent calls.")] = 16,
     logs: Annotated[
-        Path | None, typer.Option("--logs", metavar="DIR", help="Keeps what the programs say.", show_default=False)
+        Path | None,
+        typer.Option("--logs", metavar="DIR", help="Save the programs' logs in this directory.", show_default=False),
     ] = None,
     json: Json = False,
 ) -> int:
-    """Puts a hub behind one NAT and spokes behind others, a relay between them, and says who gets through, and how.
+    """Test NAT traversal: put a hub and spokes behind emulated NATs, with a relay, and report the path they end up on.
 
-    Needs root, for network namespaces. Nothing outside of them is touched, and nothing stays."""
+    Requires root, for network namespaces. Nothing outside these is changed, and they are removed afterwards.
+    """
     from broker.lab.internet import NATS
     from broker.lab.nat import NatLab, parse_pair
 
@@ -80,7 +88,7 @@ def nat(
 
 
 async def _measure(lab: NatLab, pairs: list[tuple[Nat, Nat]], runs: int, stop: threading.Event, json: bool) -> int:
-    """Status 1 if one did not end as it should."""
+    """Measure each pair of NAT types ``runs`` times, print the results, and return the exit status: 1 if any failed."""
     from broker.lab.nat import Pair
 
     writer, measured = LineWriter(), list[Pair]()
@@ -93,7 +101,7 @@ async def _measure(lab: NatLab, pairs: list[tuple[Nat, Nat]], runs: int, stop: t
     )
     bar.disable = json or not sys.stderr.isatty()
     with bar:
-        shown = bar.add_task("builds the lab", total=len(pairs) * runs)
+        shown = bar.add_task("creating the lab", total=len(pairs) * runs)
         try:
             await in_thread(lab.open, stop)
             for hub_nat, spoke_nat in pairs:
@@ -125,13 +133,11 @@ COLUMNS = {
 async def _show(pairs: Iterable[Pair], writer: LineWriter) -> None:
     rows = [pair.row() for pair in pairs]
     columns: dict[str, Callable[[dict[str, Any]], Any]] = {head: itemgetter(key) for head, key in COLUMNS.items()}
-    await writer.text(
-        table("Hub and spoke behind NAT: path, ms to the first byte and to a direct path, calls", columns, rows)
-    )
+    await writer.text(table("NAT traversal (first byte and direct: milliseconds after the start)", columns, rows))
     for row in rows:
         if not row["passed"]:
-            why = "; ".join(row["faults"]) or f"paths: {row['paths']}, calls failed: {row['failed']}"
-            note(f"{row['hub_nat']} / {row['spoke_nat']} is not as it should be: {why}")
+            reason = "; ".join(row["faults"]) or f"paths: {row['paths']}, calls failed: {row['failed']}"
+            note(f"{row['hub_nat']} / {row['spoke_nat']} failed: {reason}")
 
 
 def probe(
@@ -139,13 +145,15 @@ def probe(
     watch: Annotated[float, typer.Option("--watch", metavar="S", min=0)] = 3.0,
     seconds: Annotated[float, typer.Option("--seconds", metavar="S", min=0)] = 2.0,
     inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024)] = 16,
-    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Calls a second until it is stopped.")] = 0,
+    rate: Annotated[
+        float, typer.Option("--rate", metavar="N", min=0, help="Make N calls per second until stopped.")
+    ] = 0,
     relay_ca: RelayCaOption = None,
     connect_timeout: ConnectTimeout = 30.0,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Calls lab.echo, and says as JSON what it sees of its way to the hub."""
+    """Call lab.echo through the hub, and print the connection's path and the call statistics as JSON lines."""
     from broker import Spoke, SpokeOptions
     from broker.lab.probe import PathProbe
 
@@ -159,7 +167,7 @@ def probe(
 
 
 async def _run_probe(
-    probe: Any, spoke: Any, ticket: str, load: tuple[float, float, int, float], connect_timeout: float
+    probe: PathProbe, spoke: Spoke, ticket: str, load: tuple[float, float, int, float], connect_timeout: float
 ) -> int:
     watch, seconds, inflight, rate = load
     with stop_signal() as stop:
@@ -185,14 +193,14 @@ def _write_row(row: dict[str, Any]) -> None:
 
 
 def router(
-    outside: Annotated[str, typer.Argument(metavar="HOST", help="One on the public segment.")],
+    outside: Annotated[str, typer.Argument(metavar="HOST", help="Any host on the public network.")],
     nat: Annotated[str, typer.Option("--nat", metavar="NAT", help="port-keeping, symmetric or udp-blocked.")],
 ) -> int:
-    """Makes this container a router, until it is stopped."""
+    """Configure this container as a NAT router, and run until stopped."""
     from broker.lab.nat import parse_nat
     from broker.lab.router import configure_router
 
-    note(f"a router, {nat}: what goes out by {configure_router(parse_nat(nat), outside)} has its address")
+    note(f"running as a {nat} router with the public interface {configure_router(parse_nat(nat), outside)}")
     return run(_wait_for_stop())
 
 
@@ -204,9 +212,9 @@ async def _wait_for_stop() -> int:
 def certificate(
     directory: Annotated[Path, typer.Argument(metavar="DIR")],
     name: Annotated[str, typer.Argument(metavar="NAME")],
-    hosts: Annotated[list[str], typer.Argument(metavar="HOST...", help="Names or addresses.")],
+    hosts: Annotated[list[str], typer.Argument(metavar="HOST...", help="Host names or IP addresses.")],
 ) -> int:
-    """Makes ca.pem, NAME.pem and NAME.key, unless they are there."""
+    """Create ca.pem, NAME.pem and NAME.key in DIR, unless recent ones for the same hosts exist."""
     from broker.lab.authority import issue_or_reuse
 
     note(f"{issue_or_reuse(directory, name, hosts).cert}")

@@ -1,4 +1,7 @@
-"""The testbed: nodes with live data and a load to order, in containers or as processes (`broker lab`).
+"""The testbed behind ``broker lab``: load generators, fault injection and emulated networks.
 
-host.py what a node tells of its host; node.py the node. Not here: commands (cli/lab.py).
+- node.py and observer.py generate traffic and check that it arrives.
+- process_lab.py runs hubs and spokes as local processes, in the namespaces of network.py and internet.py.
+- chaos.py runs the fault scenarios of scenarios.toml, and nat.py tests NAT traversal.
+- deployment.py runs fleets of spokes on the emulated wide-area network of wan.py.
 """

@@ -1,7 +1,7 @@
-"""A certificate authority for labs and tests: Ed25519 certificates for relays, written without any other program.
+"""A minimal certificate authority that issues Ed25519 TLS certificates for relays in labs and tests.
 
-Just enough of X.509 for TLS clients to check host names and addresses against. Not for anything that is to last: keys
-lie in files beside their certificates. Not here: certificates of peers, which have none (a NodeId is the key).
+It implements just enough X.509 for TLS clients to verify host names and addresses, and needs no external program. Do
+not use it in production: private keys are stored unencrypted next to their certificates.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["Authority", "Issued", "issue_or_reuse"]
 
 VALIDITY: Final = timedelta(days=30)
 CLOCK_SKEW_MARGIN: Final = timedelta(days=1)
-"""For clocks that differ."""
+"""How far a certificate's validity is backdated, so that hosts with a slow clock accept it."""
 
 ED25519: Final = bytes.fromhex("06032b6570")
 COMMON_NAME: Final = bytes.fromhex("0603550403")
@@ -38,14 +38,14 @@ DNS_NAME, IP_ADDRESS = 0x82, 0x87
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """PEM files."""
+    """The paths of an issued certificate and its private key, both in PEM format."""
 
     cert: Path
     key: Path
 
 
 class Authority:
-    """Makes ``ca.pem`` in a directory, and with :meth:`issue` certificates that it signs."""
+    """A new certificate authority. It writes its own certificate to ``ca.pem`` in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._secret = directory, ext.generate_secret()
@@ -59,7 +59,8 @@ class Authority:
         self.file.write_bytes(_pem("CERTIFICATE", self._certificate(self._secret, self._name, extensions, VALIDITY)))
 
     def issue(self, name: str, hosts: Sequence[str], *, validity: timedelta = VALIDITY) -> Issued:
-        """A certificate for these host names and addresses, in ``NAME.pem`` and ``NAME.key`` (mode 0600)."""
+        """Issue a certificate for host names and IP addresses, and write it to ``NAME.pem`` and ``NAME.key`` (mode
+        0600)."""
         secret = ext.generate_secret()
         names = _sequence(*map(_alternative_name, hosts))
         extensions = [
@@ -89,18 +90,22 @@ class Authority:
 
 
 def issue_or_reuse(directory: Path, name: str, hosts: Sequence[str]) -> Issued:
-    """A certificate for these hosts, by an authority of its own (``ca.pem``): what is there already, unless it is for
-    others or half its life is over, so that who trusts that authority does so after a restart too."""
-    issued, said = Issued(directory / f"{name}.pem", directory / f"{name}.key"), directory / f"{name}.hosts"
+    """Return a certificate for these hosts, reusing the one in ``directory`` so that clients still trust it after a
+    restart.
+
+    If there is none, or it is for other hosts or past half its validity, create a new authority (``ca.pem``) and
+    certificate.
+    """
+    issued, hosts_file = Issued(directory / f"{name}.pem", directory / f"{name}.key"), directory / f"{name}.hosts"
     wanted = "".join(f"{host}\n" for host in hosts)
     try:
         age = datetime.now(UTC) - datetime.fromtimestamp(issued.cert.stat().st_mtime, UTC)
-        if said.read_text() == wanted and age < VALIDITY / 2:
+        if hosts_file.read_text() == wanted and age < VALIDITY / 2:
             return issued
     except FileNotFoundError:
         pass
     issued = Authority(directory).issue(name, hosts)
-    said.write_text(wanted)
+    hosts_file.write_text(wanted)
     return issued
 
 
@@ -116,9 +121,9 @@ def _name(text: str) -> bytes:
 
 
 def _time(when: datetime) -> bytes:
-    # Up to 2049 the standard wants two digits for the year.
-    kind, shape = (0x17, "%y%m%d%H%M%SZ") if when.year < 2050 else (TIME, "%Y%m%d%H%M%SZ")
-    return _tlv(kind, when.strftime(shape).encode())
+    # X.509 requires UTCTime, with a two-digit year, up to 2049.
+    kind, pattern = (0x17, "%y%m%d%H%M%SZ") if when.year < 2050 else (TIME, "%Y%m%d%H%M%SZ")
+    return _tlv(kind, when.strftime(pattern).encode())
 
 
 def _integer(value: int) -> bytes:

@@ -1,9 +1,14 @@
-"""Lets a scenario be done to a testbed, and judges by what Prometheus and the observer tell.
+"""Runs a fault scenario on a testbed, and checks the outcome through Prometheus and the observer's metrics.
 
-A scenario is judged in three parts: traffic flowed before; each `see` came true in time, the first of them not before
-anything was broken; afterwards, all mended and running, traffic flows again, the verdicts are what the scenario
-promises, and they account for all that was published. No data is never an answer. Not here: the scenarios
-(scenarios.toml), and how anything is broken (faults.py for a lab of processes, container.py for one of containers).
+A scenario passes if all of these hold:
+
+1. Traffic flows before it starts.
+2. Each ``see`` query becomes true in time, and the first one is false before any fault is injected.
+3. After all faults are undone, traffic flows again, the observer's verdicts are those that the scenario promises, and
+they account for every published event.
+
+A query without data never satisfies a check. The scenarios are in scenarios.toml. faults.py injects faults into a lab
+of processes, and container.py into one of containers.
 """
 
 from __future__ import annotations
@@ -38,25 +43,34 @@ __all__ = [
 
 POLL_INTERVAL: Final = 0.25
 RECOVERY_TIMEOUT: Final = 60.0
-"""Seconds in which everything must be well again."""
+"""Seconds that each health check before and after a scenario may take to become true."""
 DIRECT_PATH_TIMEOUT: Final = 150.0
-"""Seconds in which all must have a direct path: iroh looks for one every minute (its UPGRADE_INTERVAL), and in vain as
-long as it does not know of a new port."""
+"""Seconds within which all spokes must have a direct path.
+
+iroh looks for one only every minute (its UPGRADE_INTERVAL), and fails until it has learned of a new port.
+"""
 OBSERVER_METRICS: Final = {
     "lost": "broker_observer_events_lost_total",
     "unknown": 'broker_observer_sequences{verdict="unknown"}',
     "received": "broker_observer_events_received_total",
     "repaired": "broker_observer_events_repaired_total",
 }
-UNACCOUNTED: Final = f'sum(broker_spoke_events_published_total{{job="spoke"}}) - sum({OBSERVER_METRICS["received"]}) - sum({OBSERVER_METRICS["lost"]})'
-"""Published, and by the observer neither received nor named as lost: on the way, when all is well."""
+UNACCOUNTED: Final = (
+    'sum(broker_spoke_events_published_total{job="spoke"})'
+    f" - sum({OBSERVER_METRICS['received']}) - sum({OBSERVER_METRICS['lost']})"
+)
+"""A query for published events that the observer has neither received nor reported as lost. Normally they are in
+flight."""
 IN_FLIGHT_TOLERANCE: Final = '5 * sum(rate(broker_spoke_events_published_total{job="spoke"}[30s]))'
-"""How far ASTRAY may move: events in flight, and that nodes and observer are read at other moments (every 1 to 2 s)."""
+"""A query for how much UNACCOUNTED may change during a scenario.
+
+It allows for events in flight, and for nodes and observer being scraped at different moments (every 1 to 2 s).
+"""
 
 
 @dataclass(slots=True)
 class ScenarioResult:
-    """``said`` is a line for each step and check, with the seconds since the beginning."""
+    """The outcome of one fault scenario. ``log`` has (seconds since the start, text) for each step and check."""
 
     scenario: str
     seed: int
@@ -69,41 +83,46 @@ class ScenarioResult:
 
 
 class CheckFailed(Exception):
-    """A check that did not hold."""
+    """A check of a fault scenario did not hold."""
 
 
 class ScenarioStopped(Exception):
-    """Told to stop in the middle of a scenario; all is put back."""
+    """A fault scenario was asked to stop before its end. Its faults have been undone."""
 
 
 class StepContext(Protocol):
-    """What may be asked for while a step is done."""
+    """The operations of the scenario runner that a fault injector may use during a step: logging, and waiting for a
+    query."""
 
     def note(self, text: str) -> None: ...
     def expect(self, expression: str, within: float) -> None: ...
 
 
 class Faults(Protocol):
-    """Break a testbed and mend it, for one scenario. ``seed`` says who is hit; ``prometheus`` is HOST:PORT."""
+    """Injects one scenario's faults into a testbed, and undoes them.
+
+    ``seed`` selects the affected spokes. ``prometheus`` is the HOST:PORT of the testbed's Prometheus.
+    """
 
     seed: int
     prometheus: str
 
     def check(self, scenario: Scenario) -> None:
-        """Raises UsageError when this scenario cannot be done here."""
+        """Raise UsageError if this testbed cannot run the scenario."""
 
-    def apply(self, step: Step, watch: StepContext) -> None:
-        """Any step but `see` and `wait`."""
+    def apply(self, step: Step, context: StepContext) -> None:
+        """Carry out a scenario step. The runner handles ``see`` and ``wait`` steps itself."""
 
     def restore(self) -> None:
-        """Mends all that was broken, however far the scenario came."""
+        """Undo all injected faults, even if the scenario ended early."""
 
     def expected_counts(self) -> tuple[int, int]:
-        """How many targets Prometheus must see when all is well, and how many of them have a hub."""
+        """Return the number of Prometheus targets in a healthy testbed, and the number of those that
+        connect to a hub."""
 
 
 def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
-    """Who is "one", "half" and "rest", drawn by the seed."""
+    """Choose the spokes that the selectors "one", "half" and "rest" stand for, at random from ``seed``."""
     drawn = list(spokes)
     random.Random(seed).shuffle(drawn)
     middle = len(drawn) // 2
@@ -111,13 +130,17 @@ def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
 
 
 def busiest_hub(prometheus: str) -> str:
-    """The hub that most spokes are at: to break another would prove little. hub1 while nobody knows."""
+    """Return the name of the hub with the most spokes, or hub1 without data. A fault in another hub would
+    prove little."""
     hubs = _query(prometheus, "sum by (node) (broker_spokes_connected)")
     return max(hubs, key=itemgetter(1), default=({"node": "hub1"}, 0.0))[0]["node"]
 
 
 def _query(prometheus: str, expression: str) -> list[tuple[dict[str, str], float]]:
-    """Labels and value of its series, without NaN; empty while Prometheus does not answer, or still starts."""
+    """Run a Prometheus query and return (labels, value) for each series, omitting NaN.
+
+    The result is empty while Prometheus is unreachable or still starting. An invalid query raises UsageError.
+    """
     url = f"http://{prometheus}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
@@ -134,8 +157,10 @@ def _query(prometheus: str, expression: str) -> list[tuple[dict[str, str], float
 
 
 class Chaos:
-    """One scenario on a testbed that is up and has Prometheus. ``say`` is told of each step as it begins; ``stop`` ends
-    it before its time."""
+    """Runs one fault scenario on a running testbed that has Prometheus.
+
+    ``report`` receives a line of text as each step begins. Setting ``stop`` ends the scenario early.
+    """
 
     def __init__(
         self,
@@ -153,12 +178,13 @@ class Chaos:
         self._unaccounted = 0.0
 
     def run(self) -> ScenarioResult:
-        """Also puts everything back, whatever happened. Raises Stopped."""
+        """Run the scenario and return its result. Faults are always undone. Raises ScenarioStopped if
+        ``stop`` is set."""
         try:
             self._check_traffic("before")
             hub = busiest_hub(self._faults.prometheus)
             self._scenario = self._scenario.for_hub(hub).with_start_time(time.time())
-            self.note(f"most spokes are at {hub}")
+            self.note(f"the hub with the most spokes is {hub}")
             self._faults.check(self._scenario)
             self._before, self._unaccounted = self._observer_counts(), self._wait_for_value(UNACCOUNTED)
             self._check_not_yet_true()
@@ -169,13 +195,13 @@ class Chaos:
             self._fail(failure)
         finally:
             self._faults.restore()
-            self.note("mended, all running")
+            self.note("all faults undone, all processes running")
         try:
-            # Not what Prometheus still knows from before: something has to come.
+            # Require a new event to arrive, because Prometheus may still return data from before the fault.
             received = self._wait_for_value(f"sum({OBSERVER_METRICS['received']})")
             self._check_traffic("afterwards")
             self.expect(f"sum({OBSERVER_METRICS['received']}) != {received}", RECOVERY_TIMEOUT)
-            if self._before:  # else it has failed already, and there is nothing to compare with
+            if self._before:  # otherwise the scenario failed before the baseline was taken
                 self._check_verdicts()
         except CheckFailed as failure:
             self._fail(failure)
@@ -186,7 +212,7 @@ class Chaos:
         self._report(text)
 
     def expect(self, expression: str, within: float) -> None:
-        """Returns when the query has a value other than 0. Raises Failed."""
+        """Wait until a Prometheus query has a value other than 0. Raise CheckFailed after ``within`` seconds."""
         deadline = time.monotonic() + within
         while not any(self._query(expression)):
             if time.monotonic() > deadline:
@@ -194,13 +220,14 @@ class Chaos:
             self._wait(POLL_INTERVAL)
 
     def _check_not_yet_true(self) -> None:
-        """What is seen first must come from what is broken. Raises Failed."""
+        """Raise CheckFailed if the first ``see`` query is already true, because it would then not show the fault's
+        effect."""
         first = next(step.see for step in self._scenario.steps if step.see is not None)
         if any(self._query(first)):
-            raise CheckFailed(f"true before anything was broken: {first}")
+            raise CheckFailed(f"already true before any fault was injected: {first}")
 
     def _wait_for_value(self, expression: str) -> float:
-        """Of a query with one value, as soon as it has one. Raises Failed when it has none."""
+        """Wait until a single-valued Prometheus query has data, and return the value. Raise CheckFailed on timeout."""
         deadline = time.monotonic() + RECOVERY_TIMEOUT
         while not (found := self._query(expression)):
             if time.monotonic() > deadline:
@@ -228,11 +255,11 @@ class Chaos:
         return [value for _, value in _query(self._faults.prometheus, expression)]
 
     def _check_traffic(self, when: str) -> None:
-        """Everybody is there, by a direct path where there are routers, and events reach the observer."""
-        there, connected = self._faults.expected_counts()
-        self.expect(f'(sum(up{{job=~"hub|spoke|observer"}}) == {there})', RECOVERY_TIMEOUT)
+        """Wait until all processes are up and connected (directly, in a lab with NAT) and events reach the observer."""
+        targets, connected = self._faults.expected_counts()
+        self.expect(f'(sum(up{{job=~"hub|spoke|observer"}}) == {targets})', RECOVERY_TIMEOUT)
         self.expect(f"(sum(broker_spoke_connected) == {connected})", RECOVERY_TIMEOUT)
-        # Who was killed is counted until its hub has missed it, and must not be in what is compared with later.
+        # A hub counts a killed spoke until it times out. Wait for that, so that it does not distort the baseline.
         self.expect(f"(sum(broker_spokes_connected) == {connected})", RECOVERY_TIMEOUT)
         if self._scenario.nat:
             self.expect(f'(sum(broker_spokes_connected{{path="direct"}}) == {connected})', DIRECT_PATH_TIMEOUT)
@@ -243,14 +270,14 @@ class Chaos:
         return {what: self._wait_for_value(f"sum({metric})") for what, metric in OBSERVER_METRICS.items()}
 
     def _check_verdicts(self) -> None:
-        """Judges what came since this scenario began: a testbed may have a past."""
+        """Check the observer's verdicts for the events since the scenario began. Earlier losses do not count."""
         self.expect('(sum(broker_observer_sequences{verdict="pending"}) == bool 0)', RECOVERY_TIMEOUT)
         counts = self._observer_counts()
-        if counts["received"] >= self._before["received"]:  # else the observer began anew
+        if counts["received"] >= self._before["received"]:  # otherwise the observer has restarted
             counts = {what: count - self._before[what] for what, count in counts.items()}
         self.note("verdicts: " + ", ".join(f"{what} {count:g}" for what, count in counts.items()))
         if self._scenario.verdict == "whole" and (counts["lost"] > 0 or counts["unknown"] > 0):
             raise CheckFailed("events were lost")
         if self._scenario.keeps_publishers:
             self.expect(f"(abs({UNACCOUNTED} - {self._unaccounted}) <= bool {IN_FLIGHT_TOLERANCE})", RECOVERY_TIMEOUT)
-            self.note("received and lost are all that was published")
+            self.note("every published event was received or reported as lost")

@@ -1,9 +1,8 @@
-"""Breaks a hub from inside its container, and mends it: sharing its network and its processes, without the engine's
-socket.
+"""Injects faults into a hub from a container that shares its network and PID namespaces, without the Docker socket.
 
-What can be done from there: end and pause the hub, lose what comes to it, cut it off from others. It needs NET_ADMIN
-(nft) and KILL, and the hub's container to begin the hub anew when it was killed (docker-compose.yml says how), so that
-the container, its address and this process stay. Not here: what is broken when, and what must be seen (chaos.py).
+From there it can kill or pause the hub, drop a share of its packets, and partition it. This needs the capabilities
+NET_ADMIN (for nft) and KILL. The hub's container must restart a killed hub itself (see docker-compose.yml), so that
+the container, its address and this process survive. chaos.py runs the scenarios.
 """
 
 from __future__ import annotations
@@ -26,23 +25,23 @@ from broker.lab.scenario import Scenario, Step
 __all__ = ["ContainerFaults", "HubProcess", "hub_process", "paused_pids"]
 
 SERVICES: Final = {"hubs": ("hub1", "hub2"), "spokes": ("spoke",), "observer": ("observer",)}
-"""The names that the testbed's DNS knows, by what scenarios call them."""
+"""The Compose service names, which the testbed's DNS resolves, for each selector that scenarios use."""
 RESTART_TIMEOUT: Final = 15.0
-"""Seconds for a hub that was killed to be a process again."""
+"""Seconds within which the container must have restarted a killed hub."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet chaos"
 
 
 @dataclass(frozen=True, slots=True)
 class HubProcess:
-    """The hub, and the process that begins it anew."""
+    """The process ids of a hub and of the shell that restarts it."""
 
     pid: int
     supervisor: int
 
 
 def hub_process(proc: Path = Path("/proc")) -> HubProcess | None:
-    """The hub of this PID namespace; None while there is none."""
+    """Find the hub process in this PID namespace. Return None if none is running."""
     for pid, parent, state, command in _processes(proc):
         if command[1:4] == [b"-m", b"broker", b"hub"] and state != b"Z":
             return HubProcess(pid, parent)
@@ -50,24 +49,27 @@ def hub_process(proc: Path = Path("/proc")) -> HubProcess | None:
 
 
 def paused_pids(proc: Path = Path("/proc")) -> list[int]:
-    """Whoever stands still of the hub and its keeper, which has the hub's arguments."""
+    """Return the ids of paused processes that have the hub's arguments: the hub, and the shell that restarts it."""
     return [pid for pid, _, state, command in _processes(proc) if state == b"T" and b"hub" in command]
 
 
 def _processes(proc: Path) -> Iterator[tuple[int, int, bytes, list[bytes]]]:
-    """Process id, parent, state and command of each."""
+    """Yield (pid, parent pid, state, arguments) for each process in ``proc``."""
     for entry in proc.iterdir():
         if entry.name.isdigit():
             try:
                 command = (entry / "cmdline").read_bytes().split(b"\0")
                 state, parent = (entry / "stat").read_bytes().rpartition(b")")[2].split()[:2]
-            except OSError:  # it has gone meanwhile
+            except OSError:  # the process has exited
                 continue
             yield int(entry.name), int(parent), state, command
 
 
 class ContainerFaults:
-    """For one scenario. ``hub`` is the service whose network and processes are shared, ``prometheus`` HOST:PORT."""
+    """Injects one scenario's faults into the hub whose network and PID namespaces this container shares.
+
+    ``hub`` is that hub's Compose service name, and ``prometheus`` is a HOST:PORT.
+    """
 
     def __init__(self, hub: str, seed: int, prometheus: str) -> None:
         self.hub, self.seed, self.prometheus = hub, seed, prometheus
@@ -75,10 +77,10 @@ class ContainerFaults:
 
     def check(self, scenario: Scenario) -> None:
         if scenario.nat:
-            raise UsageError(f"{scenario.name} cannot be done from the container of {self.hub}, which has no router")
+            raise UsageError(f"{scenario.name} cannot be run from the container of {self.hub}, which has no router")
         for step in scenario.steps:
             if not self._supports(step):
-                raise UsageError(f"{scenario.name} cannot be done from the container of {self.hub}: {step}")
+                raise UsageError(f"{scenario.name} cannot be run from the container of {self.hub}: {step}")
 
     def _supports(self, step: Step) -> bool:
         match step.action:
@@ -94,7 +96,7 @@ class ContainerFaults:
         hubs, others = (sum(len(_addresses(name)) for name in names) for names in (SERVICES["hubs"], _spoke_services()))
         return hubs + others, others
 
-    def apply(self, step: Step, watch: StepContext) -> None:
+    def apply(self, step: Step, context: StepContext) -> None:
         match step.action:
             case "kill":
                 self._kill()
@@ -112,7 +114,8 @@ class ContainerFaults:
                 self._reset_firewall()
 
     def _kill(self) -> None:
-        """Who would begin it anew stands still meanwhile: it stays away until `start`."""
+        """Kill the hub, and pause the shell that would restart it, so that the hub stays down until a
+        ``start`` step."""
         hub = _require_hub()
         self._supervisor = hub.supervisor
         _signal(hub.supervisor, signal.SIGSTOP)
@@ -124,22 +127,23 @@ class ContainerFaults:
         deadline = time.monotonic() + RESTART_TIMEOUT
         while hub_process() is None:
             if time.monotonic() > deadline:
-                raise UsageError(f"{self.hub} was killed and its container did not begin it anew; its log says why")
+                raise UsageError(f"{self.hub} was killed and its container did not restart it; see its log")
             time.sleep(0.05)
 
     def _cut(self, step: Step) -> None:
-        """What one side sends does not reach the other; nor the other way, unless ``one_way``."""
+        """Drop the packets from ``step.cut`` to ``step.from_``, and in the other direction too unless
+        ``step.one_way``."""
         sends = step.cut == self.hub
         others = ", ".join(self._members(step.from_ if sends else str(step.cut)))
         if not others:
-            raise UsageError(f"{step}: nobody there")
+            raise UsageError(f"cannot run the step `{step}`: no container matches")
         if not (step.one_way and not sends):
             _nft(f"add rule {TABLE} leaving ip daddr {{ {others} }} drop")
         if not (step.one_way and sends):
             _nft(f"add rule {TABLE} arriving ip saddr {{ {others} }} drop")
 
     def _members(self, selector: str) -> list[str]:
-        """Addresses, without this hub's own."""
+        """Resolve a scenario's selector to IP addresses. Selectors for several members exclude this hub."""
         spokes = sorted(_addresses("spoke"))
         own = _addresses(self.hub)
         hubs = [address for name in SERVICES["hubs"] for address in _addresses(name) if address not in own]
@@ -148,7 +152,7 @@ class ContainerFaults:
         return groups[selector] if selector in groups else _addresses(selector)
 
     def restore(self) -> None:
-        """Also what one before this has left broken."""
+        """Undo all faults, including any that an earlier, killed run left behind."""
         self._reset_firewall()
         if self._supervisor:
             self._start()
@@ -156,7 +160,7 @@ class ContainerFaults:
             _signal(pid, signal.SIGCONT)
 
     def _reset_firewall(self) -> None:
-        """An empty table takes the place of the one that was there."""
+        """Replace the nftables table of injected faults with an empty one."""
         _nft(f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}")
         for chain, hook in (("arriving", "input"), ("leaving", "output")):
             _nft(f"add chain {TABLE} {chain} {{ type filter hook {hook} priority 0; }}")
@@ -169,13 +173,13 @@ def _spoke_services() -> tuple[str, ...]:
 def _require_hub() -> HubProcess:
     if (hub := hub_process()) is None:
         raise UsageError(
-            "there is no hub among the processes here; this needs the hub's PID namespace (pid: service:hub1)"
+            "no hub process was found; this container must share the hub's PID namespace (pid: service:hub1)"
         )
     return hub
 
 
 def _addresses(name: str) -> list[str]:
-    """Of each container of a service; none when there is no such service now."""
+    """Return the IP address of each container of a Compose service, or an empty list if it is not running."""
     try:
         return socket.gethostbyname_ex(name)[2]
     except OSError:
@@ -188,16 +192,16 @@ def _signal(pid: int, number: signal.Signals) -> None:
     except ProcessLookupError:
         return
     except PermissionError:
-        raise UsageError(f"no right to signal process {pid}; this needs cap_add: [KILL]") from None
+        raise UsageError(f"no permission to signal process {pid}; the container needs cap_add: [KILL]") from None
 
 
 def _nft(*rules: str) -> None:
     program = shutil.which("nft")
     if program is None:
-        raise UsageError("nft is not installed here; take the image's stage `tools`")
+        raise UsageError("nft is not installed; use the Dockerfile's stage `tools`")
     done = subprocess.run(
         [program, "; ".join(rules)], capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=False
     )
     if done.returncode:
-        why = done.stderr.strip().splitlines()[:1]
-        raise UsageError(f"nft: {why[0] if why else 'failed'}\nthis needs cap_add: [NET_ADMIN], as root")
+        lines = done.stderr.strip().splitlines()[:1]
+        raise UsageError(f"nft: {lines[0] if lines else 'failed'}\nrun as root with cap_add: [NET_ADMIN]")

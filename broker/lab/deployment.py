@@ -38,11 +38,16 @@ __all__ = ["Deployment"]
 
 BROKER: Final = (sys.executable, "-m", "broker")
 SPOKE_WORKER: Final = (sys.executable, "-P", fleet_worker.__file__)
-"""Run by path, so that the environment decides which ``broker`` it imports. -P keeps its folder out of sys.path."""
+"""The command that starts a fleet process.
+
+It runs the file by path, so that the environment decides which ``broker`` it imports. -P keeps the file's folder out
+of sys.path.
+"""
 HUB_PORT: Final = 4433
 RELAY_PORT: Final = 3340
 METRICS: Final = ("127.0.0.1", 9464)
-"""On the namespace's own loopback, so that a scrape is neither delayed nor counted as the hub's traffic."""
+"""The hub's HTTP address. It is on the namespace's loopback, so that scrapes are neither delayed nor counted as
+traffic."""
 START_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.05
 

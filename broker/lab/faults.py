@@ -1,6 +1,6 @@
-"""Breaks a lab of processes, and mends it: ends, pauses, cuts, fills, adds.
+"""Injects faults into a lab of local processes: kills, pauses, link faults, full disks, clock shifts and extra load.
 
-Not here: what is broken when, and what must be seen then (chaos.py).
+chaos.py runs the scenarios and checks their outcome.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ FILLER_FILE: Final = "filling"
 
 
 class LabFaults:
-    """For one scenario, on a lab that is up and has Prometheus. UsageError when it has none."""
+    """Injects one scenario's faults into a running lab of processes. Raises UsageError if the lab has no Prometheus."""
 
-    def __init__(self, cluster: ProcessLab, seed: int) -> None:
-        self.seed, self._lab = seed, cluster
-        if "prometheus" not in cluster.members:
-            raise UsageError("scenarios are judged by Prometheus; as root, type: apt-get install prometheus")
-        self.prometheus = cluster.members["prometheus"].http
+    def __init__(self, lab: ProcessLab, seed: int) -> None:
+        self.seed, self._lab = seed, lab
+        if "prometheus" not in lab.members:
+            raise UsageError("scenarios need Prometheus for their checks; as root, run: apt-get install prometheus")
+        self.prometheus = lab.members["prometheus"].http
         self._added: list[str] = []
-        self._drawn = draw_spokes([member.name for member in cluster.with_role("spoke")], seed)
+        self._drawn = draw_spokes([member.name for member in lab.with_role("spoke")], seed)
 
     def check(self, scenario: Scenario) -> None:
         if scenario.links and self._lab.network is None:
-            raise UsageError(f"{scenario.name} breaks links: it needs a lab of namespaces, this one is --plain")
+            raise UsageError(f"{scenario.name} injects link faults; it needs a lab that was started without --plain")
         if scenario.nat != (self._lab.internet is not None):
             raise UsageError(
-                f"{scenario.name} is for a lab behind NAT: `broker lab up --nat` makes one"
+                f"{scenario.name} needs a lab with NAT; start one with `broker lab up --nat`"
                 if scenario.nat
-                else f"{scenario.name} is for a lab without routers, this one is --nat"
+                else f"{scenario.name} needs a lab that was started without --nat"
             )
         if scenario.needs and shutil.which(scenario.needs) is None:
-            raise UsageError(f"{scenario.name} needs {scenario.needs}: as root, apt-get install {scenario.needs}")
+            raise UsageError(f"{scenario.name} needs {scenario.needs}; as root, run: apt-get install {scenario.needs}")
 
     def expected_counts(self) -> tuple[int, int]:
         return len(self._lab.with_role("hub", "spoke", "observer")), len(self._lab.with_role("spoke", "observer"))
 
-    def apply(self, step: Step, watch: StepContext) -> None:
+    def apply(self, step: Step, context: StepContext) -> None:
         action = step.action
         what = getattr(step, action)
         if action in ("kill", "stop", "start", "pause", "resume"):
@@ -55,7 +55,7 @@ class LabFaults:
                 self._apply_process_fault(action, name)
         elif action == "fill":
             for name in self._members(what):
-                self._fill_disk(name, watch)
+                self._fill_disk(name, context)
         elif action == "clock":
             for name in self._members(what):
                 self._restart_with_clock_offset(name, step.by)
@@ -108,55 +108,55 @@ class LabFaults:
         self._added.append(name)
         self._lab.start(name)
 
-    def _fill_disk(self, name: str, watch: StepContext) -> None:
-        """The hub's data directory gets a file system of its own that has no room left."""
+    def _fill_disk(self, name: str, context: StepContext) -> None:
+        """Restart a hub with its data directory on a small file system, then fill that file system."""
         self._lab.stop(name, signal.SIGTERM)
         self._lab.shrink_disk(name)
         began = time.time()
         self._lab.start(name)
-        # Not `up`, which may be from before: a hub that finds its disk full does not start.
-        watch.expect(f'process_start_time_seconds{{node="{name}"}} > {began:.3f} - 1', RECOVERY_TIMEOUT)
+        # Wait for the new process, because a hub does not start on a full disk. `up` could still refer to the old one.
+        context.expect(f'process_start_time_seconds{{node="{name}"}} > {began:.3f} - 1', RECOVERY_TIMEOUT)
         with (self._lab.data(name) / FILLER_FILE).open("wb", buffering=0) as file:
             try:
                 while file.write(b"x" * 65_536):
                     pass
             except OSError as error:
-                watch.note(f"the disk of {name} says: {error.strerror}")
+                context.note(f"the disk of {name} is full: {error.strerror}")
 
     def _restart_with_clock_offset(self, name: str, by: str) -> None:
-        """With the library for programs of many threads: the other one locks up in them."""
+        """Restart a member with its clock shifted ``by``. Uses libfaketimeMT, as libfaketime deadlocks with threads."""
         self._lab.stop(name, signal.SIGTERM)
         library = next(iter(sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))), None)
         if library is None:
-            raise UsageError("libfaketime is not where Debian's package has it; apt-get install faketime")
+            raise UsageError("libfaketimeMT.so.1 was not found under /usr/lib; as root, run: apt-get install faketime")
         self._lab.start(name, {"LD_PRELOAD": str(library), "FAKETIME": by, "FAKETIME_DONT_FAKE_MONOTONIC": "1"})
 
     def restore(self) -> None:
-        cluster = self._lab
-        if cluster.network is not None:
-            cluster.network.heal()
+        lab = self._lab
+        if lab.network is not None:
+            lab.network.heal()
         for name in self._added:
-            cluster.remove(name)
-        for member in list(cluster.members.values()):
-            cluster.send(member.name, signal.SIGCONT)
-            if cluster.data(member.name).is_mount():
-                (cluster.data(member.name) / FILLER_FILE).unlink(missing_ok=True)
-                cluster.stop(member.name)
-                cluster.restore_disk(member.name)
+            lab.remove(name)
+        for member in list(lab.members.values()):
+            lab.send(member.name, signal.SIGCONT)
+            if lab.data(member.name).is_mount():
+                (lab.data(member.name) / FILLER_FILE).unlink(missing_ok=True)
+                lab.stop(member.name)
+                lab.restore_disk(member.name)
             if member.environment:
-                cluster.stop(member.name)
+                lab.stop(member.name)
                 member.environment = {}
-            if not cluster.is_running(member.name):
-                cluster.start(member.name)
+            if not lab.is_running(member.name):
+                lab.start(member.name)
 
     def _members(self, selector: str) -> list[str]:
-        cluster = self._lab
+        lab = self._lab
         groups = {
-            "hubs": [member.name for member in cluster.with_role("hub")],
-            "spokes": [member.name for member in cluster.with_role("spoke")],
-            "all": list(cluster.members),
+            "hubs": [member.name for member in lab.with_role("hub")],
+            "spokes": [member.name for member in lab.with_role("spoke")],
+            "all": list(lab.members),
             **self._drawn,
         }
-        if selector not in groups and selector not in cluster.members:
-            raise UsageError(f"the lab has no {selector}")
+        if selector not in groups and selector not in lab.members:
+            raise UsageError(f"the lab has no member named {selector}")
         return groups.get(selector, [selector])

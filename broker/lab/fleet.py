@@ -38,7 +38,8 @@ class Burst(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One received event. Times are those of ``time.monotonic()``, which all processes share."""
+    """One event that a subscriber of a fleet received. Times are from ``time.monotonic()``, which all
+    processes share."""
 
     topic: str
     publisher: int
@@ -49,17 +50,17 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SubscriberReport:
-    """What one subscriber has received since the last reset, and its present state."""
+    """The events that one subscriber of a fleet has received since the last reset, and its current state."""
 
     deliveries: list[Delivery]
-    """In order of arrival, without duplicates."""
+    """The received events in order of arrival, without duplicates."""
     duplicates: int
     out_of_order: int
     """Events that arrived after a later event of the same publisher and topic."""
     verdict: str = ""
     """The subscription's verdict, or ``closed``."""
     carriers: dict[str, str] = field(default_factory=dict)
-    """The present carrier of each topic that the spoke has received events of."""
+    """The current delivery mode of each topic from which the spoke has received events."""
     counts: dict[str, int] = field(default_factory=dict)
     gossip_counts: dict[str, int] = field(default_factory=dict)
     error: str = ""

@@ -2,7 +2,7 @@
 
 fleet.py starts this file as a script and calls its methods with JSON lines over a socket on standard input. The script
 also runs against older releases of the package, so it imports nothing from ``broker.lab`` and uses only API that the
-oldest supported commit (``API_SINCE`` in the Makefile) had.
+oldest release (``RELEASES`` in tests/releases.py) had.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ Json = dict[str, Any]
 
 
 class Inbox:
-    """What one subscriber has received. It outlives the spoke, so duplicates across a restart are detected."""
+    """The events that one subscriber has received. The inbox outlives its spoke, to detect duplicates
+    across a restart."""
 
     def __init__(self) -> None:
         self.deliveries: list[tuple[str, int, int, float, float]] = []
@@ -54,9 +55,10 @@ class Inbox:
 
 
 class FleetWorker(ABC):
-    """Publishing and recording, independent of the broker, so that benchmarks treat other brokers identically.
+    """The base class of a fleet process: publishes and records events, independently of the broker under test.
 
-    The public methods are documented at their callers in ``Fleet``.
+    Benchmarks subclass it, so that they treat other brokers identically. The public methods are documented at their
+    callers in ``Fleet``.
     """
 
     def __init__(self) -> None:

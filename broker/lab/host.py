@@ -1,7 +1,4 @@
-"""What a host tells of itself: load, memory, disks and processes, measured when asked for (psutil).
-
-Not here: who asks (the demo and the testbed's nodes).
-"""
+"""Reads this host's load, memory, disks and processes with psutil. The demo and the testbed's nodes offer them."""
 
 from __future__ import annotations
 
@@ -12,12 +9,15 @@ from typing import Any
 __all__ = ["READINGS", "cpu_usage", "disks", "load", "memory", "processes"]
 
 CPU_CACHE_SECONDS = 0.5
-"""Seconds for which a reading of the processors is given again."""
+"""Seconds for which a measurement of CPU usage is reused."""
 
 
 class CpuUsage:
-    """How busy they are, since the last look; of two looks at once the second would see nothing. The first tells how
-    busy they were since the machine started: nothing waits here, least of all an event loop."""
+    """Measures CPU usage since the previous measurement, without ever blocking.
+
+    The first measurement covers the time since boot. Results are cached briefly, because a measurement immediately
+    after another would cover no time.
+    """
 
     def __init__(self) -> None:
         self._at, self._percent = 0.0, 0.0
@@ -41,7 +41,7 @@ cpu_usage = CpuUsage()
 
 
 def load() -> dict[str, Any]:
-    """Load averages and the use of the processors in the last second."""
+    """Return the host's load averages and its recent CPU usage in percent."""
     import psutil
 
     one, five, fifteen = psutil.getloadavg()
@@ -49,7 +49,7 @@ def load() -> dict[str, Any]:
 
 
 def memory() -> dict[str, Any]:
-    """Memory and swap, in bytes."""
+    """Return the host's memory and swap usage in bytes."""
     import psutil
 
     ram, swap = psutil.virtual_memory(), psutil.swap_memory()
@@ -57,19 +57,19 @@ def memory() -> dict[str, Any]:
 
 
 def disks() -> list[dict[str, Any]]:
-    """Mounted file systems and how full they are."""
+    """Return the size and usage of each mounted file system."""
     import psutil
 
     rows = []
     for partition in psutil.disk_partitions():
-        with contextlib.suppress(OSError):  # a mount that this user may not look into
+        with contextlib.suppress(OSError):  # this user may not access the mount point
             usage = psutil.disk_usage(partition.mountpoint)
             rows.append({"mount": partition.mountpoint, "total": usage.total, "percent": usage.percent})
     return rows
 
 
 def processes() -> dict[str, Any]:
-    """How many processes there are, and the five that hold the most memory."""
+    """Return the number of processes, and the five that use the most memory."""
     import psutil
 
     rows = [process.info for process in psutil.process_iter(["pid", "name", "memory_info"])]

@@ -1,9 +1,8 @@
-"""A public segment in network namespaces, and local networks behind routers that translate addresses.
+"""An emulated internet of network namespaces: a public segment, and local networks behind NAT routers.
 
-Routers let in only what belongs to a flow that began inside: without that nobody could see a hole being punched. No
-machine but the lab's own hosts is on the segment, so its addresses are documentation's, unless it has a subnet of its
-own. Needs what network.py needs. Not here: what runs on a host, what is measured (nat.py), routers in containers
-(router.py).
+Routers admit only packets of flows that started on the inside, so that hole punching is really needed. By default only
+the lab's own hosts are on the public segment, which therefore uses an address range reserved for documentation. The
+requirements are those of network.py. router.py applies the same rules in containers.
 """
 
 from __future__ import annotations
@@ -26,44 +25,53 @@ from broker.lab.network import GATEWAY, TABLE, Network, run_command
 __all__ = ["CHAINS", "NATS", "Internet", "Lan", "Nat", "nat_rules", "sweep"]
 
 Nat = Literal["port-keeping", "symmetric", "udp-blocked"]
-"""How a router translates: a flow keeps its port where that is free; each flow to another address gets a port of its
-own, by chance; as the first, and UDP does not pass."""
+"""The type of a NAT router.
+
+- ``port-keeping``: a flow keeps its source port if that is free.
+- ``symmetric``: each flow to another address gets a random port.
+- ``udp-blocked``: like ``port-keeping``, but all UDP is dropped.
+"""
 NATS: Final[tuple[Nat, ...]] = get_args(Nat)
 
 PUBLIC: Final = "203.0.113"
 PRIVATE: Final = "192.168"
 REBIND_PORTS: Final = "20000-29999"
-"""From which a flow gets its port when its router has forgotten it. None that a host draws for itself (the kernel's
-begin at 32768): a router keeps a port that is among them, and then nothing has changed."""
+"""The range of public ports that a router uses after :meth:`Lan.rebind`.
+
+It lies below the kernel's ephemeral ports (from 32768). A router would preserve a source port within this range, and
+then the mapping would not change.
+"""
 CHAINS: Final = {
     "leaving": "nat hook postrouting priority 100",
     "passing": "filter hook forward priority 0",
     "strange": "filter hook forward priority 1",
     "knocking": "filter hook input priority 1",
 }
-"""Of a router, and where each is."""
+"""The nftables chains of a router, with the type, hook and priority of each."""
 CONNTRACK_FILE: Final = "/proc/net/nf_conntrack"
 NAMESPACE_DIRECTORY: Final = Path("/run/netns")
 NAMESPACE_PREFIX: Final = "bn"
 CLEANUP_TIMEOUT: Final = 5.0
-"""Seconds in which what is ended must be gone."""
+"""Seconds to wait for killed processes or deleted NAT mappings to disappear."""
 
 
 def nat_rules(nat: Nat, outside: str = "eth0") -> dict[str, tuple[str, ...]]:
-    """The rules of a router, by chain. ``outside``: its device on the public segment."""
-    unasked = f"iifname {outside} ct state != {{ established, related }} drop"
+    """Return a NAT router's nftables rules, by chain. ``outside`` is its interface on the public segment."""
+    unsolicited = f"iifname {outside} ct state != {{ established, related }} drop"
     return {
         "leaving": (f"oifname {outside} masquerade{' random' if nat == 'symmetric' else ''}",),
-        "strange": (unasked, *(["meta l4proto udp drop"] if nat == "udp-blocked" else [])),
-        # Dropped before it is a flow: one that the router has on its books would take the port from who is inside.
-        "knocking": (unasked,),
+        "strange": (unsolicited, *(["meta l4proto udp drop"] if nat == "udp-blocked" else [])),
+        # Drop before conntrack records a flow, which would occupy the public port that the inside host needs.
+        "knocking": (unsolicited,),
     }
 
 
 class Internet(Network):
-    """The public segment. Its hosts are servers and the routers of :attr:`lans`. Without a ``subnet`` of its own it
-    lives as long as this object, and :func:`sweep` takes it away afterwards; with one this machine is on it too, and it
-    outlasts the process, as a :class:`Network` does."""
+    """The public segment of the emulated internet. Its hosts are servers and the routers of :attr:`lans`.
+
+    Without ``subnet``, the segment is isolated and belongs to this process; :func:`sweep` removes it if the process is
+    killed. With ``subnet``, this machine is attached to it, and it outlives the process as a :class:`Network` does.
+    """
 
     def __init__(self, prefix: str | None = None, subnet: str | None = None) -> None:
         super().__init__(prefix or NAMESPACE_PREFIX + secrets.token_hex(3), subnet or PUBLIC)
@@ -73,7 +81,7 @@ class Internet(Network):
 
     @classmethod
     def load(cls, state: Mapping[str, Any]) -> Self:
-        """One that is up, from what :meth:`state` was."""
+        """Recreate the object for an existing emulated internet from the result of :meth:`state`."""
         internet = cls(state["prefix"], state["subnet"])
         internet.hosts.update(state["hosts"])
         for router, hosts in state["lans"].items():
@@ -91,7 +99,7 @@ class Internet(Network):
         self._add_bridge()
 
     def add_lan(self, router: str, nat: Nat, *hosts: str) -> Lan:
-        """A router on the segment, and hosts behind it."""
+        """Add a NAT router to the public segment, with a local network that contains ``hosts``."""
         self.add(router)
         self.lans[router] = lan = Lan(self, router)
         lan.up()
@@ -101,14 +109,14 @@ class Internet(Network):
         return lan
 
     def address(self, host: str) -> str:
-        """A host's own, behind whatever router."""
+        """Return a host's own IP address, which is a private one if the host is behind a router."""
         for lan in self.lans.values():
             if host in lan.hosts:
                 return lan.address(host)
         return super().address(host)
 
     def remove(self, host: str) -> None:
-        """Also what runs there; with a router, what is behind it."""
+        """Remove a host and kill its processes. Removing a router also removes the hosts behind it."""
         if host not in self.hosts:
             next(lan for lan in self.lans.values() if host in lan.hosts).remove(host)
             return
@@ -119,7 +127,7 @@ class Internet(Network):
         super().remove(host)
 
     def down(self) -> None:
-        """Leaves nothing, however far it came: neither a namespace nor a process in one."""
+        """Remove all namespaces and kill their processes, even if the setup was incomplete."""
         for host in list(self.hosts):
             self.remove(host)
         super().down()
@@ -127,7 +135,7 @@ class Internet(Network):
             self._claim.close()
 
     def allow_inbound(self, host: str, port: int) -> None:
-        """The routers that are there let a host of the segment come to this port of whoever is behind them, by TCP."""
+        """Let a public host connect to a TCP port on all hosts behind the existing routers."""
         for router, lan in self.lans.items():
             run_command(
                 "ip", "-n", self._namespace(host), "route", "add", f"{lan.subnet}.0/24", "via", self.address(router)
@@ -135,12 +143,12 @@ class Internet(Network):
             allowed = f"ip saddr {self.address(host)} tcp dport {port} accept"
             self._nft(router, f"insert rule {TABLE} strange {allowed}")
 
-    # What happens between local networks.
+    # Faults between local networks.
 
     def cut(self, some: Iterable[str], others: Iterable[str], *, one_way: bool = False) -> None:
-        """No UDP passes between the routers that they are behind: nothing is left to them but relays."""
+        """Block UDP between the routers of the two sets of hosts, so that they can communicate only through relays."""
         if one_way:
-            raise UsageError("between local networks both ways are cut, or none")
+            raise UsageError("one_way is not supported between local networks; cut both directions")
         for one, other in product(self.routers(some), self.routers(others)):
             if one != other:
                 self.lans[one].block_udp(self.address(other))
@@ -151,13 +159,13 @@ class Internet(Network):
             lan.heal()
 
     def routers(self, hosts: Iterable[str]) -> list[str]:
-        """That they are behind, each once."""
+        """Return the names of the routers that the given hosts are behind, without duplicates."""
         hosts = set(hosts)
         return [router for router, lan in self.lans.items() if hosts & lan.hosts.keys()]
 
 
 class Lan(Network):
-    """A local network. The router's own address in it is the first."""
+    """A local network behind a NAT router, which has the network's first address."""
 
     def __init__(self, internet: Internet, router: str) -> None:
         super().__init__(internet.prefix, f"{PRIVATE}.{internet.hosts[router]}", holder=router)
@@ -187,16 +195,17 @@ class Lan(Network):
     def _add_default_route(self, host: str) -> None:
         run_command("ip", "-n", self._namespace(host), "route", "add", "default", "via", f"{self.subnet}.{GATEWAY}")
 
-    # What routers do.
+    # Router behaviour and faults.
 
     def set_nat(self, nat: Nat) -> None:
-        """From now on. It knows none of its flows any more."""
+        """Change the router's NAT type, and delete its existing mappings."""
         for chain, rules in nat_rules(nat).items():
             self._replace_rules(chain, *rules)
         self._flush_flows()
 
     def rebind(self) -> None:
-        """It knows none of its flows any more: UDP goes on from other ports, TCP from the same."""
+        """Delete the router's NAT mappings. UDP flows continue from new public ports, and TCP flows from
+        the same ones."""
         to = f"oifname eth0 meta l4proto udp masquerade to :{REBIND_PORTS}"
         self._replace_rules("leaving", to, "oifname eth0 masquerade")
         self._flush_flows()
@@ -211,7 +220,7 @@ class Lan(Network):
         self._readdress(self.router, address, address)
 
     def change_public_address(self) -> str:
-        """The router gets another public address, as from a provider, and knows none of its flows. Returns it."""
+        """Give the router a new public address, as an internet provider might, and return it. Its mappings are lost."""
         before = self.internet.address(self.router)
         number = 1 + max(self.internet.hosts.values())
         self.internet.hosts[self.router] = number
@@ -219,7 +228,7 @@ class Lan(Network):
         return self.internet.address(self.router)
 
     def change_host_address(self, host: str) -> str:
-        """A host gets another address. Returns it."""
+        """Give a host a new address in the local network, and return it."""
         before = self.address(host)
         self.hosts[host] = 1 + max(self.hosts.values())
         self._readdress(host, before, self.address(host))
@@ -233,7 +242,8 @@ class Lan(Network):
         run_command("ip", "-n", self._namespace(host), "address", "add", f"{after}/24", "dev", "eth0")
 
     def _wait_for_no_flows(self) -> None:
-        """A router that loses an address forgets the flows that it has translated to it; the kernel does so soon."""
+        """Wait until the kernel has deleted the router's NAT mappings, which it does shortly after the address is
+        removed."""
         deadline = time.monotonic() + CLEANUP_TIMEOUT
         while (
             _has_translated_flow(run_command(*self.command(self.router, "cat", CONNTRACK_FILE)))
@@ -242,7 +252,7 @@ class Lan(Network):
             time.sleep(0.01)
 
     def block_udp(self, *addresses: str) -> None:
-        """No UDP passes to or from these addresses any more."""
+        """Make the router drop UDP packets to and from these addresses."""
         for side in ("saddr", "daddr"):
             rule = f"meta l4proto udp ip {side} {{ {', '.join(addresses)} }} drop"
             self._nft(self.router, f"add rule {TABLE} passing {rule}")
@@ -253,14 +263,17 @@ class Lan(Network):
 
 
 def _has_translated_flow(flows: str) -> bool:
-    """Whether one in a router's books (the kernel's) has answers that come to another address than it began at."""
+    """Return whether a conntrack table has a NAT mapping: a flow whose replies go to an address other than
+    its source."""
     ends = (re.findall(r"(?:src|dst)=(\S+)", line) for line in flows.splitlines())
     return any(len(one) == 4 and one[0] != one[3] for one in ends)
 
 
 def _claim(prefix: str) -> socket.socket | None:
-    """Says that the owner of these namespaces lives, for as long as it does: the kernel frees the name with the
-    process. None: another process says so."""
+    """Lock a namespace prefix by binding an abstract socket, which the kernel releases when this process ends.
+
+    Returns None if another process holds the lock.
+    """
     claim = socket.socket(socket.AF_UNIX)
     try:
         claim.bind(f"\0broker-lab-{prefix}")
@@ -271,8 +284,7 @@ def _claim(prefix: str) -> socket.socket | None:
 
 
 def sweep() -> list[str]:
-    """Removes what labs have left that were killed: namespaces of :class:`Internet`, and what runs in them. Returns
-    their names."""
+    """Remove the namespaces and processes that killed labs have left behind, and return the namespaces' names."""
     left = []
     for prefix in {path.name.partition("-")[0] for path in NAMESPACE_DIRECTORY.glob(f"{NAMESPACE_PREFIX}??????-*")}:
         if (claim := _claim(prefix)) is None:
@@ -285,10 +297,10 @@ def sweep() -> list[str]:
     return left
 
 
-def _kill_all(space: str) -> None:
-    """Kills whatever runs in a namespace, and waits until it is gone."""
+def _kill_all(namespace: str) -> None:
+    """Kill all processes in a network namespace, and wait until they have exited."""
     deadline = time.monotonic() + CLEANUP_TIMEOUT
-    while pids := run_command("ip", "netns", "pids", space, check=False).split():
+    while pids := run_command("ip", "netns", "pids", namespace, check=False).split():
         for pid in map(int, pids):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

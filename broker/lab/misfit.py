@@ -1,6 +1,6 @@
-"""A peer that breaks the rules, again and again: for scenarios that show that the others do not notice.
+"""A peer that repeatedly violates the protocol, for scenarios which show that other spokes are not affected.
 
-Not here: every way to break them; the tests have those.
+It implements only three kinds of violation. The test suite covers the others.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker.runtime.ffi import attach
 __all__ = ["KINDS", "misbehave"]
 
 PAUSE: Final = 0.5
-"""Seconds between offences."""
+"""Seconds between two protocol violations."""
 KINDS: Final = {
     "json": b"{this is not JSON",
     "words": encode("hub.nonsense", {}),
@@ -25,7 +25,8 @@ KINDS: Final = {
 
 
 class _Misfit:
-    """Connects, registers, offends, and connects again when it is thrown out."""
+    """A raw client that registers with a hub, sends an invalid message on request, and reconnects when it
+    is dropped."""
 
     def __init__(self, ticket: Ticket, violation: bytes) -> None:
         self._ticket, self._violation = ticket, violation
@@ -67,7 +68,7 @@ class _Misfit:
 
 
 async def misbehave(ticket: str, kind: str) -> None:
-    """Until it is cancelled."""
+    """Send the protocol violation ``kind`` to the hub of ``ticket`` repeatedly, until cancelled."""
     misfit = _Misfit(Ticket.decode(ticket), KINDS[kind])
     try:
         while True:

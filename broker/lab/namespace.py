@@ -24,11 +24,11 @@ T = TypeVar("T")
 
 CLONE_NEWNET: Final = 0x40000000
 KILL_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
-"""A command prefix. ``preexec_fn`` could do the same, but is unsafe in a process with threads."""
+"""A command prefix that kills the command when its parent ends. ``preexec_fn`` is unsafe in a process with threads."""
 
 
 class Namespace:
-    """Creates the namespace. ``directory`` is the working directory of its processes and receives their logs."""
+    """An unnamed network namespace. ``directory`` is the working directory of its processes and receives their logs."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -1,7 +1,7 @@
-"""The NAT lab: a relay on a public segment, a hub behind one NAT, spokes behind others, all of them our own programs;
-and what became of their connections, for each pair of NATs.
+"""The NAT lab, which measures the connection between a hub and spokes for each pair of NAT types.
 
-Not here: routers (internet.py), what a caller sees (probe.py), the table (cli/lab_nat.py).
+It runs the real ``broker`` commands: a relay on a public segment, a hub behind one NAT, and two spokes behind others.
+internet.py provides the routers, probe.py takes the measurements, and cli/lab_nat.py prints the table.
 """
 
 from __future__ import annotations
@@ -26,33 +26,34 @@ from broker.lab.process_lab import LabProcess, ProcessLab
 __all__ = ["LabProcessError", "NatLab", "NatLabStopped", "NatRun", "Pair", "expected_path", "parse_nat", "parse_pair"]
 
 RELAY_PORT: Final = 443
-NO_ROOT_ADVICE: Final = "there is no NAT lab without them"
+NO_ROOT_ADVICE: Final = "the NAT lab cannot run without them"
 HOSTS_BEHIND_NAT: Final = ("hub", "server", "caller")
-"""Each behind a router of its own."""
+"""The NAT lab's hosts that are each behind their own router."""
 START_TIMEOUT: Final = 30.0
-"""Seconds that a program may take until it is ready: the machine may be busy."""
+"""Seconds that a program of the NAT lab may take to become ready, allowing for a busy machine."""
 CALLER_GRACE: Final = 45.0
-"""What the caller gets beyond its own times, before it is given up."""
+"""Seconds that the caller may run beyond its configured duration before the run counts as failed."""
 POLL_INTERVAL: Final = 0.01
 LOG_TAIL_LINES: Final = 3
 
 
 class LabProcessError(BrokerError):
-    """One of the lab's programs did not do what it should. Says which, and its last words."""
+    """A program of the NAT lab exited or timed out. The message names it and includes the end of its log."""
 
 
 class NatLabStopped(Exception):
-    """Told to stop in the middle."""
+    """The NAT lab was asked to stop during a run."""
 
 
 def expected_path(hub_nat: Nat, spoke_nat: Nat) -> str:
-    """The path that a connection must end on: holes are punched only where a port is the same for whoever asks."""
+    """Return the path that a connection should end up on. Hole punching works only if both routers preserve ports."""
     return "direct" if hub_nat == spoke_nat == "port-keeping" else "relay"
 
 
 @dataclass(frozen=True, slots=True)
 class NatRun:
-    """One connection, from its beginning. Times are milliseconds; None: it never was."""
+    """The measurements of one connection in the NAT lab. Times are in milliseconds, or None if the event never
+    occurred."""
 
     path: str
     first_byte_ms: float | None
@@ -63,9 +64,9 @@ class NatRun:
     p50_ms: float | None
 
     @staticmethod
-    def from_rows(said: Iterable[dict[str, Any]]) -> NatRun:
-        """From what the caller said."""
-        rows = {row["event"] + row.get("path", "") * (row["event"] == "path"): row for row in reversed(list(said))}
+    def from_rows(lines: Iterable[dict[str, Any]]) -> NatRun:
+        """Build the measurements from the JSON lines that ``broker lab probe`` printed."""
+        rows = {row["event"] + row.get("path", "") * (row["event"] == "path"): row for row in reversed(list(lines))}
         end = rows["calls"]
         return NatRun(
             end["path"],
@@ -80,7 +81,7 @@ class NatRun:
 
 @dataclass(slots=True)
 class Pair:
-    """All runs of a pair of NATs, and the faults that ended others."""
+    """The results for one pair of NAT types: the completed runs, and the errors that ended other runs."""
 
     hub_nat: Nat
     spoke_nat: Nat
@@ -89,7 +90,7 @@ class Pair:
 
     @property
     def passed(self) -> bool:
-        """Each run ended on the path that it should, and no call failed."""
+        """Whether every run completed on the expected path without a failed call."""
         wanted = expected_path(self.hub_nat, self.spoke_nat)
         return (
             bool(self.runs)
@@ -98,7 +99,8 @@ class Pair:
         )
 
     def row(self) -> dict[str, Any]:
-        """Medians; ``path`` is the most frequent one, ``none`` when there was no connection."""
+        """Summarise the runs for output, using medians. ``path`` is the most frequent path, or ``none`` without any
+        run."""
         paths = Counter(run.path for run in self.runs)
         direct = [run.direct_ms for run in self.runs if run.direct_ms is not None]
         return {
@@ -120,13 +122,16 @@ class Pair:
 
 
 def _median(values: Iterable[float | None]) -> float | None:
-    there = [value for value in values if value is not None]
-    return round(statistics.median(there), 1) if there else None
+    known = [value for value in values if value is not None]
+    return round(statistics.median(known), 1) if known else None
 
 
 class NatLab:
-    """Use as a context manager: it leaves nothing but, in ``directory``, the logs. ``watch``: seconds in which a path
-    may become direct; ``seconds`` and ``inflight``: the calls after that."""
+    """A context manager that creates the NAT lab, and removes everything except the logs in ``directory`` at the end.
+
+    In each run, the caller waits up to ``watch`` seconds for a direct path. It then makes calls for ``seconds``, with
+    ``inflight`` of them at a time.
+    """
 
     def __init__(
         self,
@@ -144,7 +149,8 @@ class NatLab:
         self._opened = False
 
     def open(self) -> None:
-        """Builds it and starts the relay. What killed labs have left goes first. UsageError where it cannot be."""
+        """Clean up after killed labs, create the network and start the relay. Raise UsageError without root or the
+        tools."""
         check_privileges(NO_ROOT_ADVICE)
         sweep()
         self._opened = True
@@ -153,9 +159,9 @@ class NatLab:
         self._start("relay")
 
     def close(self) -> None:
-        """However far it came."""
+        """Stop all processes and remove the network, even if :meth:`open` did not finish."""
         if self._opened:
-            self._kill(*HOSTS_BEHIND_NAT)  # nothing of theirs is worth draining
+            self._kill(*HOSTS_BEHIND_NAT)  # they have nothing to drain
             self._lab.down()
 
     def __enter__(self) -> Self:
@@ -172,11 +178,11 @@ class NatLab:
         self.close()
 
     def _build(self) -> None:
-        cluster, net = self._lab, self._internet
-        relay = cluster.add_relay("relay", RELAY_PORT)
+        lab, net = self._lab, self._internet
+        relay = lab.add_relay("relay", RELAY_PORT)
         for name in HOSTS_BEHIND_NAT:
             net.add_lan(f"nat-{name}", "port-keeping", name)
-        ticket = cluster.ticket("hub")
+        ticket = lab.ticket("hub")
         caller = ["--watch", str(self._watch), "--seconds", str(self._seconds), "--inflight", str(self._inflight)]
         for name, command in {
             "hub": ["hub", "--open", "--name", "hub", "--bind", "0.0.0.0:0", "--http", "off", "--json",
@@ -184,10 +190,11 @@ class NatLab:
             "server": ["serve", f"@{ticket}", "broker.lab.probe:app", "--json"],
             "caller": ["lab", "probe", f"@{ticket}", *caller],
         }.items():  # fmt: skip
-            cluster.add(LabProcess(name, "hub" if name == "hub" else "spoke", "", [*command, *cluster.relay_ca_flags]))
+            lab.add(LabProcess(name, "hub" if name == "hub" else "spoke", "", [*command, *lab.relay_ca_flags]))
 
     def run(self, pair: Pair) -> None:
-        """Once more, all of it anew. Raises Stopped."""
+        """Do one run with new processes, and add its result or error to ``pair``. Raises NatLabStopped if ``stop`` is
+        set."""
         try:
             pair.runs.append(self._run(pair.hub_nat, pair.spoke_nat))
         except LabProcessError as fault:
@@ -207,28 +214,28 @@ class NatLab:
         return NatRun.from_rows(self._json_rows("caller"))
 
     def _start(self, name: str) -> None:
-        """Returns when it says that it is ready."""
+        """Start one of the lab's programs, and wait until it prints that it is ready."""
         self._lab.start(name)
         self._wait_for(lambda: any(row["event"] == "ready" for row in self._json_rows(name)), START_TIMEOUT, name)
 
-    def _wait_for(self, true: Callable[[], bool], within: float, name: str) -> None:
+    def _wait_for(self, condition: Callable[[], bool], within: float, name: str) -> None:
         deadline = time.monotonic() + within
-        while not true():
+        while not condition():
             if self._stop.is_set():
                 raise NatLabStopped
-            if not self._lab.is_running(name) and not true():
-                raise LabProcessError(f"{name} ended: {self._log_tail(name)}")
+            if not self._lab.is_running(name) and not condition():
+                raise LabProcessError(f"{name} exited: {self._log_tail(name)}")
             if time.monotonic() > deadline:
-                raise LabProcessError(f"{name} was not done after {within:g} s: {self._log_tail(name)}")
+                raise LabProcessError(f"{name} timed out after {within:g} s: {self._log_tail(name)}")
             time.sleep(POLL_INTERVAL)
 
     def _json_rows(self, name: str) -> list[dict[str, Any]]:
-        """Its lines of JSON so far."""
+        """Return the JSON lines that a program has written to its log so far."""
         text = self._read_log(name)
         return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines() if line.startswith('{"event"')]
 
     def _log_tail(self, name: str) -> str:
-        return " / ".join(self._read_log(name).splitlines()[-LOG_TAIL_LINES:]) or "it said nothing"
+        return " / ".join(self._read_log(name).splitlines()[-LOG_TAIL_LINES:]) or "its log is empty"
 
     def _read_log(self, name: str) -> str:
         try:
@@ -250,15 +257,15 @@ class NatLab:
 
 
 def parse_pair(text: str) -> tuple[Nat, Nat]:
-    """``HUB_NAT/SPOKE_NAT``."""
+    """Parse the argument ``HUB_NAT/SPOKE_NAT`` into two NAT types. Raise UsageError if it is invalid."""
     hub, slash, spoke = text.partition("/")
     if slash and {hub, spoke} <= set(NATS):
         return parse_nat(hub), parse_nat(spoke)
-    raise UsageError(f"{text!r} is not HUB_NAT/SPOKE_NAT; a NAT is one of {', '.join(NATS)}")
+    raise UsageError(f"--pair must be HUB_NAT/SPOKE_NAT, not {text!r}; the NAT types are {', '.join(NATS)}")
 
 
 def parse_nat(text: str) -> Nat:
     for nat in NATS:
         if nat == text:
             return nat
-    raise UsageError(f"{text!r} is no NAT; a NAT is one of {', '.join(NATS)}")
+    raise UsageError(f"unknown NAT type {text!r}; use one of {', '.join(NATS)}")

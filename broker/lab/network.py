@@ -1,8 +1,7 @@
-"""Hosts as network namespaces on one bridge, and what can happen to their links: cut, lossy, slow.
+"""An emulated network whose hosts are network namespaces on one bridge, with partitions, packet loss and rate limits.
 
-The bridge has a namespace of its own; the machine itself is one more host on it, so that a person's browser reaches the
-rest. Needs root, iproute2 and nftables. Nothing of it outlives :meth:`Network.down`. Not here: what runs on a host
-(cluster.py), and routers with networks behind them (internet.py).
+The bridge has its own namespace. This machine is attached to it too, so that a browser can reach the hosts. Requires
+root, iproute2 and nftables. :meth:`Network.down` removes everything. internet.py adds NAT routers.
 """
 
 from __future__ import annotations
@@ -18,25 +17,27 @@ from broker.errors import UsageError
 __all__ = ["TABLE", "Network", "check_privileges", "run_command"]
 
 TOOLS: Final = {"ip": "iproute2", "nft": "nftables", "tc": "iproute2"}
-"""Programs, and the Debian packages that have them."""
+"""The programs that the emulated network needs, and the Debian package of each."""
 GATEWAY: Final = 1
-"""The last number of the address of whoever holds the bridge: this machine, or a router."""
+"""The last byte of the address of the bridge's owner: this machine, or the router of a local network."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet lab"
 
 
-def check_privileges(advice: str = "--plain runs the same on loopback, without broken links") -> None:
-    """Raises UsageError when namespaces cannot be made here, and says what to do."""
+def check_privileges(advice: str = "use --plain to run on loopback, without link faults") -> None:
+    """Raise UsageError if the tools or root privileges for network namespaces are missing. ``advice`` ends
+    the message."""
     missing = sorted({package for tool, package in TOOLS.items() if shutil.which(tool) is None})
     if missing:
-        raise UsageError(f"the lab needs {', '.join(missing)}; as root, type: apt-get install {' '.join(missing)}")
+        raise UsageError(f"the lab needs {', '.join(missing)}; as root, run: apt-get install {' '.join(missing)}")
     if os.geteuid() != 0:
         raise UsageError(f"network namespaces need root; {advice}")
 
 
 def run_command(*command: str, check: bool = True) -> str:
-    """Runs one of TOOLS to its end and returns what it says. UsageError with its own words when it fails."""
-    # In a process group of its own: an interrupt at the terminal does not end the tidying up.
+    """Run a command and return its output. If it fails and ``check`` is true, raise UsageError with its
+    error message."""
+    # A separate process group keeps Ctrl-C from interrupting the cleanup commands.
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=False, process_group=0
     )
@@ -46,8 +47,14 @@ def run_command(*command: str, check: bool = True) -> str:
 
 
 class Network:
-    """``prefix`` begins the name of every namespace and device (8 characters at most); ``subnet`` is the first three
-    numbers of the addresses; ``holder`` is the host that holds the bridge."""
+    """A bridge, and the network namespaces that are attached to it as hosts.
+
+    Args:
+        prefix: Starts the name of every namespace and device; at most 8 characters.
+        subnet: The first three bytes of all addresses, such as ``10.77.0``.
+        hosts: The last address byte of each host that already exists.
+        holder: The host in whose namespace the bridge is.
+    """
 
     def __init__(
         self, prefix: str, subnet: str, hosts: Mapping[str, int] | None = None, *, holder: str = "net"
@@ -56,18 +63,18 @@ class Network:
         self.hosts: dict[str, int] = dict(hosts or {})
 
     def state(self) -> dict[str, Any]:
-        """From which another process finds it again."""
+        """Return the constructor arguments, as JSON data, with which another process can control this network."""
         return {"prefix": self.prefix, "subnet": self.subnet, "hosts": self.hosts}
 
     def address(self, host: str) -> str:
         return f"{self.subnet}.{self.hosts[host]}"
 
     def command(self, host: str, *command: str) -> list[str]:
-        """``command`` as it runs on a host; it takes the place of ``ip``, so its process id is the program's."""
+        """Wrap a command so that it runs on ``host``. ``ip`` execs the command, so the process id is the command's."""
         return ["ip", "netns", "exec", self._namespace(host), *command]
 
     def up(self) -> None:
-        """The bridge, and this machine on it."""
+        """Create the bridge, and attach this machine to it."""
         outside, inside = f"{self.prefix}0", f"{self.prefix}0b"
         run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
@@ -83,17 +90,17 @@ class Network:
         run_command("ip", "-n", self._bridge_namespace, "link", "set", "bridge", "up")
 
     def add(self, host: str) -> str:
-        """A further host. Returns its address."""
+        """Create a host on the bridge, and return its IP address."""
         number = next(number for number in range(GATEWAY + 1, 255) if number not in self.hosts.values())
         self.hosts[host] = number
-        space, device = self._namespace(host), f"{self.prefix}{number}"
-        run_command("ip", "netns", "add", space)
+        namespace, device = self._namespace(host), f"{self.prefix}{number}"
+        run_command("ip", "netns", "add", namespace)
         run_command("ip", "-n", self._bridge_namespace, "link", "add", device, "type", "veth", "peer", "name", "eth0",
-           "netns", space)  # fmt: skip
+           "netns", namespace)  # fmt: skip
         run_command("ip", "-n", self._bridge_namespace, "link", "set", device, "master", "bridge", "up")
-        run_command("ip", "-n", space, "address", "add", f"{self.address(host)}/24", "dev", "eth0")
-        run_command("ip", "-n", space, "link", "set", "lo", "up")
-        run_command("ip", "-n", space, "link", "set", "eth0", "up")
+        run_command("ip", "-n", namespace, "address", "add", f"{self.address(host)}/24", "dev", "eth0")
+        run_command("ip", "-n", namespace, "link", "set", "lo", "up")
+        run_command("ip", "-n", namespace, "link", "set", "eth0", "up")
         self._nft(host, f"add table {TABLE}")
         self._nft(host, f"add chain {TABLE} arriving {{ type filter hook input priority 0; }}")
         return self.address(host)
@@ -103,16 +110,16 @@ class Network:
         del self.hosts[host]
 
     def down(self) -> None:
-        """Leaves nothing, however far :meth:`up` and :meth:`add` came."""
+        """Remove all hosts and the bridge, even if :meth:`up` or :meth:`add` did not finish."""
         for host in list(self.hosts):
             self.remove(host)
         run_command("ip", "link", "delete", f"{self.prefix}0", check=False)
         run_command("ip", "netns", "delete", self._bridge_namespace, check=False)
 
-    # What happens to links.
+    # Link faults.
 
     def cut(self, some: Iterable[str], others: Iterable[str], *, one_way: bool = False) -> None:
-        """Nothing passes between the two sides any more; ``one_way``: what ``some`` send does not reach ``others``."""
+        """Drop all packets between two sets of hosts. With ``one_way``, drop only those from ``some`` to ``others``."""
         some, others = list(some), list(others)
         self._block(others, some)
         if not one_way:
@@ -125,19 +132,19 @@ class Network:
                 self._nft(host, f"add rule {TABLE} arriving ip saddr {{ {addresses} }} drop")
 
     def add_loss(self, hosts: Iterable[str], percent: int) -> None:
-        """Of what arrives at a host, so many packets in a hundred do not."""
+        """Drop ``percent`` percent of the packets that arrive at each of these hosts."""
         for host in hosts:
             self._nft(host, f"add rule {TABLE} arriving iifname eth0 numgen random mod 100 < {percent} drop")
 
     def limit_rate(self, hosts: Iterable[str], kbit: int) -> None:
-        """What comes to a host comes at so many kbit a second, with a queue of 400 ms."""
+        """Limit the incoming traffic of each of these hosts to ``kbit`` kbit/s, with a queue of 400 ms."""
         for host in hosts:
             device = f"{self.prefix}{self.hosts[host]}"
             run_command("tc", "-n", self._bridge_namespace, "qdisc", "replace", "dev", device, "root", "tbf",
                  "rate", f"{kbit}kbit", "burst", "32kb", "latency", "400ms")  # fmt: skip
 
     def heal(self) -> None:
-        """All links are whole again."""
+        """Remove all partitions, packet loss and rate limits."""
         for host, number in self.hosts.items():
             self._nft(host, f"flush chain {TABLE} arriving")
             run_command("tc", "-n", self._bridge_namespace, "qdisc", "delete", "dev", f"{self.prefix}{number}", "root",

@@ -1,7 +1,6 @@
-"""A node of the testbed: a spoke that offers its host's live data, tells it to a topic of its own, and makes a load to
-order: so many events and so many calls a second.
+"""A testbed node: a spoke that offers its host's statistics, and publishes events and makes calls at a given rate.
 
-Not here: where it runs (docker-compose.yml, `broker lab up`), and its command line (cli/lab.py).
+``broker lab node`` (cli/lab.py) runs one.
 """
 
 from __future__ import annotations
@@ -25,15 +24,16 @@ from broker.spoke.spoke import Spoke
 __all__ = ["Workload", "generate_load", "make_node", "topic_of", "wait_for_ticket"]
 
 TICKET_POLL_INTERVAL = 0.5
-"""Seconds between looks at a ticket file that is not there yet."""
+"""Seconds between attempts to read a ticket file that does not exist yet."""
 CALL_TIMEOUT = 5.0
 MIN_RATE = 0.001
-"""Once in a quarter of an hour; anything less is meant as never."""
+"""The lowest rate per second (about once in 17 minutes) at which a node generates load. Lower rates mean never."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """What a node does a second. ``bytes`` are added to each event, beside the host's readings (some 100 bytes)."""
+    """The events and calls that a testbed node generates per second. ``bytes`` pads each event, which has about 100
+    bytes."""
 
     events: float = 1.0
     bytes: int = 0
@@ -41,12 +41,12 @@ class Workload:
 
 
 def topic_of(name: str) -> str:
-    """Where a node of this name tells its load."""
+    """Return the topic to which the testbed node with this name publishes."""
     return f"lab.{re.sub(r'[^A-Za-z0-9_-]', '-', name) or 'node'}.load"
 
 
 def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None = None) -> Spoke:
-    """A spoke that offers READINGS; connected by whoever runs it."""
+    """Create a spoke that offers the host statistics in READINGS as operations. The caller connects it."""
     spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca, direct=False))  # the hub is under test
     for operation, reading in READINGS.items():
         spoke.offer(operation, _make_handler(reading), kind="query", description=reading.__doc__)
@@ -55,15 +55,17 @@ def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None =
 
 def _make_handler(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
     async def handler(_input: Any, _call: Any) -> Any:
-        # Reading every process takes tens of milliseconds: not on the loop.
+        # Listing all processes takes tens of milliseconds, which would block the event loop.
         return await asyncio.to_thread(reading)
 
     return handler
 
 
 async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None]]) -> str:
-    """The ticket of ``argument``. A ``@FILE`` that is not there yet, or not whole, is waited for, and ``waiting`` told
-    why. TicketError for a text that is no ticket and will not become one."""
+    """Return the ticket that a command-line argument gives, waiting while a ``@FILE`` is missing or incomplete.
+
+    ``waiting`` is called with the reason after each failed attempt. An invalid literal ticket raises TicketError.
+    """
     while True:
         try:
             text = read_ticket(argument)
@@ -78,7 +80,8 @@ async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None
 
 
 async def generate_load(spoke: Spoke, load: Workload) -> None:
-    """Makes the load until it is cancelled. A hub that is away holds it up; nothing is given up for that."""
+    """Publish events and make calls until cancelled. While the hub is disconnected, the load waits instead
+    of failing."""
     cpu_usage.percent()
     async with asyncio.TaskGroup() as group:
         if load.events >= MIN_RATE:
@@ -103,13 +106,13 @@ async def _publish_loop(spoke: Spoke, wanted: Workload) -> None:
 async def _call_loop(spoke: Spoke, wanted: Workload) -> None:
     pace = _Pacer(wanted.calls)
     while True:
-        with contextlib.suppress(CallError, ConnectionLost):  # counted by whoever answers: a load goes on
+        with contextlib.suppress(CallError, ConnectionLost):  # the metrics count failures; keep going
             await spoke.call("host.load", timeout=CALL_TIMEOUT)
         await pace.wait()
 
 
 class _Pacer:
-    """So many turns a second, beginning somewhere in the first: nodes started together do not beat together."""
+    """Paces a loop at ``rate`` iterations per second. A random phase spreads out nodes that were started together."""
 
     def __init__(self, rate: float) -> None:
         self._period = 1.0 / rate
@@ -118,7 +121,7 @@ class _Pacer:
 
     async def wait(self) -> None:
         now = asyncio.get_running_loop().time()
-        # Who was held up does not make up for it in a burst.
+        # After a delay, do not catch up in a burst.
         self._next = max(self._next + self._period, now)
         self.count += 1
         await asyncio.sleep(self._next - now)

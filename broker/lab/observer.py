@@ -1,6 +1,6 @@
-"""The testbed's observer: a subscriber that reads everything and says, as metrics, what became of it.
+"""The metrics of the testbed's observer, a subscriber that reports whether every event arrived.
 
-Not here: how it knows (protocol/topics/sequence.py), and its command line (cli/lab.py).
+``broker lab observer`` (cli/lab.py) runs it. The verdicts come from protocol/topics/sequence.py.
 """
 
 from __future__ import annotations
@@ -16,28 +16,31 @@ from broker.spoke.topics.subscription import Subscription
 __all__ = ["VERDICT_STATUSES", "VerdictCollector"]
 
 VERDICT_STATUSES = ("complete", "repaired", "lost", "pending", "unknown")
-"""The first word of a verdict."""
+"""The possible statuses of a verdict, without the details in parentheses."""
 COUNTER_HELP = {
-    "received": "Events received, each counted once.",
-    "duplicates": "Events that came again, and were dropped.",
-    "repaired": "Events that were missing first and came then.",
-    "lost": "Events that nobody has any more.",
+    "received": "Events that the testbed's observer received, without duplicates.",
+    "duplicates": "Duplicate events that the testbed's observer discarded.",
+    "repaired": "Events that the testbed's observer received through the repair of a gap.",
+    "lost": "Events that the testbed's observer lost because a gap could not be repaired.",
 }
 
 
 class VerdictCollector(Collector):
-    """Reads what a subscription knows at each scrape."""
+    """A Prometheus collector for one subscription's verdicts and event counts."""
 
     def __init__(self, events: Subscription) -> None:
         self._events = events
 
     def collect(self) -> Iterable[Metric]:
-        words = Counter(verdict.word.partition("(")[0] for verdict in self._events.verdicts)
+        statuses = Counter(verdict.word.partition("(")[0] for verdict in self._events.verdicts)
         gauge = GaugeMetricFamily(
-            "broker_observer_sequences", "Sequences (author, epoch, topic) by their verdict.", labels=["verdict"]
+            "broker_observer_sequences",
+            "Sequences (one per topic, publisher and epoch) that the testbed's observer tracks, by verdict: complete, "
+            "repaired, lost, pending or unknown.",
+            labels=["verdict"],
         )
-        for word in VERDICT_STATUSES:
-            gauge.add_metric([word], words[word])
+        for status in VERDICT_STATUSES:
+            gauge.add_metric([status], statuses[status])
         yield gauge
         summary = self._events.summary
         for name, text in COUNTER_HELP.items():

@@ -1,7 +1,7 @@
-"""What a caller sees of its way to the hub: when the first answer came, which path it is on, what became of its calls.
+"""The NAT lab's caller, which measures its connection to a hub: time to the first response, path changes and calls.
 
-An app to be called is here too: ``broker serve TICKET broker.lab.probe:app``. Not here: networks (internet.py), and
-what is made of it (nat.py).
+This module also has the service that it calls: ``broker serve TICKET broker.lab.probe:app``. nat.py evaluates the
+measurements.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ __all__ = ["OPERATION", "PathProbe", "app"]
 
 OPERATION: Final = "lab.echo"
 PATH_POLL_INTERVAL: Final = 0.002
-"""Seconds between looks at the path: direct ones are there after milliseconds."""
+"""Seconds between checks of the connection's path. It is short because a direct path can appear within milliseconds."""
 MAX_CALLS_IN_FLIGHT: Final = 4_096
-"""Calls that may be under way. What a rate asks beyond it is left out, and counted."""
+"""The maximum number of concurrent calls at a fixed rate. Further calls are skipped and counted."""
 CALL_TIMEOUT: Final = 30.0
 
-app = Spoke("echo", options=SpokeOptions(direct=False))  # the way to the hub is what is measured
+app = Spoke("echo", options=SpokeOptions(direct=False))  # the lab measures the path to the hub
 
 
 @app.operation(OPERATION, kind="query")
 async def _echo(n: int) -> int:
-    """What it was given."""
+    """Return the input unchanged."""
     return n
 
 
 class PathProbe:
-    """Measures over one spoke, from its start on. ``say`` gets a row for each thing that happens."""
+    """Measures one spoke's connection to its hub, and passes each observation to ``emit`` as a JSON row."""
 
     def __init__(self, spoke: Spoke, emit: Callable[[dict[str, Any]], None]) -> None:
         self._spoke, self._emit = spoke, emit
@@ -49,7 +49,8 @@ class PathProbe:
 
     @asynccontextmanager
     async def connect(self, ticket: str, timeout: float) -> AsyncIterator[None]:
-        """Connected, and answered once; the path is watched inside. Raises as `Spoke.wait_connected`."""
+        """Connect and make a first call, then watch the path until the context ends. Raises like
+        ``Spoke.wait_connected``."""
         self._began = time.monotonic()
         self._spoke.start(ticket)
         watching = asyncio.create_task(self._watch_path())
@@ -63,14 +64,14 @@ class PathProbe:
             await asyncio.gather(watching, return_exceptions=True)
 
     async def wait_direct(self, timeout: float) -> None:
-        """Until the path is direct, or for so long."""
+        """Wait until the connection's path is direct, or until ``timeout`` seconds have passed."""
         try:
             await asyncio.wait_for(self._direct.wait(), timeout)
         except TimeoutError:
             return
 
     async def call_at_full_speed(self, seconds: float, inflight: int) -> None:
-        """Calls, so many at a time."""
+        """Make calls for ``seconds``, with ``inflight`` of them at a time, and then emit their statistics."""
         began = time.monotonic()
 
         async def caller() -> None:
@@ -83,7 +84,8 @@ class PathProbe:
         self._report(time.monotonic() - began)
 
     async def call_at_rate(self, rate: float, stop: asyncio.Event) -> None:
-        """So many calls a second, whatever becomes of them, until ``stop``; then all of them end."""
+        """Start ``rate`` calls per second until ``stop`` is set. Then wait for them to finish, and emit their
+        statistics."""
         loop, calls = asyncio.get_running_loop(), set[asyncio.Task[None]]()
         began = turn = loop.time()
         while not stop.is_set():

@@ -1,8 +1,8 @@
-"""The testbed as processes of this machine: hubs, nodes, an observer and Prometheus, each on a host of its own.
+"""Runs the testbed as local processes: hubs, nodes, an observer and Prometheus, each on its own emulated host.
 
-Ports, data, tickets and logs are in one directory, and so is ``state.json``, from which another command finds the lab
-again. Hosts are namespaces (network.py), some of them behind routers (internet.py), or all of them loopback
-(``plain``), where links cannot be broken. Not here: what is broken, and what is expected then (chaos.py).
+One directory holds the data, tickets and logs, and ``state.json``, from which later commands load the lab. Hosts are
+network namespaces (network.py), optionally behind routers (internet.py). A ``plain`` lab runs on loopback instead, and
+does not support link faults.
 """
 
 from __future__ import annotations
@@ -33,28 +33,31 @@ __all__ = ["STATE_FILE", "LabProcess", "ProcessLab", "Role", "build"]
 Role = Literal["hub", "spoke", "observer", "misfit", "prometheus", "relay"]
 STATE_FILE: Final = "state.json"
 LAB_VARIABLE: Final = "BROKER_LAB"
-"""In the environment of every process of a lab: its directory. So that no other process is ever taken for one of it."""
+"""The environment variable that holds the lab's directory in each of its processes.
+
+It is checked before a signal is sent, so that an unrelated process with a reused pid is never affected.
+"""
 BROKER_COMMAND: Final = (sys.executable, "-P", "-m", "broker")
-"""Without -P it would be whatever is called `broker` in the folder where somebody types the command."""
+"""The command that runs this package. -P prevents Python from importing a ``broker`` in the working directory."""
 STOP_TIMEOUT: Final = 15.0
-"""Seconds that a process gets to drain; then it is killed."""
+"""Seconds that a lab process gets to drain before it is killed."""
 ENVIRONMENT_ATTEMPTS: Final = 20
 ENVIRONMENT_RETRY_DELAY: Final = 0.005
 INVITE_TIMEOUT: Final = 60.0
-"""Seconds for the command that asks the first hub for an invite, on a machine that starts many processes."""
+"""Seconds to wait for the first hub's ticket or invite. It is long because many processes are starting at that time."""
 HTTP_PORT: Final = 9464
 UDP_PORT: Final = 4433
 PROMETHEUS_PORT: Final = 9090
 RELAY_PORT: Final = 3340
 HOME, AWAY = "home", "away"
-"""Routers: of the hub, and of everybody else."""
+"""The router names in a lab with NAT: the hub is behind HOME, and the spokes are behind AWAY."""
 SMALL_DISK_FREE_BYTES: Final = 8 << 20
-"""Bytes beyond what a data directory has."""
+"""Free bytes on the file system that :meth:`ProcessLab.shrink_disk` creates."""
 
 
 @dataclass(slots=True)
 class LabProcess:
-    """A process of the lab: what it is, where it listens, how it is started, and its process id while it runs."""
+    """One process of a lab: its role, HTTP address, command line and, once started, process id."""
 
     name: str
     role: Role
@@ -71,35 +74,35 @@ def _free_port(kind: int = socket.SOCK_STREAM) -> int:
 
 
 class ProcessLab:
-    """Members are added first and then started; ``network`` None: all on loopback."""
+    """A testbed of local processes. Add each member, then start it. If ``network`` is None, all run on loopback."""
 
     def __init__(self, directory: Path, *, network: Network | None) -> None:
-        # Its processes may begin elsewhere, and are known by it.
+        # The path must be absolute: it identifies the lab's processes, and later commands may run in other directories.
         self.directory, self.network = directory.resolve(), network
         self.members: dict[str, LabProcess] = {}
         self.relay_ca_flags: tuple[str, ...] = ()
-        """Flags of whoever uses the relay."""
+        """The command-line flags that make a process trust the certificate of the lab's relay."""
 
     @property
     def internet(self) -> Internet | None:
-        """The network, if there are routers in it."""
+        """The lab's network if it has NAT routers, otherwise None."""
         return self.network if isinstance(self.network, Internet) else None
 
     # State.
 
     @classmethod
     def load(cls, directory: Path) -> Self:
-        """A lab that is up. UsageError when there is none."""
+        """Load the running lab from its state file in ``directory``. Raise UsageError if there is none."""
         try:
             state = json.loads((directory / STATE_FILE).read_bytes())
         except FileNotFoundError:
-            raise UsageError(f"there is no lab in {directory}; `broker lab up` makes one") from None
+            raise UsageError(f"there is no lab in {directory}; start one with `broker lab up`") from None
         network = state["network"]
         found = Internet.load(network) if network and "lans" in network else network and Network(**network)
-        cluster = cls(directory, network=found)
-        cluster.relay_ca_flags = tuple(state["trusting"])
-        cluster.members = {row["name"]: LabProcess(**row) for row in state["members"]}
-        return cluster
+        lab = cls(directory, network=found)
+        lab.relay_ca_flags = tuple(state["trusting"])
+        lab.members = {row["name"]: LabProcess(**row) for row in state["members"]}
+        return lab
 
     def save(self) -> None:
         members = [asdict(member) for member in self.members.values()]
@@ -121,8 +124,8 @@ class ProcessLab:
         self.save()
 
     def add_relay(self, name: str, port: int = RELAY_PORT) -> tuple[str, ...]:
-        """Admits everybody; who is added later trusts its certificate. Returns the flags of a hub that is to be reached
-        through it."""
+        """Add an open relay, whose certificate all members added later trust. Return the flags that make a
+        hub use it."""
         host, http = self._add_host(name, HTTP_PORT)
         authority = Authority(self.data("certificates"))
         issued = authority.issue(name, [host])
@@ -166,7 +169,7 @@ class ProcessLab:
         return self.add(LabProcess(name, "misfit", http, ["lab", "misfit", f"@{self.ticket(hub)}", kind]))
 
     def add_prometheus(self) -> LabProcess | None:
-        """None where it is not installed. It reads every member and itself; see `watch`."""
+        """Add a Prometheus server that scrapes all members and itself. Return None if Prometheus is not installed."""
         program = shutil.which("prometheus")
         if program is None:
             return None
@@ -184,7 +187,7 @@ class ProcessLab:
         return self.add(LabProcess("prometheus", "prometheus", http, command))
 
     def write_scrape_targets(self) -> None:
-        """Tells Prometheus whom to read."""
+        """Write the lab's current members to the file from which Prometheus discovers its targets."""
         folder = self.directory / "prometheus"
         if folder.exists():
             rows = [
@@ -204,26 +207,26 @@ class ProcessLab:
         return self.directory / "data" / name
 
     def shrink_disk(self, hub: str) -> None:
-        """The hub's data directory moves to a file system of its own with little room. Needs root."""
+        """Move a hub's data directory to a new tmpfs with little free space. Requires root."""
         data = self.data(hub)
-        kept = self.directory / "data" / f".{hub}"
-        shutil.copytree(data, kept)
+        backup = self.directory / "data" / f".{hub}"
+        shutil.copytree(data, backup)
         size = SMALL_DISK_FREE_BYTES + sum(path.stat().st_size for path in data.iterdir())
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(data)], check=True)
-        shutil.copytree(kept, data, dirs_exist_ok=True)
-        shutil.rmtree(kept)
+        shutil.copytree(backup, data, dirs_exist_ok=True)
+        shutil.rmtree(backup)
 
     def restore_disk(self, hub: str) -> None:
-        """It is as it was, with what the hub wrote meanwhile. The hub must not run."""
+        """Undo :meth:`shrink_disk`, preserving what the hub has written since. The hub must be stopped."""
         data = self.data(hub)
-        kept = self.directory / "data" / f".{hub}"
-        shutil.copytree(data, kept)
+        backup = self.directory / "data" / f".{hub}"
+        shutil.copytree(data, backup)
         subprocess.run(["umount", str(data)], check=True)
-        shutil.copytree(kept, data, dirs_exist_ok=True)
-        shutil.rmtree(kept)
+        shutil.copytree(backup, data, dirs_exist_ok=True)
+        shutil.rmtree(backup)
 
     def invite(self, hub: str) -> Path:
-        """A file with a ticket that lets a further hub into the realm of the first."""
+        """Get an invite with which ``hub`` can join hub1's cluster, and return the file that holds its ticket."""
         _wait_for_ticket(self.ticket("hub1"))
         key, file = self.data("hub1") / "admin.key", self.directory / "tickets" / f"{hub}.invite"
         command = ["invite", f"@{self.ticket('hub1')}", "--key", str(key), "--scopes", CLUSTER_SCOPE, "--json"]
@@ -233,15 +236,15 @@ class ProcessLab:
             done = subprocess.run(asking, capture_output=True, text=True, timeout=INVITE_TIMEOUT, check=False)
         except subprocess.TimeoutExpired:
             raise UsageError(
-                f"hub1 gave no invite for {hub} within {INVITE_TIMEOUT:g} s; {self.log('hub1')} says why"
+                f"hub1 issued no invite for {hub} within {INVITE_TIMEOUT:g} s; see {self.log('hub1')}"
             ) from None
         if done.returncode:
-            raise UsageError(f"hub1 gives no invite: {done.stderr.strip()}")
+            raise UsageError(f"hub1 did not issue an invite: {done.stderr.strip()}")
         file.write_text(json.loads(done.stdout)["ticket"])
         return file
 
     def _add_host(self, name: str, port: int, router: str | None = None) -> tuple[str, str]:
-        """The host's address, and where it serves HTTP. ``router``: what it is behind, if there are routers."""
+        """Create a host, behind ``router`` if the lab has routers. Return its IP address and its HTTP address."""
         if self.network is None:
             return "127.0.0.1", f"127.0.0.1:{_free_port()}"
         lan = self.internet.lans[router] if self.internet and router else self.network
@@ -249,14 +252,14 @@ class ProcessLab:
         return host, f"{host}:{port}"
 
     def add(self, member: LabProcess) -> LabProcess:
-        """One whose host is there, or of loopback."""
+        """Register a member without starting it. Its host must already exist, unless the lab runs on loopback."""
         self.members[member.name] = member
         self.write_scrape_targets()
         self.save()
         return member
 
     def remove(self, name: str) -> None:
-        """Ends a member and forgets it."""
+        """Kill a member, and remove it and its host from the lab."""
         self.stop(name, signal.SIGKILL)
         if self.network is not None:
             self.network.remove(name)
@@ -276,7 +279,7 @@ class ProcessLab:
             command = self.network.command(name, *command)
         variables = {key: value for key, value in os.environ.items() if not key.startswith("BROKER_")}
         variables |= {LAB_VARIABLE: str(self.directory), "PYTHONUNBUFFERED": "1", **member.environment}
-        # Not subprocess: that wants to see the end of what it starts, and these outlive the command that starts them.
+        # subprocess.Popen expects to wait for its child, but these processes outlive the command that starts them.
         member.pid = os.posix_spawn(
             shutil.which(command[0]) or command[0],
             command,
@@ -291,7 +294,7 @@ class ProcessLab:
         self.save()
 
     def is_running(self, name: str) -> bool:
-        """Whether the process is there, is one of this lab, and is no zombie."""
+        """Return whether a member's process exists, belongs to this lab and is not a zombie."""
         pid = self.members[name].pid
         try:
             environment = _environment(pid)
@@ -305,7 +308,7 @@ class ProcessLab:
             os.kill(self.members[name].pid, number)
 
     def stop(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
-        """Returns when it is gone; one that does not go is killed."""
+        """Send a member a signal and wait until it has exited. Kill it after STOP_TIMEOUT."""
         self.send(name, signal.SIGCONT)
         self.send(name, number)
         self._wait_for_exit(name, time.monotonic() + STOP_TIMEOUT)
@@ -319,12 +322,12 @@ class ProcessLab:
         _reap(self.members[name].pid)
 
     def down(self) -> None:
-        """Ends everything and leaves nothing but, in the directory, the logs."""
+        """Stop all processes, and remove the network and all files except the logs."""
         order = [*self.with_role("prometheus", "misfit", "observer", "spoke"), *self.with_role("hub", "relay")]
         for member in order:
             self.send(member.name, signal.SIGCONT)
             self.send(member.name, signal.SIGTERM)
-        deadline = time.monotonic() + STOP_TIMEOUT  # one for all: they drain at the same time
+        deadline = time.monotonic() + STOP_TIMEOUT  # shared, because they drain concurrently
         for member in order:
             self._wait_for_exit(member.name, deadline)
         if self.network is not None:
@@ -337,7 +340,7 @@ class ProcessLab:
         (self.directory / STATE_FILE).unlink(missing_ok=True)
 
     def rows(self) -> list[dict[str, Any]]:
-        """For people and programs: who is there and where."""
+        """Return one row for each member, as ``broker lab status`` prints them."""
         return [
             {
                 "name": member.name,
@@ -355,12 +358,12 @@ def _wait_for_ticket(file: Path) -> None:
     deadline = time.monotonic() + INVITE_TIMEOUT
     while not file.exists():
         if time.monotonic() > deadline:
-            raise UsageError(f"the first hub did not write {file} within {INVITE_TIMEOUT:g} s; its log says why")
+            raise UsageError(f"the first hub did not write {file} within {INVITE_TIMEOUT:g} s; see its log")
         time.sleep(0.05)
 
 
 def _environment(pid: int) -> bytes:
-    """For a moment while a program takes the place of another one (`ip netns exec`) it has none."""
+    """Read a process's environment. Retry if it is empty, as it briefly is while `ip netns exec` replaces itself."""
     for _ in range(ENVIRONMENT_ATTEMPTS):
         if environment := Path(f"/proc/{pid}/environ").read_bytes():
             return environment
@@ -369,7 +372,7 @@ def _environment(pid: int) -> bytes:
 
 
 def _reap(pid: int) -> None:
-    """Who started a process must look at its end, or it stays as a zombie."""
+    """Collect the exit status of a finished child process, so that it does not remain a zombie."""
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
 
@@ -377,48 +380,52 @@ def _reap(pid: int) -> None:
 def build(
     directory: Path, *, hubs: int, spokes: int, rate: float, size: int, calls: float, plain: bool, nat: bool = False
 ) -> ProcessLab:
-    """A lab that runs. ``nat``: with a relay, hub and all others behind a router each. UsageError when there is one
-    already, or namespaces cannot be made; nothing is left then."""
+    """Create and start a lab. With ``nat``, the hub and the spokes are behind two routers, with a relay between them.
+
+    Raises:
+        UsageError: A lab already exists in ``directory``, or the new one cannot be created. Nothing of it is left
+            behind.
+    """
     if (directory / STATE_FILE).exists():
-        raise UsageError(f"there is a lab in {directory} already; `broker lab down` ends it, --dir makes another")
+        raise UsageError(f"a lab already exists in {directory}; stop it with `broker lab down`, or change --dir")
     if nat and hubs > 1:
-        raise UsageError("behind NAT there is one hub: a realm's hubs reach each other directly")
+        raise UsageError(f"--nat supports one hub, not {hubs}: the hubs of a cluster must reach each other directly")
     if not plain:
         check_privileges()
     where = _prefix_and_subnet(directory)
-    cluster = ProcessLab(directory, network=None if plain else Internet(*where) if nat else Network(*where))
+    lab = ProcessLab(directory, network=None if plain else Internet(*where) if nat else Network(*where))
     try:
-        cluster.create()
-        relay = _add_routers_and_relay(cluster) if cluster.internet else ()
-        cluster.add_hub("hub1", *relay)
-        cluster.start("hub1")
+        lab.create()
+        relay = _add_routers_and_relay(lab) if lab.internet else ()
+        lab.add_hub("hub1", *relay)
+        lab.start("hub1")
         for number in range(2, hubs + 1):
-            cluster.add_hub(f"hub{number}", "--join", f"@{cluster.invite(f'hub{number}')}")
+            lab.add_hub(f"hub{number}", "--join", f"@{lab.invite(f'hub{number}')}")
         for number in range(1, spokes + 1):
-            cluster.add_node(f"spoke{number}", "hub1", rate=rate, size=size, calls=calls)
-        cluster.add_observer("observer", "hub1")
-        if cluster.add_prometheus() and cluster.internet:
-            cluster.internet.allow_inbound("prometheus", HTTP_PORT)
-        for name in cluster.members:
-            if not cluster.members[name].pid:
-                cluster.start(name)
+            lab.add_node(f"spoke{number}", "hub1", rate=rate, size=size, calls=calls)
+        lab.add_observer("observer", "hub1")
+        if lab.add_prometheus() and lab.internet:
+            lab.internet.allow_inbound("prometheus", HTTP_PORT)
+        for name in lab.members:
+            if not lab.members[name].pid:
+                lab.start(name)
     except BaseException:
-        cluster.down()
+        lab.down()
         raise
-    return cluster
+    return lab
 
 
-def _add_routers_and_relay(cluster: ProcessLab) -> tuple[str, ...]:
-    """Two routers that keep ports, and a running relay between them; the flags of a hub that is reached through it."""
-    assert cluster.internet is not None
+def _add_routers_and_relay(lab: ProcessLab) -> tuple[str, ...]:
+    """Add two port-keeping routers, and start a relay between them. Return the flags that make a hub use the relay."""
+    assert lab.internet is not None
     for router in (HOME, AWAY):
-        cluster.internet.add_lan(router, "port-keeping")
-    flags = cluster.add_relay("relay")
-    cluster.start("relay")
+        lab.internet.add_lan(router, "port-keeping")
+    flags = lab.add_relay("relay")
+    lab.start("relay")
     return flags
 
 
 def _prefix_and_subnet(directory: Path) -> tuple[str, str]:
-    """A prefix and a subnet that follow from the directory: two labs on one machine do not meet."""
+    """Derive a namespace prefix and a subnet from the lab's directory, so that labs on one machine do not collide."""
     number = crc32(str(directory.resolve()).encode())
     return f"bl{number % 4096:03x}", f"10.{77 + number % 16}.{number // 16 % 256}"

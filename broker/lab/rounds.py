@@ -1,6 +1,6 @@
-"""Havoc in a testbed of containers: which scenario is next, whose turn it is, and what Prometheus is told of it.
+"""The rounds of ``broker lab havoc``: choosing the next scenario, taking turns between containers, and metrics.
 
-Not here: how a hub is broken (container.py), and how it is judged (chaos.py).
+container.py injects the faults, and chaos.py checks the outcome.
 """
 
 from __future__ import annotations
@@ -26,26 +26,30 @@ from broker.lab.scenario import Scenario
 __all__ = ["Rounds", "register_scrape_target", "take_turn"]
 
 LOCK_POLL_INTERVAL: Final = 0.5
-"""Seconds between looks whether it is one's turn."""
+"""Seconds between attempts to take the lock that allows only one scenario at a time."""
 TURN_FILE: Final = "turn"
 
 
 class Rounds:
-    """The scenarios that can be done at ``hub`` from inside its container, drawn by the seed one after the other."""
+    """A seeded random sequence of the scenarios that can be run from the container of ``hub``, with metrics
+    about them."""
 
     def __init__(self, hub: str, chosen: Iterable[Scenario], seed: int, prometheus: str) -> None:
         self.hub, self._seed, self._prometheus = hub, seed, prometheus
         self.registry = CollectorRegistry()
         self._active = Gauge(
-            "broker_chaos_active", "Whether this scenario is being done.", ["scenario"], registry=self.registry
+            "broker_chaos_active",
+            "1 while a fault scenario is running, by scenario.",
+            ["scenario"],
+            registry=self.registry,
         )
         self._ended = Counter(
-            "broker_chaos_scenarios", "Scenarios done, by their judgement.", ["scenario", "judgement"],
-            registry=self.registry,
+            "broker_chaos_scenarios", "Finished fault scenarios, by scenario and judgement (passed, failed).",
+            ["scenario", "judgement"], registry=self.registry,
         )  # fmt: skip
         faults = ContainerFaults(hub, seed, prometheus)
         self.restore = faults.restore
-        """Mends what one before this has left, which may have been killed in the middle."""
+        """Undoes the faults that an earlier process left behind if it was killed during a scenario."""
         self._scenarios = list(_supported_scenarios(chosen, faults))
         for one in self._scenarios:
             self._active.labels(one.name)
@@ -53,28 +57,30 @@ class Rounds:
                 self._ended.labels(one.name, judgement)
 
     def is_busiest_hub(self) -> bool:
-        """Whether most spokes are at this hub. To break the other is another's work."""
+        """Return whether this container's hub has the most spokes. Otherwise the other hub's container runs the
+        scenarios."""
         return busiest_hub(self._prometheus) == self.hub
 
     def draw(self, number: int) -> Scenario:
-        """The scenario of round ``number``: each once, in an order drawn by the seed, before any comes again."""
-        turn, place = divmod(number, len(self._scenarios))
-        return random.Random(f"{self._seed} {self.hub} {turn}").sample(self._scenarios, len(self._scenarios))[place]
+        """Return the scenario of round ``number``. All scenarios run once, in a seeded random order, before any
+        repeats."""
+        cycle, index = divmod(number, len(self._scenarios))
+        return random.Random(f"{self._seed} {self.hub} {cycle}").sample(self._scenarios, len(self._scenarios))[index]
 
     def begin(self, number: int, report: Callable[[str], None], stop: threading.Event) -> Chaos:
-        """Round ``number``, about to be done."""
+        """Mark the scenario of round ``number`` as active, and return its runner."""
         one = self.draw(number)
         report(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
         return Chaos(ContainerFaults(self.hub, self._seed + number, self._prometheus), one, report, stop=stop)
 
-    def end(self, judgement: ScenarioResult) -> None:
-        self._active.labels(judgement.scenario).set(0)
-        self._ended.labels(judgement.scenario, "passed" if judgement.passed else "failed").inc()
+    def end(self, result: ScenarioResult) -> None:
+        self._active.labels(result.scenario).set(0)
+        self._ended.labels(result.scenario, "passed" if result.passed else "failed").inc()
 
 
 def _supported_scenarios(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
-    """UsageError when there is none."""
+    """Yield the chosen scenarios that can be run from this container. Raise UsageError if there is none."""
     found, fault = False, UsageError("no scenario was given")
     for one in chosen:
         try:
@@ -90,7 +96,7 @@ def _supported_scenarios(chosen: Iterable[Scenario], faults: ContainerFaults) ->
 
 @contextmanager
 def register_scrape_target(shared: Path | None, hub: str, port: str) -> Iterator[None]:
-    """Prometheus reads this process while the block runs (file_sd in prometheus.yml)."""
+    """Register this process with Prometheus for the duration of the context, through a file_sd file in ``shared``."""
     if shared is None:
         yield
         return
@@ -106,7 +112,7 @@ def register_scrape_target(shared: Path | None, hub: str, port: str) -> Iterator
 
 @asynccontextmanager
 async def take_turn(shared: Path | None) -> AsyncIterator[None]:
-    """One at a time of all who share a directory."""
+    """Hold a file lock in the directory ``shared``, so that only one container runs a scenario at a time."""
     if shared is None:
         yield
         return

@@ -1,7 +1,7 @@
-"""A router in a container: what is behind it gets out with its address, and nothing unasked gets in.
+"""Configures a container as a NAT router, with the same rules as the routers of internet.py.
 
-It needs NET_ADMIN (nft, ip) as root, and ``net.ipv4.ip_forward`` (docker-compose.yml gives both). The rules are those
-of the lab's routers. Not here: these (internet.py), and the way of the hosts behind it to it (docker-compose.yml).
+It needs root, NET_ADMIN (for nft and ip) and ``net.ipv4.ip_forward``. docker-compose.yml provides these, and sets the
+routes of the hosts behind the router.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ __all__ = ["configure_router"]
 
 
 def configure_router(nat: Nat, outside: str) -> str:
-    """From now on, until the container ends. ``outside``: a host of the public segment, by its name. Returns the device
-    that leads there."""
-    if os.getppid() != 1:  # whoever's network this is would lose its way out
-        raise UsageError("a router is a container of its own; docker-compose.yml has two in the profile nat")
+    """Install NAT rules in this container, and return the name of its public interface.
+
+    ``outside`` is the name of any host on the public network, and identifies that interface.
+    """
+    if os.getppid() != 1:  # outside a dedicated container, this would delete the host's default route
+        raise UsageError("a router must run in its own container; see the profile nat in docker-compose.yml")
     try:
         address = socket.gethostbyname(outside)
     except OSError as error:
-        raise UsageError(f"no host {outside} is known here: {error.strerror}; a router is on its network") from None
-    (way,) = json.loads(run_command("ip", "-json", "route", "get", address))
-    if "gateway" in way:
+        raise UsageError(f"cannot resolve {outside}: {error.strerror}; attach the router to its network") from None
+    (route,) = json.loads(run_command("ip", "-json", "route", "get", address))
+    if "gateway" in route:
         raise UsageError(f"{outside} ({address}) is not on a network of this router")
-    device: str = way["dev"]
-    # No way out but the segment: the engine would give one past it.
+    device: str = route["dev"]
+    # Delete Docker's default route, which would bypass the public network.
     run_command("ip", "route", "flush", "default")
     rules = [f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}"]
     rules += [f"add chain {TABLE} {chain} {{ type {hook}; }}" for chain, hook in CHAINS.items()]

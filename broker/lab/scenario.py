@@ -1,4 +1,4 @@
-"""Scenarios as data: what is done to a lab, and what must be seen. Not here: doing it (chaos.py)."""
+"""The schema of fault scenarios, and the loader for scenarios.toml. chaos.py runs them."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ ACTIONS: Final = {
     "see": ("within",), "clock": ("by",), "cut": ("from_", "one_way"), "lose": ("percent",), "slow": ("kbit",),
     "add": ("rate", "size"), "rebind": (),
 }  # fmt: skip
-"""What a step does, and what else it says."""
+"""The actions that a scenario step can have, with the additional fields that each accepts."""
 BEGAN: Final = "$began"
-"""In a `see`: when the scenario began, in Unix seconds. `METRIC @ $began` is what it was then."""
+"""The placeholder in a ``see`` query for the scenario's start time in Unix seconds, as in ``METRIC @ $began``."""
 RESTARTING_ACTIONS: Final = ("kill", "stop", "clock")
-"""Actions after which a process is another one."""
+"""Scenario actions that replace a process, which resets its counters."""
 NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus")
-"""Members that publish nothing and check nothing."""
+"""Lab members that neither publish nor observe events."""
 LINK_ACTIONS: Final = ("cut", "lose", "slow", "mend", "rebind")
-"""Actions that need namespaces."""
+"""Scenario actions that change network links, and so need network namespaces."""
 
 Strict = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
 
 
 class Step(BaseModel):
-    """One action: exactly one of ACTIONS is given. scenarios.toml says what each means."""
+    """One step of a fault scenario. Exactly one of ACTIONS is set; scenarios.toml explains each."""
 
     model_config = Strict
 
@@ -69,12 +69,12 @@ class Step(BaseModel):
     def _check_one_action(self) -> Step:
         given = [name for name in ACTIONS if getattr(self, name) is not None]
         if len(given) != 1:
-            raise ValueError(f"a step does one thing, this one does {', '.join(given) or 'nothing'}")
+            raise ValueError(f"a step must have exactly one action, but this one has {', '.join(given) or 'none'}")
         more = self.model_fields_set - {given[0], *ACTIONS[given[0]]}
         if more:
-            raise ValueError(f"{given[0]} takes no {', '.join(sorted(more))}")
+            raise ValueError(f"{given[0]} does not accept {', '.join(sorted(more))}")
         if self.see is not None and "== 0" in self.see:
-            raise ValueError("a value of 0 counts as not seen: write == bool 0")
+            raise ValueError("a query with the value 0 counts as false; write == bool 0")
         return self
 
     def __str__(self) -> str:
@@ -87,8 +87,11 @@ def _as_tuple(value: Any) -> Any:
 
 
 class Scenario(BaseModel):
-    """``links``: it breaks links, so it needs namespaces. ``nat``: it is for a lab with routers and a relay, and for no
-    other. ``needs``: a program that must be installed."""
+    """A fault scenario from scenarios.toml: its steps, the expected verdict and its requirements.
+
+    ``links`` means that it injects link faults and needs namespaces. ``nat`` means that it runs only in a lab with
+    routers and a relay. ``needs`` names a program that must be installed.
+    """
 
     model_config = Strict
 
@@ -103,26 +106,26 @@ class Scenario(BaseModel):
     @model_validator(mode="after")
     def _check_requirements(self) -> Scenario:
         if self.links != any(step.action in LINK_ACTIONS for step in self.steps):
-            raise ValueError("links = true is for scenarios that break links, and for no others")
+            raise ValueError("links = true must be set if, and only if, the scenario has link faults")
         if not self.nat and any(step.action == "rebind" for step in self.steps):
-            raise ValueError("only routers rebind: nat = true")
+            raise ValueError("rebind needs routers: set nat = true")
         if not any(step.action == "see" for step in self.steps):
-            raise ValueError("nothing has to be seen: add a step with see")
+            raise ValueError("the scenario checks nothing; add a step with see")
         return self
 
     def for_hub(self, hub: str) -> Scenario:
-        """The same with ``hub`` in the place of hub1, and the other way round."""
+        """Return a copy of the scenario in which the names ``hub`` and hub1 are swapped."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace("hub1", "\0").replace(hub, "hub1").replace("\0", hub))
 
     def with_start_time(self, began: float) -> Scenario:
-        """The same with the time when it began in each `see`."""
+        """Return a copy of the scenario in which ``$began`` is replaced with this Unix time."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace(BEGAN, f"{began:.3f}"))
 
     @property
     def keeps_publishers(self) -> bool:
-        """Whether nodes and observer are the same processes all through, so that their counts can be compared."""
+        """Whether no node or observer is added or restarted, so that published and received counts can be compared."""
         return all(
             step.action != "add"
             and (step.action not in RESTARTING_ACTIONS or getattr(step, step.action) in NON_PUBLISHERS)
@@ -131,7 +134,7 @@ class Scenario(BaseModel):
 
 
 def scenarios(file: Path = FILE) -> dict[str, Scenario]:
-    """By name, in the file's order. UsageError names the scenario and what is wrong with it."""
+    """Load the scenarios by name, in file order. Raise UsageError, naming the scenario, if one is invalid."""
     found = {}
     for name, row in tomllib.loads(file.read_text()).items():
         try:

@@ -44,7 +44,7 @@ RELAY: Final = 2
 PUBLISHER: Final = 3
 FIRST_SPOKE: Final = 10
 UNBOUND: Final = 254
-"""The source of sockets that are not bound to an address: those of commands, and every TCP connection to a relay."""
+"""The host number of sockets that are not bound to an address: those of commands, and TCP connections to a relay."""
 ALL_HOSTS: Final = range(1, UNBOUND + 1)
 MAX_SPOKE_HOSTS: Final = UNBOUND - FIRST_SPOKE
 
@@ -61,9 +61,10 @@ class Firewall(IntEnum):
 
     OPEN = 0
     STATEFUL = 1
-    """Only from hosts that it has sent to in the last 30 s, on any port. Hole punching works."""
+    """The host accepts packets only from hosts that it has sent to in the last 30 s, on any port. Hole
+    punching works."""
     SERVERS_ONLY = 2
-    """Only from hub and relay (hosts with ``server=True``). Hole punching fails, as between symmetric NATs."""
+    """The host accepts packets only from hosts with ``server=True``. Hole punching fails, as between symmetric NATs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,8 @@ class Traffic:
     """A host's counters. Bytes are those of whole IP packets."""
 
     sent_bytes: int
-    """Accepted by the uplink, whether or not they arrived. Excludes traffic to hosts that share the uplink."""
+    """Bytes that the host's uplink accepted, whether or not they arrived. Excludes traffic to hosts that share the
+    uplink."""
     sent_packets: int
     received_bytes: int
     received_packets: int

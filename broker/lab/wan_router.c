@@ -26,7 +26,7 @@
 
 enum { FIREWALL_OPEN, FIREWALL_STATEFUL, FIREWALL_SERVERS_ONLY };
 
-/* These three structures must match those in wan_router.py. */
+/* These three structures must match HostLink, Counters and RouterState in wan_router.py. */
 typedef struct {
     double delay, jitter, loss, up_rate, down_rate, queue; /* seconds, a probability, bytes per second */
     int64_t partition, firewall, uplink, server;

@@ -45,7 +45,7 @@ class Counters(ctypes.Structure):
 
 
 class RouterState(ctypes.Structure):
-    """The shared memory. The layout must match ``State`` in wan_router.c."""
+    """The memory that Python shares with the packet router. The layout must match ``State`` in wan_router.c."""
 
     _fields_ = (("links", HostLink * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
 
@@ -62,7 +62,7 @@ def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[byte
 
 
 def _compile(directory: Path) -> Path:
-    """Takes a fraction of a second, so there is no cache to go stale or to be shared between users."""
+    """Compile the router into ``directory``. That takes a fraction of a second, so the result is not cached."""
     program = directory / "wan_router"
     result = subprocess.run(["cc", "-O2", "-o", program, SOURCE], capture_output=True, text=True, check=False)
     if result.returncode:
@@ -73,7 +73,7 @@ def _compile(directory: Path) -> Path:
 
 
 def _create_device() -> int:
-    """The device exists for as long as the returned descriptor is open in some process."""
+    """Create the TUN device and return its descriptor. The device exists while some process has the descriptor open."""
     descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     try:
         fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))

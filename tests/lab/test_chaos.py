@@ -1,5 +1,5 @@
-"""Some scenarios in a lab of namespaces, judged by themselves; `make chaos` runs all of them. And that the judge can
-say no."""
+"""Runs some fault scenarios in a lab of namespaces, and checks that a scenario can fail. `make chaos` runs
+all of them."""
 
 from __future__ import annotations
 
@@ -20,48 +20,48 @@ BEHIND_NAT = ("relay-killed",)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessLab]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessLab]:
     directory = tmp_path_factory.mktemp("chaos") / "lab"
-    cluster = build(directory, hubs=2, spokes=4, rate=10, size=0, calls=2, plain=False)
+    lab = build(directory, hubs=2, spokes=4, rate=10, size=0, calls=2, plain=False)
     try:
-        yield cluster
+        yield lab
     finally:
-        cluster.down()
+        lab.down()
 
 
 @pytest.mark.parametrize("name", IN_CI)
-def test_a_scenario_ends_as_it_should(cluster: ProcessLab, name: str) -> None:
-    judgement = Chaos(LabFaults(cluster, 1), scenarios()[name], lambda _: None).run()
-    assert judgement.passed, "\n".join(judgement.row()["said"])
+def test_a_scenario_passes(lab: ProcessLab, name: str) -> None:
+    result = Chaos(LabFaults(lab, 1), scenarios()[name], lambda _: None).run()
+    assert result.passed, "\n".join(result.row()["said"])
 
 
 @pytest.fixture(scope="module")
 def behind_nat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessLab]:
     directory = tmp_path_factory.mktemp("nat") / "lab"
-    cluster = build(directory, hubs=1, spokes=3, rate=10, size=0, calls=2, plain=False, nat=True)
+    lab = build(directory, hubs=1, spokes=3, rate=10, size=0, calls=2, plain=False, nat=True)
     try:
-        yield cluster
+        yield lab
     finally:
-        cluster.down()
-        assert cluster.network is not None
+        lab.down()
+        assert lab.network is not None
         left = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout
-        assert cluster.network.prefix not in left
+        assert lab.network.prefix not in left
 
 
 @pytest.mark.parametrize("name", BEHIND_NAT)
-def test_a_scenario_behind_nat_ends_as_it_should(behind_nat: ProcessLab, name: str) -> None:
-    judgement = Chaos(LabFaults(behind_nat, 1), scenarios()[name], lambda _: None).run()
-    assert judgement.passed, "\n".join(judgement.row()["said"])
+def test_a_scenario_behind_nat_passes(behind_nat: ProcessLab, name: str) -> None:
+    result = Chaos(LabFaults(behind_nat, 1), scenarios()[name], lambda _: None).run()
+    assert result.passed, "\n".join(result.row()["said"])
 
 
-def test_what_does_not_come_true_is_a_failure(cluster: ProcessLab) -> None:
+def test_a_query_that_never_becomes_true_fails_the_scenario(lab: ProcessLab) -> None:
     never = Scenario(name="never", text="t", steps=(Step(see='up{node="nobody"}', within=1),))
-    judgement = Chaos(LabFaults(cluster, 1), never, lambda _: None).run()
-    assert not judgement.passed
-    assert any("FAILED: not seen within 1 s" in line for line in judgement.row()["said"])
+    result = Chaos(LabFaults(lab, 1), never, lambda _: None).run()
+    assert not result.passed
+    assert any("FAILED: not seen within 1 s" in line for line in result.row()["said"])
 
 
-def test_the_seed_says_who_is_hit() -> None:
+def test_the_seed_selects_the_affected_spokes() -> None:
     spokes = [f"spoke{number}" for number in range(6)]
     hit = {seed: draw_spokes(spokes, seed) for seed in range(8)}
     assert hit[3] == draw_spokes(spokes, 3)

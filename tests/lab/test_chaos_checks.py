@@ -1,6 +1,7 @@
-"""The judge of scenarios says no to each thing that may be wrong, with faults that break nothing and answers to order.
+"""Each check of the scenario runner can fail a scenario. Uses fake faults and a fake Prometheus.
 
-With a real lab: test_chaos.py."""
+test_chaos.py uses a real lab.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +16,16 @@ import pytest
 from broker.lab import chaos
 from broker.lab.chaos import OBSERVER_METRICS, UNACCOUNTED, Chaos, ScenarioResult, StepContext
 from broker.lab.scenario import Scenario, Step, scenarios
+from tests.lab.rig import query_prometheus
 
 SEEN = "it_is_broken"
 Other = dict[tuple[str, str] | str, float | None]
-Judge = Callable[..., ScenarioResult]
+Runner = Callable[..., ScenarioResult]
 
 
 @dataclass
 class Faults:
-    """Breaks nothing; knows how far the scenario is."""
+    """A fault injector that only records the scenario's phase."""
 
     seed: int = 1
     prometheus: str = "nowhere"
@@ -31,7 +33,7 @@ class Faults:
 
     def check(self, scenario: Scenario) -> None: ...
 
-    def apply(self, step: Step, watch: StepContext) -> None:
+    def apply(self, step: Step, context: StepContext) -> None:
         self.phase = "broken"
 
     def restore(self) -> None:
@@ -43,8 +45,10 @@ class Faults:
 
 @dataclass
 class Prometheus:
-    """All is well: 50 events came, none is lost. ``other`` has the answers that are to be others, by how the query
-    begins, and optionally the phase; None is no data."""
+    """A fake Prometheus for a healthy lab, in which 50 events arrive and none is lost.
+
+    ``other`` overrides answers by the start of the query and, optionally, the phase. None means no data.
+    """
 
     faults: Faults
     other: Other = field(default_factory=dict)
@@ -70,7 +74,7 @@ ENDS_THE_OBSERVER = (Step(kill="observer"), Step(see=SEEN, within=0.05))
 
 
 @pytest.fixture
-def judge(monkeypatch: pytest.MonkeyPatch) -> Judge:
+def run_scenario(monkeypatch: pytest.MonkeyPatch) -> Runner:
     monkeypatch.setattr(chaos, "RECOVERY_TIMEOUT", 0.05)
     monkeypatch.setattr(chaos, "DIRECT_PATH_TIMEOUT", 0.05)
     monkeypatch.setattr(chaos, "POLL_INTERVAL", 0.005)
@@ -89,16 +93,16 @@ def judge(monkeypatch: pytest.MonkeyPatch) -> Judge:
 LOST, UNKNOWN = f"sum({OBSERVER_METRICS['lost']})", f"sum({OBSERVER_METRICS['unknown']})"
 
 
-def test_what_is_well_passes(judge: Judge) -> None:
-    judgement = judge({})
-    assert judgement.passed, judgement.log
-    assert judgement.log[-1][1] == "received and lost are all that was published"
-    assert judge({(LOST, "after"): 3}, verdict="told").passed
-    assert judge({LOST: 3}).passed, "lost before this scenario"
+def test_a_healthy_lab_passes(run_scenario: Runner) -> None:
+    result = run_scenario({})
+    assert result.passed, result.log
+    assert result.log[-1][1] == "every published event was received or reported as lost"
+    assert run_scenario({(LOST, "after"): 3}, verdict="told").passed
+    assert run_scenario({LOST: 3}).passed, "lost before this scenario"
 
 
 @pytest.mark.parametrize(
-    ("other", "why"),
+    ("other", "message"),
     [
         ({(LOST, "after"): 3}, "events were lost"),
         ({(UNKNOWN, "after"): 1}, "events were lost"),
@@ -109,33 +113,33 @@ def test_what_is_well_passes(judge: Judge) -> None:
         ({("(abs(", "after"): 0}, "not seen"),
         ({UNACCOUNTED: None}, "no data"),
         ({SEEN: None}, f"not seen within 0.05 s: {SEEN}"),
-        ({SEEN: 1}, f"true before anything was broken: {SEEN}"),
+        ({SEEN: 1}, f"already true before any fault was injected: {SEEN}"),
         ({"(sum(up": None}, "not seen"),
         ({("(sum(broker_spoke_connected)", "after"): 0}, "not seen"),
         ({"(sum(broker_spokes_connected)": 0}, "not seen within 0.05 s: (sum(broker_spokes_connected) == 3)"),
     ],
     ids=str,
 )
-def test_each_thing_that_is_wrong_is_a_failure(judge: Judge, other: Other, why: str) -> None:
-    judgement = judge(other)
-    assert not judgement.passed
-    assert any(text.startswith("FAILED: ") and why in text for _, text in judgement.log), judgement.log
+def test_each_failed_check_fails_the_scenario(run_scenario: Runner, other: Other, message: str) -> None:
+    result = run_scenario(other)
+    assert not result.passed
+    assert any(text.startswith("FAILED: ") and message in text for _, text in result.log), result.log
 
 
 @pytest.mark.parametrize("wrong", [{("(abs(", "after"): 0}, {(UNKNOWN, "after"): None}], ids=str)
-def test_told_is_judged_too(judge: Judge, wrong: Other) -> None:
-    assert not judge(wrong, verdict="told").passed
+def test_scenarios_that_allow_loss_are_still_checked(run_scenario: Runner, wrong: Other) -> None:
+    assert not run_scenario(wrong, verdict="told").passed
 
 
-def test_behind_nat_all_must_be_on_direct_paths_again(judge: Judge) -> None:
+def test_behind_nat_all_must_be_on_direct_paths_again(run_scenario: Runner) -> None:
     on_a_relay: Other = {('(sum(broker_spokes_connected{path="direct"})', "after"): 0}
-    assert judge({}, nat=True).passed
-    assert not judge(on_a_relay, nat=True).passed
-    assert judge(on_a_relay).passed, "where there are no routers nobody asks"
+    assert run_scenario({}, nat=True).passed
+    assert not run_scenario(on_a_relay, nat=True).passed
+    assert run_scenario(on_a_relay).passed, "without routers, paths are not checked"
 
 
-def test_counts_of_processes_that_began_anew_are_not_compared(judge: Judge) -> None:
-    assert judge({("(abs(", "after"): 0}, steps=ENDS_THE_OBSERVER).passed
+def test_counts_of_restarted_processes_are_not_compared(run_scenario: Runner) -> None:
+    assert run_scenario({("(abs(", "after"): 0}, steps=ENDS_THE_OBSERVER).passed
     known = scenarios()
     compared = {name for name, one in known.items() if one.keeps_publishers}
     assert {
@@ -150,11 +154,11 @@ def test_counts_of_processes_that_began_anew_are_not_compared(judge: Judge) -> N
     assert not compared & {"kill-spoke", "kill-observer", "rolling-restart", "clock-forward", "flood", "joiners"}
 
 
-def test_no_number_is_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nan_counts_as_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [{"metric": {}, "value": [0, value]} for value in ("NaN", "2")]
     page = json.dumps({"data": {"result": rows}}).encode()
     monkeypatch.setattr(urllib.request, "urlopen", lambda *_, **__: io.BytesIO(page))
-    assert chaos._query("p", "x") == [({}, 2.0)]
+    assert query_prometheus("p", "x") == [({}, 2.0)]
 
 
 def test_a_scenario_knows_when_it_began() -> None:

@@ -1,12 +1,14 @@
-"""Breaking a hub from inside its container: what can be done from there, which process is the hub, whose turn it is.
+"""Fault injection from a hub's container: supported scenarios, finding the hub process, and taking turns.
 
-With a real network and real processes: tests/testbed."""
+tests/testbed tests it with a real network and real processes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,21 +19,21 @@ from broker.lab.rounds import Rounds, register_scrape_target, take_turn
 from broker.lab.scenario import Scenario, scenarios
 from tests.rig import until
 
-HERE = {"kill-hub", "pause-hub", "cut-hub", "cut-half-from-hub", "deaf-hub", "lossy-hub"}
+SUPPORTED = {"kill-hub", "pause-hub", "cut-hub", "cut-half-from-hub", "deaf-hub", "lossy-hub"}
 
 
 @pytest.mark.parametrize("hub", ["hub1", "hub2"])
-def test_what_can_be_done_from_a_container_is_what_touches_its_hub(hub: str) -> None:
+def test_a_container_supports_only_scenarios_that_target_its_hub(hub: str) -> None:
     faults = ContainerFaults(hub, 1, "127.0.0.1:1")
     for name, scenario in scenarios().items():
-        if name in HERE:
+        if name in SUPPORTED:
             faults.check(scenario.for_hub(hub))
         else:
-            with pytest.raises(UsageError, match=f"cannot be done from the container of {hub}"):
+            with pytest.raises(UsageError, match=f"cannot be run from the container of {hub}"):
                 faults.check(scenario.for_hub(hub))
 
 
-def test_a_scenario_at_another_hub_changes_the_two() -> None:
+def test_for_hub_swaps_the_two_hub_names() -> None:
     known = scenarios()
     cut = known["cut-hub"].for_hub("hub2")
     assert (cut.steps[0].cut, cut.steps[1].see) == (
@@ -55,13 +57,13 @@ def test_the_hub_is_found_among_the_processes(tmp_path: Path) -> None:
     (tmp_path / "meminfo").touch()
     assert hub_process(tmp_path) is None
     _process(tmp_path, 8, 7, "Z", "python3", "-m", "broker", "hub", "--open")
-    assert hub_process(tmp_path) is None, "one that was killed and not yet looked after is none"
+    assert hub_process(tmp_path) is None, "a zombie does not count"
     _process(tmp_path, 9, 7, "T", "python3", "-m", "broker", "hub", "--open")
     assert hub_process(tmp_path) == HubProcess(9, 7)
 
 
-def test_what_somebody_who_was_killed_has_stopped_goes_on(tmp_path: Path) -> None:
-    """Also the process that begins the hub anew, when there is no hub to know it by."""
+def test_processes_that_an_earlier_run_paused_are_found(tmp_path: Path) -> None:
+    """This includes the shell that restarts the hub, even while there is no hub process to find it by."""
     _process(tmp_path, 7, 1, "T", "bash", "-c", "while python3 -m broker", "broker", "hub", "--open")
     _process(tmp_path, 8, 1, "T", "vi", "notes")
     assert (hub_process(tmp_path), paused_pids(tmp_path)) == (None, [7])
@@ -69,20 +71,20 @@ def test_what_somebody_who_was_killed_has_stopped_goes_on(tmp_path: Path) -> Non
     assert sorted(paused_pids(tmp_path)) == [7, 9]
 
 
-async def test_a_hub_is_mended_before_it_is_anybodys_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most spokes have left a hub that is broken, so its turn would never come."""
-    mended: list[str] = []
-    monkeypatch.setattr(ContainerFaults, "restore", lambda faults: mended.append(faults.hub))
+async def test_a_hub_is_restored_before_waiting_for_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most spokes have left a faulty hub, so it would never become the busiest one and be restored."""
+    restored: list[str] = []
+    monkeypatch.setattr(ContainerFaults, "restore", lambda faults: restored.append(faults.hub))
     rounds = Rounds("hub1", scenarios().values(), 1, "127.0.0.1:1")
-    monkeypatch.setattr(rounds, "is_busiest_hub", lambda: pytest.fail("asked") if not mended else False)
+    monkeypatch.setattr(rounds, "is_busiest_hub", lambda: pytest.fail("asked") if not restored else False)
     havoc = asyncio.create_task(_run_havoc(rounds, 0, 0.0, "127.0.0.1:0", None, True))
-    await until(lambda: mended)
+    await until(lambda: restored)
     havoc.cancel()
     await asyncio.gather(havoc, return_exceptions=True)
-    assert mended == ["hub1"]
+    assert restored == ["hub1"]
 
 
-def test_the_seed_says_what_is_done() -> None:
+def test_the_seed_determines_the_order_of_scenarios() -> None:
     def drawn(hub: str, seed: int) -> list[str]:
         rounds = Rounds(hub, scenarios().values(), seed, "127.0.0.1:1")
         return [rounds.draw(number).name for number in range(20)]
@@ -90,16 +92,16 @@ def test_the_seed_says_what_is_done() -> None:
     assert drawn("hub1", 3) == drawn("hub1", 3)
     assert drawn("hub1", 3) != drawn("hub1", 4)
     assert drawn("hub1", 3) != drawn("hub2", 3)
-    assert set(drawn("hub1", 3)) <= HERE
-    assert set(drawn("hub1", 3)[: len(HERE)]) == HERE, "each once before any comes again"
+    assert set(drawn("hub1", 3)) <= SUPPORTED
+    assert set(drawn("hub1", 3)[: len(SUPPORTED)]) == SUPPORTED, "each once before any comes again"
 
 
 def test_a_scenario_that_cannot_be_done_here_is_refused() -> None:
-    with pytest.raises(UsageError, match="flood cannot be done from the container of hub1: add 2"):
+    with pytest.raises(UsageError, match="flood cannot be run from the container of hub1: add 2"):
         Rounds("hub1", [scenarios()["flood"]], 1, "127.0.0.1:1")
 
 
-def test_prometheus_is_told_while_it_runs(tmp_path: Path) -> None:
+def test_the_scrape_target_exists_only_while_registered(tmp_path: Path) -> None:
     with register_scrape_target(tmp_path, "hub1", "9465"):
         (file,) = tmp_path.glob("*.json")
         assert json.loads(file.read_text()) == [
@@ -108,25 +110,25 @@ def test_prometheus_is_told_while_it_runs(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_one_at_a_time(tmp_path: Path) -> None:
+async def test_only_one_container_holds_the_turn(tmp_path: Path) -> None:
     inside: list[int] = []
-    most = 0
+    peak = 0
 
     async def take() -> None:
-        nonlocal most
+        nonlocal peak
         async with take_turn(tmp_path):
             inside.append(1)
-            most = max(most, len(inside))
+            peak = max(peak, len(inside))
             for _ in range(5):
                 await asyncio.sleep(0)
             inside.pop()
 
     await asyncio.gather(take(), take(), take())
-    assert most == 1
+    assert peak == 1
 
 
 def test_members_that_do_not_exist_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.lab.container._addresses", lambda name: [])
     step = Scenario(name="n", text="t", links=True, steps=scenarios()["cut-hub"].steps).steps[0]
-    with pytest.raises(UsageError, match="nobody there"):
-        ContainerFaults("hub1", 1, "127.0.0.1:1")._cut(step)
+    with pytest.raises(UsageError, match="no container matches"):
+        ContainerFaults("hub1", 1, "127.0.0.1:1").apply(step, Mock())

@@ -1,5 +1,5 @@
-"""A machine with a network for each of many container projects, as Docker makes them: its hub is still told apart from
-them, and found, also when one more appears."""
+"""On a host with many Docker bridges, a hub's ticket prefers the real addresses, also after a further
+bridge appears."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
     with a_network("m", "docker", "other") as network, Place(tmp_path, network) as place:
 
         def bridge(number: int) -> None:
-            # ip has no batch here, so each is a process; the low numbers sort before the machine's own address.
+            # The low subnet numbers sort before the host's own address.
             here = network.command("docker", "ip")
             run_command(*here, "link", "add", f"br-{number}", "type", "bridge")
             run_command(*here, "address", "add", f"10.1.{number}.1/24", "dev", f"br-{number}")
@@ -48,7 +48,7 @@ def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
         bridge(BRIDGES)
         run_command(
             *network.command("docker", "ip", "address", "add", "192.168.77.4/24", "dev", "lan1")
-        )  # this one is told
+        )  # this one is announced
         until(lambda: "192.168.77.4:" in " ".join(Ticket.decode(file.read_text()).addrs), START)
         call = place.start("other", "call", f"@{file}", "one")
         assert call.status(START) == 0, call.errors

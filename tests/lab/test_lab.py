@@ -1,4 +1,4 @@
-"""The lab as a person uses it, on loopback: up, who is there, down, and what is said when that cannot be."""
+"""The commands ``broker lab up``, ``status`` and ``down`` on loopback, and their error messages."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from tests.cli.processes import broker, environment, rows
 from tests.cli.test_lab import until
 
 pytestmark = pytest.mark.timeout(180)
-"""A lab and five commands, each a process."""
+"""A test starts a lab and up to five commands, each as a process."""
 
 
-LAB_PATIENCE = 90.0
+LAB_TIMEOUT = 90.0
 
 
 def lab(*args: object) -> subprocess.CompletedProcess[str]:
-    return broker("lab", *args, timeout=LAB_PATIENCE)
+    return broker("lab", *args, timeout=LAB_TIMEOUT)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_a_lab_comes_up_and_leaves_nothing_but_logs(directory: Path) -> None:
 
     until(received)
     again = lab("up", "--plain", "--dir", directory)
-    assert (again.returncode, "there is a lab" in again.stderr) == (2, True)
+    assert (again.returncode, "a lab already exists" in again.stderr) == (2, True)
     status = rows(lab("status", "--dir", directory, "--json").stdout)
     assert all(row["running"] for row in status)
     down = lab("down", "--dir", directory)
@@ -71,8 +71,8 @@ def test_a_lab_comes_up_and_leaves_nothing_but_logs(directory: Path) -> None:
     assert [path.name for path in directory.iterdir()] == ["logs"]
 
 
-def test_a_lab_in_a_folder_named_from_where_one_is_beside_a_package_called_broker(directory: Path) -> None:
-    """Made by the installed command: `python -m` takes that package too."""
+def test_a_lab_works_with_a_relative_directory_next_to_another_broker_package(directory: Path) -> None:
+    """The lab starts its processes with `python -m`, which would import that package without -P."""
     here = directory.parent
     (here / "broker").mkdir()
     (here / "broker/__init__.py").write_text("raise SystemExit('somebody else')")
@@ -91,7 +91,7 @@ def test_a_lab_in_a_folder_named_from_where_one_is_beside_a_package_called_broke
 
 
 def _replace_pid(directory: Path, name: str, pid: int) -> int:
-    """In the lab's memory. Returns what was there."""
+    """Replace a member's process id in the lab's state file, and return the previous one."""
     file = directory / "state.json"
     state = json.loads(file.read_text())
     (member,) = (row for row in state["members"] if row["name"] == name)
@@ -100,7 +100,7 @@ def _replace_pid(directory: Path, name: str, pid: int) -> int:
     return before
 
 
-def test_a_process_of_somebody_else_is_not_ended(directory: Path) -> None:
+def test_an_unrelated_process_is_not_taken_for_a_member(directory: Path) -> None:
     up = lab("up", "--plain", "--spokes", 1, "--hubs", 1, "--dir", directory, "--json")
     assert up.returncode == 0, up.stderr
     pid = _replace_pid(directory, "hub1", os.getpid())
@@ -110,9 +110,9 @@ def test_a_process_of_somebody_else_is_not_ended(directory: Path) -> None:
     assert lab("down", "--dir", directory).returncode == 0
 
 
-def test_no_lab_no_scenario_no_plain_links(directory: Path) -> None:
+def test_a_missing_lab_and_an_unknown_scenario_are_reported(directory: Path) -> None:
     missing = lab("down", "--dir", directory)
-    assert (missing.returncode, "`broker lab up` makes one" in missing.stderr) == (2, True)
+    assert (missing.returncode, "start one with `broker lab up`" in missing.stderr) == (2, True)
     unknown = lab("chaos", "--scenario", "sunshine", "--dir", directory)
     assert (unknown.returncode, "there is no scenario sunshine" in unknown.stderr) == (2, True)
     listed = rows(lab("chaos", "--list", "--json").stdout)
@@ -126,11 +126,11 @@ def test_a_hub_that_gives_no_invite_in_time_is_named(tmp_path: Path, monkeypatch
         built.invite("hub2")
     built.ticket("hub1").parent.mkdir()
     built.ticket("hub1").write_text("x")
-    with pytest.raises(UsageError, match=r"gave no invite for hub2 within 0\.01 s; .*logs/hub1\.log says why"):
+    with pytest.raises(UsageError, match=r"issued no invite for hub2 within 0\.01 s; see .*logs/hub1\.log"):
         built.invite("hub2")
 
 
-def test_a_lab_behind_nat_is_found_again_as_it_was(tmp_path: Path) -> None:
+def test_a_lab_behind_nat_is_saved_and_loaded(tmp_path: Path) -> None:
     (tmp_path / "tickets").mkdir()
     internet = Internet("bl000", "10.99.9")
     internet.hosts.update(home=2, away=3, relay=4)
@@ -150,21 +150,21 @@ def test_a_lab_behind_nat_is_found_again_as_it_was(tmp_path: Path) -> None:
 
 def test_scenarios_say_which_lab_they_are_for(tmp_path: Path) -> None:
     known = scenarios()
-    for network, fits, not_this, why in (
-        (Internet("bl000", "10.99.9"), "direct-cut", "kill-both-hubs", "without routers, this one is --nat"),
-        (Network("bl000", "10.99.9"), "cut-hub", "direct-cut", "behind NAT: `broker lab up --nat` makes one"),
+    for network, fits, not_this, message in (
+        (Internet("bl000", "10.99.9"), "direct-cut", "kill-both-hubs", "started without --nat"),
+        (Network("bl000", "10.99.9"), "cut-hub", "direct-cut", "with NAT; start one with `broker lab up --nat`"),
     ):
         built = ProcessLab(tmp_path, network=network)
         built.members["prometheus"] = LabProcess("prometheus", "prometheus", "127.0.0.1:1", [])
         faults = LabFaults(built, 1)
         faults.check(known[fits])
-        with pytest.raises(UsageError, match=why):
+        with pytest.raises(UsageError, match=message):
             faults.check(known[not_this])
 
 
 def test_a_lab_behind_nat_has_one_hub_and_is_not_plain(directory: Path) -> None:
     plain = lab("up", "--nat", "--plain", "--dir", directory)
-    assert (plain.returncode, "--nat needs routers, --plain has none" in plain.stderr) == (2, True)
+    assert (plain.returncode, "--nat and --plain cannot be combined" in plain.stderr) == (2, True)
     two = lab("up", "--nat", "--hubs", 2, "--dir", directory)
-    assert (two.returncode, "behind NAT there is one hub" in two.stderr) == (2, True)
+    assert (two.returncode, "--nat supports one hub, not 2" in two.stderr) == (2, True)
     assert not directory.exists()

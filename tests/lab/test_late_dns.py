@@ -1,5 +1,5 @@
-"""A machine that does not know who answers for names when its hub starts, and learns it later: the hub says at the
-lookup service where it is, without a restart."""
+"""A hub that starts while DNS is broken publishes its address to the lookup service once DNS works, without
+a restart."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ while True:  # every name is here, by IPv4 alone
 """
 
 
-def test_a_hub_follows_the_systems_settings_for_names(tmp_path: Path) -> None:
+def test_a_hub_follows_changes_to_resolv_conf(tmp_path: Path) -> None:
     settings = tmp_path / "resolv.conf"
-    settings.write_text("nameserver 127.0.0.9\n")  # who says nothing
+    settings.write_text("nameserver 127.0.0.9\n")  # a server that never answers
     with a_network("n", "host") as network:
         services = Program(network.command("host", sys.executable, "-c", SERVICES), tmp_path, "services", "", {})
         options = ["hub", "--open", "--http", "off", "--json", "--lookup", "http://lookup.lab:8080/pkarr"]

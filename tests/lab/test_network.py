@@ -1,4 +1,4 @@
-"""Hosts in namespaces, and their links: what is cut does not pass, what is lossy loses, and nothing is left over."""
+"""The emulated network of namespaces: partitions, packet loss, rate limits and cleanup."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _answers(network: Network, asker: str, asked: str, count: int = 4) -> int:
     return int(subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout)
 
 
-def test_links_break_and_mend(network: Network) -> None:
+def test_link_faults_take_effect_and_heal(network: Network) -> None:
     for host in ("a", "b"):
         network.add(host)
     echo = subprocess.Popen(

@@ -1,19 +1,19 @@
-"""What the testbed's observer tells of the events that it has read."""
+"""The metrics of the testbed's observer."""
 
 from __future__ import annotations
 
 from prometheus_client import CollectorRegistry
 
 from broker.lab.observer import VerdictCollector
-from broker.protocol.topics.sequence import SequenceLimits
+from tests.lab.rig import limit_tracked_sequences
 from tests.rig import a_hub, spokes, take
 
 
-async def test_totals_do_not_fall_when_there_are_more_sequences_than_it_has_room_for() -> None:
-    """Prometheus would take that for a new observer, and count what is left once more."""
+async def test_totals_do_not_decrease_when_sequences_are_evicted() -> None:
+    """Prometheus would treat a decrease as a counter reset, and count the remainder twice."""
     async with a_hub() as hub, spokes(hub.ticket, "observer", "node") as (observer, node):
         events = observer.subscribe("lab.>")
-        events._sequences._limits = SequenceLimits(trackers=2)
+        limit_tracked_sequences(events, 2)
         registry = CollectorRegistry()
         registry.register(VerdictCollector(events))
         async with events:

@@ -1,4 +1,4 @@
-"""Scenarios as data: the ones there are, and what is wrong with others."""
+"""The bundled fault scenarios are valid, and invalid ones are rejected with a useful message."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _read(tmp_path: Path, text: str) -> None:
     scenarios(file)
 
 
-def test_there_are_enough_and_each_sees_something() -> None:
+def test_the_bundled_scenarios_each_have_a_check() -> None:
     known = scenarios()
     assert len(known) >= 20
     assert any(one.links for one in known.values())
@@ -30,14 +30,14 @@ def test_there_are_enough_and_each_sees_something() -> None:
 @pytest.mark.parametrize(
     ("steps", "fault"),
     [
-        ("[{}]", "a step does one thing, this one does nothing"),
-        ('[{kill = "hub1", start = "hub1"}]', "this one does kill, start"),
-        ('[{kill = "hub1", within = 3}]', "kill takes no within"),
+        ("[{}]", "a step must have exactly one action, but this one has none"),
+        ('[{kill = "hub1", start = "hub1"}]', "this one has kill, start"),
+        ('[{kill = "hub1", within = 3}]', "kill does not accept within"),
         ('[{see = "up == 0"}]', "write == bool 0"),
-        ('[{kill = "hub1"}]', "nothing has to be seen"),
+        ('[{kill = "hub1"}]', "the scenario checks nothing"),
         ('[{explode = "hub1"}]', "Extra inputs are not permitted"),
         ('[{cut = "hub1"}, {see = "up"}]', "links = true"),
-        ('[{rebind = "one"}, {see = "up"}]\nlinks = true', "only routers rebind: nat = true"),
+        ('[{rebind = "one"}, {see = "up"}]\nlinks = true', "rebind needs routers: set nat = true"),
         ('[{wait = 1000}, {see = "up"}]', "less than or equal to 60"),
         ('[{bad = "manners"}, {see = "up"}]', "'json', 'words' or 'answers'"),
     ],

@@ -1,4 +1,4 @@
-"""The text of the scrape page: what the library would write, whoever writes it, and an exemplar beside each bucket."""
+"""The fast metric encoder produces the same samples as prometheus_client, with an exemplar for each bucket."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def timed(*calls: tuple[float, str]) -> TracedHistogram:
 
 
 def parsed(text: bytes, *, openmetrics: bool) -> list[Metric]:
-    """By name. The samples of a family in any order."""
+    """Parse a scrape into metric families, sorted by name and with sorted samples."""
     found = parse_openmetrics(text.decode()) if openmetrics else parse_text(text.decode())  # type: ignore[no-untyped-call]
     families = sorted(found, key=lambda family: family.name)
     for family in families:
@@ -56,7 +56,7 @@ def parsed(text: bytes, *, openmetrics: bool) -> list[Metric]:
 @given(names=st.lists(st.text(max_size=5), unique=True, max_size=3), traces=st.lists(st.text(max_size=5), max_size=4))
 @example(names=["n"], traces=['"', 'a"b', "\\"])
 def test_tables_read_as_what_the_library_writes(names: list[str], traces: list[str], openmetrics: bool) -> None:
-    # A surrogate or a carriage return is in no label: JSON has none, or the text has no word for it in either writer.
+    # Labels never contain surrogates, which JSON excludes. Neither writer has an escape for a carriage return.
     names, traces = (
         [text.encode("utf-8", "replace").decode().replace("\r", "") for text in all_] for all_ in (names, traces)
     )
@@ -73,7 +73,7 @@ def test_tables_read_as_what_the_library_writes(names: list[str], traces: list[s
 
     mine, library = written(traces)
     assert sorted(EXEMPLAR.findall(mine)) == sorted(EXEMPLAR.findall(library))
-    # The library's reader takes no quote in an exemplar, not even from its own writer.
+    # The library's parser rejects quotes in exemplars, even those from its own writer.
     mine, library = written([trace.replace('"', "'") for trace in traces])
     assert parsed(mine, openmetrics=openmetrics) == parsed(library, openmetrics=openmetrics)
 
@@ -100,8 +100,8 @@ def test_an_exemplar_is_the_last_of_its_bucket_and_only_in_openmetrics() -> None
     assert 't_seconds_bucket{le="0.1",operation="get"} 3.0 # {trace_id="a-3"} 0.07\n' in text
     assert 't_seconds_bucket{le="1.0",operation="get"} 3.0\n' in text
     (family,) = parsed(text.encode(), openmetrics=True)
-    told = {sample.labels["le"]: sample.exemplar for sample in family.samples if sample.exemplar}
-    assert {edge: (exemplar.labels, exemplar.value) for edge, exemplar in told.items()} == {
+    exemplars = {sample.labels["le"]: sample.exemplar for sample in family.samples if sample.exemplar}
+    assert {edge: (exemplar.labels, exemplar.value) for edge, exemplar in exemplars.items()} == {
         "0.001": ({"trace_id": "a-1"}, 0.0005),
         "0.1": ({"trace_id": "a-3"}, 0.07),
     }

@@ -1,4 +1,4 @@
-"""The HTTP port."""
+"""The HTTP server for metrics and health checks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.rig import PATIENCE
 
 
 class Server:
-    """A running port whose readiness a test can change."""
+    """A running HTTP server whose readiness a test can change."""
 
     def __init__(self) -> None:
         self.reason: str | None = None
@@ -68,12 +68,12 @@ async def test_metrics_whatever_is_accepted(server: Server, accept: str) -> None
     assert (await server.get("/metrics", Accept=accept))[0] == 200
 
 
-async def test_the_page_and_what_is_not_there(server: Server) -> None:
+async def test_the_status_page_and_unknown_paths(server: Server) -> None:
     assert (await server.get("/"))[2] == "hub xyz\n"
     assert (await server.get("/nothing"))[0] == 404
 
 
-async def test_connections_that_say_nothing_end(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connections_are_closed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "IDLE_SECONDS", 0.1)
     async with serve_http(
         "127.0.0.1:0", registry=server.metrics.registry, not_ready=lambda: None, status=str
@@ -86,7 +86,7 @@ async def test_connections_that_say_nothing_end(server: Server, monkeypatch: pyt
         writer.close()
 
 
-async def test_of_too_many_connections_the_oldest_ends(server: Server) -> None:
+async def test_the_oldest_connection_is_closed_at_the_limit(server: Server) -> None:
     host, port = server.address.split(":")
     silent = [await asyncio.open_connection(host, int(port)) for _ in range(http.MAX_CONNECTIONS + 1)]
     async with asyncio.timeout(PATIENCE):

@@ -1,5 +1,7 @@
-"""A hub behind one NAT, spokes behind two others, relays between them, under 100 calls and 100 events a second while
-something breaks; and what must be true of that load whatever broke. Not here: what breaks."""
+"""A test network with a hub behind one NAT, spokes behind two others, and relays between them.
+
+It carries 100 calls and 100 events per second while a test injects faults, and checks that no event is lost.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,15 @@ from tests.faults.gossiping import START, Place, Program, published, until
 __all__ = ["NatNetwork", "NatTraffic", "nat_network"]
 
 RATE = 100
-"""Calls, and events, a second."""
+"""The number of calls, and of events, per second."""
 RELAY = 3340
 
 
 class NatNetwork(Place):
-    """Programs on an internet. ``hub`` is behind its NAT; ``near`` (caller and author) and ``far`` (who answers and
-    reads) are behind one each."""
+    """Programs on an emulated internet. The hosts ``hub``, ``near`` and ``far`` are each behind their own NAT.
+
+    ``near`` calls and publishes; ``far`` answers and subscribes.
+    """
 
     def __init__(self, folder: Path, internet: Internet, hub_nat: Nat, spoke_nat: Nat, relays: int) -> None:
         super().__init__(folder, internet)
@@ -57,7 +61,7 @@ class NatNetwork(Place):
         self.relays[name] = relay
 
     def start_hub(self) -> None:
-        """The same again after it has ended: its key and port are in the data directory."""
+        """Start or restart the hub. Its key and port persist in the data directory."""
         ticket = self.folder / "hub.ticket"
         ticket.unlink(missing_ok=True)
         relays = [word for name in self.relays for word in ("--relay", self.url(name))]
@@ -73,13 +77,13 @@ class NatNetwork(Place):
         return self.start(host, *command.split(), ticket, *args, input=input, **self._ca)
 
     def traffic(self) -> NatTraffic:
-        """It flows when this returns, until `Traffic.ends`."""
+        """Start calls and events, and return once they flow. They continue until `NatTraffic.finish`."""
         number = next(self._numbers)
         return NatTraffic(self, f"nat.events{number}", Feed(self.folder / f"{number}.fifo"))
 
 
 class Feed(threading.Thread):
-    """Lines for an author, RATE a second, through a named pipe: 1, 2, 3 and so on until it is stopped."""
+    """A thread that writes the lines 1, 2, 3, ... to a publisher's named pipe, RATE per second, until it is stopped."""
 
     def __init__(self, fifo: Path) -> None:
         super().__init__(daemon=True)
@@ -88,14 +92,14 @@ class Feed(threading.Thread):
         self._stopping = threading.Event()
 
     def run(self) -> None:
-        # A broken pipe: the author has ended, which is told elsewhere.
+        # A broken pipe means that the publisher has exited, which other checks report.
         with contextlib.suppress(BrokenPipeError), self.fifo.open("w", buffering=1) as pipe:
             while not self._stopping.wait(1 / RATE):
                 self.count += 1
                 pipe.write(f"{self.count}\n")
 
     def stop(self) -> int:
-        """How many there were."""
+        """Stop writing, and return the number of lines written."""
         self._stopping.set()
         self.join(START)
         return self.count
@@ -107,54 +111,56 @@ class NatTraffic:
     def __init__(self, wan: NatNetwork, topic: str, feed: Feed) -> None:
         self._feed = feed
         server = wan.spoke("far", "serve", "broker.lab.probe:app", "--json")
-        self._reader = wan.spoke("far", "sub", topic, "--check", "--json", "--since", "start", "--log-level", "info")
+        self._subscriber = wan.spoke(
+            "far", "sub", topic, "--check", "--json", "--since", "start", "--log-level", "info"
+        )
         _wait_until_ready(server)
-        self._reader.says("subscribed to")
+        self._subscriber.says("subscribed to")
         self.caller = wan.spoke("near", "lab probe", "--watch", 0, "--rate", RATE)
-        self._author = wan.spoke("near", "pub", topic, "--file", feed.fifo, "--json", "--timeout", 60)
+        self._publisher = wan.spoke("near", "pub", topic, "--file", feed.fifo, "--json", "--timeout", 60)
         feed.start()
-        until(lambda: self._answered() and self._reader.lines(), START, self._diagnostics)
+        until(lambda: self._answered() and self._subscriber.lines(), START, self._diagnostics)
 
     def _answered(self) -> bool:
         return any(row["event"] == "answer" for row in self.caller.rows())
 
     def _diagnostics(self) -> object:
-        return self.caller.rows(), self.caller.errors, self._reader.errors, self._author.errors
+        return self.caller.rows(), self.caller.errors, self._subscriber.errors, self._publisher.errors
 
     @property
     def path(self) -> str:
-        """What the caller is on now."""
+        """The caller's current network path."""
         paths = [row["path"] for row in self.caller.rows() if row["event"] == "path"]
         return paths[-1] if paths else "none"
 
     def wait_path(self, path: str, within: float) -> float:
-        """Seconds that it took until the caller is on it."""
+        """Wait until the caller uses ``path``, and return the seconds that it took."""
         began = time.monotonic()
         until(lambda: self.path == path, within, lambda: [*self.caller.rows(), self.caller.errors])
         return time.monotonic() - began
 
     def received(self) -> int:
-        """Events that have come to the reader."""
-        return self._reader.lines()
+        """Return the number of events that the subscriber has received."""
+        return self._subscriber.lines()
 
     def wait_for_events(self, within: float, events: int = RATE // 2) -> None:
-        """Events come again, so many."""
+        """Wait until the subscriber has received ``events`` more events."""
         before = self.received()
         until(lambda: self.received() >= before + events, within, self._diagnostics)
 
     def finish(self, within: float = 60.0) -> dict[str, Any]:
-        """All events are acknowledged, and none is lost: the verdict is complete or repaired. What the caller says of
-        its calls."""
+        """Stop the traffic, assert that every event was acknowledged and received, and return the caller's
+        statistics."""
         count = self._feed.stop()
-        author, epoch = published(self._author, count, within)[0]
+        publisher, epoch = published(self._publisher, count, within)[0]
         until(lambda: self.received() >= count, within, self._diagnostics)
-        self._reader.send(signal.SIGINT)
-        self._reader.status(within)
-        rows = self._reader.rows()
+        self._subscriber.send(signal.SIGINT)
+        self._subscriber.status(within)
+        rows = self._subscriber.rows()
         got = [row["detail"] for row in rows if "meta" in row]
         assert got == list(range(1, count + 1)), "each once, in order"
         (verdict,) = [row for row in rows if row.get("event") == "verdict"]
-        assert (verdict["author"], verdict["epoch"]) == (author, epoch)
+        assert (verdict["author"], verdict["epoch"]) == (publisher, epoch)
         assert verdict["verdict"].partition("(")[0] in ("complete", "repaired"), verdict
         self.caller.send(signal.SIGTERM)
         assert self.caller.status(within) == 0, self.caller.errors
@@ -172,7 +178,7 @@ def _wait_until_ready(program: Program) -> None:
 def nat_network(
     folder: Path, *, hub: Nat = "port-keeping", spokes: Nat = "port-keeping", relays: int = 1
 ) -> Iterator[NatNetwork]:
-    """With relays and hub running; nothing is left of it."""
+    """Create the network, start its relays and hub, and remove everything afterwards."""
     check_privileges()
     sweep()
     internet = Internet()

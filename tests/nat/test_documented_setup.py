@@ -1,5 +1,4 @@
-"""The ten lines of docs/relays.md that put a hub behind NAT and a relay on a server are run as they stand, each
-where it says, in namespaces."""
+"""Runs the ten commands in docs/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
 
 from __future__ import annotations
 
@@ -24,17 +23,17 @@ WITHIN = 30.0
 
 
 def _lines() -> list[tuple[str, str, bool]]:
-    """Where, what, and whether it goes on."""
+    """Return (host, command, whether it runs in the background) for each documented command."""
     section = (ROOT / "docs/relays.md").read_text().partition(f"{TITLE}\n")[2].partition("\n## ")[0]
-    return [(where, command, bool(goes_on)) for where, command, goes_on in LINE.findall(section)]
+    return [(where, command, bool(in_background)) for where, command, in_background in LINE.findall(section)]
 
 
 class Hosts:
-    """A relay's server, a hub's home and a spoke, each with a directory: files that a reader copies are copied."""
+    """The three emulated hosts of the example (relay server, hub and spoke), each with its own working directory."""
 
     def __init__(self, internet: Internet, folder: Path) -> None:
         self.internet, self.folder = internet, folder
-        self.going: list[subprocess.Popen[bytes]] = []
+        self.background: list[subprocess.Popen[bytes]] = []
         internet.add("server")
         internet.add_lan("router1", "port-keeping", "home")
         internet.add_lan("router2", "port-keeping", "away")
@@ -60,17 +59,17 @@ class Hosts:
         return done.stdout
 
     def start(self, host: str, command: str) -> None:
-        with (self.folder / f"{len(self.going)}.log").open("wb") as log:
+        with (self.folder / f"{len(self.background)}.log").open("wb") as log:
             process = subprocess.Popen(
                 self._in(host, f"exec {command}"), cwd=self.folder / host, env=self._variables(), stdout=log, stderr=log
             )
-        self.going.append(process)
+        self.background.append(process)
 
     def log(self, number: int) -> str:
         return (self.folder / f"{number}.log").read_text()
 
     def end(self) -> None:
-        for process in self.going:
+        for process in self.background:
             process.kill()
             process.wait()
 
@@ -100,17 +99,17 @@ def _follow(hosts: Hosts, *lines: tuple[str, str, bool]) -> None:
     hub_key, spoke_key, admit, certificate, relay, hub, invite, serve, call, ls = lines
 
     def run(line: tuple[str, str, bool], **names: str) -> str:
-        where, command, goes_on = line
+        where, command, in_background = line
         for name, value in names.items():
             command = command.replace(name, value)
-        assert not goes_on
+        assert not in_background
         return hosts.run(where, command)
 
     def start(line: tuple[str, str, bool], ready: Callable[[], bool]) -> None:
-        where, command, goes_on = line
-        assert goes_on
+        where, command, in_background = line
+        assert in_background
         hosts.start(where, command)
-        until(ready, WITHIN, lambda: hosts.log(len(hosts.going) - 1))
+        until(ready, WITHIN, lambda: hosts.log(len(hosts.background) - 1))
 
     run(admit, HUB_NODE_ID=_node_id(run(hub_key)), SPOKE_NODE_ID=_node_id(run(spoke_key)))
     run(certificate)

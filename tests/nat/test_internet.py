@@ -1,5 +1,4 @@
-"""Routers that translate, proven with plain UDP: holes are punched between those that keep ports and not otherwise, who
-was not asked for does not get in, what a router forgets goes on from a new port, and nothing is left over."""
+"""The emulated NAT routers, tested with plain UDP: hole punching, unsolicited packets, rebinding and cleanup."""
 
 from __future__ import annotations
 
@@ -44,26 +43,26 @@ for line in sys.stdin:
 
 
 class Peer:
-    """A UDP socket on a host, that tells what comes from where it is told to send to."""
+    """A UDP socket on an emulated host, which sends to a given address and reports the reply from it."""
 
     def __init__(self, internet: Internet, host: str, code: str = PEER) -> None:
         self.internet = internet
         command = internet.command(host, sys.executable, "-c", code)
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-    def tell(self, host: str, port: int, patience: float = 1.0) -> None:
+    def send_to(self, host: str, port: int, patience: float = 1.0) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps((host, port, patience)) + "\n")
         self.process.stdin.flush()
 
-    def hears(self) -> Any:
+    def receive(self) -> Any:
         assert self.process.stdout is not None
         return json.loads(self.process.stdout.readline())
 
     def seen(self) -> Any:
-        """Its address as the server on the public segment sees it; None when nothing comes back."""
-        self.tell(self.internet.address("server"), 9000)
-        said = self.hears()
+        """Return this socket's address as the public server sees it, or None if no reply arrives."""
+        self.send_to(self.internet.address("server"), 9000)
+        said = self.receive()
         return said and tuple(json.loads(said))
 
     def end(self) -> None:
@@ -86,14 +85,14 @@ def internet() -> Iterator[Internet]:
 
 @pytest.fixture
 def peers(internet: Internet) -> Iterator[Any]:
-    """``peers(host, ...)`` starts them, after the server."""
+    """``peers(host, ...)`` starts the public server and a Peer on each host."""
     with contextlib.ExitStack() as stack:
 
         def start(*hosts: str) -> list[Peer]:
             started = [Peer(internet, "server", SERVER), *(Peer(internet, host) for host in hosts)]
             for one in started:
                 stack.callback(one.end)
-            assert started[0].hears() == "up"
+            assert started[0].receive() == "up"
             return started[1:]
 
         yield start
@@ -120,17 +119,17 @@ def test_a_hole_is_punched_where_routers_keep_ports(
     a, b = peers("a", "b")
     (seen_a, seen_b) = a.seen(), b.seen()
     assert (seen_a[0], seen_b[0]) == (internet.address("r1"), internet.address("r2"))
-    a.tell(*seen_b, patience=2.0)
-    b.tell(*seen_a, patience=2.0)
-    assert [a.hears(), b.hears()] == (["here", "here"] if punched else [None, None])
+    a.send_to(*seen_b, patience=2.0)
+    b.send_to(*seen_a, patience=2.0)
+    assert [a.receive(), b.receive()] == (["here", "here"] if punched else [None, None])
 
 
-def test_who_was_not_asked_for_does_not_get_in(internet: Internet, peers: Any) -> None:
+def test_unsolicited_packets_are_dropped(internet: Internet, peers: Any) -> None:
     internet.add_lan("r1", "port-keeping", "a")
     internet.add("stranger")
     a, stranger = peers("a", "stranger")
-    stranger.tell(*a.seen())
-    assert stranger.hears() is None
+    stranger.send_to(*a.seen())
+    assert stranger.receive() is None
 
 
 def test_udp_is_blocked_and_other_things_are_not(internet: Internet, peers: Any) -> None:
@@ -144,7 +143,7 @@ def test_udp_is_blocked_and_other_things_are_not(internet: Internet, peers: Any)
     assert "ConnectionRefusedError" in refused.stderr, "it came as far as the server"
 
 
-def test_what_a_router_forgets_goes_on_from_a_new_port(internet: Internet, peers: Any) -> None:
+def test_a_flow_continues_from_a_new_port_after_a_rebind(internet: Internet, peers: Any) -> None:
     lan = internet.add_lan("r1", "port-keeping", "a")
     (a,) = peers("a")
     first = a.seen()
@@ -164,8 +163,8 @@ def test_what_a_router_forgets_goes_on_from_a_new_port(internet: Internet, peers
     assert a.seen() is not None
 
 
-def test_the_new_ports_are_none_that_a_host_has_drawn(internet: Internet) -> None:
-    """Of those that a host drew a third used to be among them, and went on from the same port."""
+def test_rebind_ports_do_not_overlap_ephemeral_ports(internet: Internet) -> None:
+    """If the ranges overlapped, some flows would keep their port after a rebind."""
     internet.add_lan("r1", "port-keeping", "a")
     drawn = subprocess.run(
         internet.command("a", "cat", "/proc/sys/net/ipv4/ip_local_port_range"),
@@ -178,7 +177,7 @@ def test_the_new_ports_are_none_that_a_host_has_drawn(internet: Internet) -> Non
     assert new[-1] < first or last < new[0]
 
 
-def test_what_a_killed_lab_has_left_is_removed_and_the_living_are_left_alone(internet: Internet) -> None:
+def test_sweep_removes_killed_labs_and_spares_running_ones(internet: Internet) -> None:
     code = (
         "import subprocess, time; from broker.lab.internet import Internet;"
         "net = Internet(); net.up(); net.add('server');"

@@ -1,4 +1,4 @@
-"""``broker lab nat`` as a person uses it: its table, what it says when it cannot be, and that it leaves nothing."""
+"""The command ``broker lab nat``: its results, its error messages and its cleanup."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _run(path: str, failed: int = 0) -> NatRun:
     return NatRun(path, 20.0, 30.0 if path == "direct" else None, 100, failed, 50.0, 1.0)
 
 
-def test_a_pair_passes_when_each_run_ends_on_the_path_that_it_should_and_no_call_fails() -> None:
+def test_a_pair_passes_if_each_run_has_the_expected_path_and_no_failed_call() -> None:
     assert Pair("port-keeping", "port-keeping", [_run("direct"), _run("direct")]).passed
     assert not Pair("port-keeping", "port-keeping", [_run("direct"), _run("relay")]).passed
     assert Pair("port-keeping", "symmetric", [_run("relay")]).passed
@@ -32,7 +32,7 @@ def test_a_pair_passes_when_each_run_ends_on_the_path_that_it_should_and_no_call
     assert not Pair("port-keeping", "symmetric").passed
 
 
-def test_a_row_has_medians_and_says_none_where_nothing_was() -> None:
+def test_a_row_has_medians_and_none_for_missing_values() -> None:
     row = Pair("symmetric", "udp-blocked", faults=["caller was not done"]).row()
     assert row.keys() >= KEYS
     assert (row["path"], row["first_byte_ms"], row["direct_ms"], row["passed"]) == ("none", None, None, False)
@@ -40,19 +40,19 @@ def test_a_row_has_medians_and_says_none_where_nothing_was() -> None:
     assert (row["path"], row["direct_ms"], row["paths"]) == ("direct", 30.0, {"direct": 2, "relay": 1})
 
 
-def test_what_a_caller_says_becomes_a_run() -> None:
+def test_a_run_is_built_from_the_probes_output() -> None:
     calls = {"event": "calls", "path": "direct", "calls": 9, "failed": {"TIMEOUT": 2}, "left_out": 1,
              "calls_per_s": 4.5, "p50_ms": 0.4}  # fmt: skip
-    said = [
+    lines = [
         {"event": "path", "path": "relay", "ms": 11.0}, {"event": "answer", "ms": 12.0},
         {"event": "path", "path": "direct", "ms": 20.0}, {"event": "path", "path": "relay", "ms": 30.0},
         {"event": "path", "path": "direct", "ms": 40.0}, calls,
     ]  # fmt: skip
-    assert NatRun.from_rows(said) == NatRun("direct", 12.0, 20.0, 9, 3, 4.5, 0.4)
+    assert NatRun.from_rows(lines) == NatRun("direct", 12.0, 20.0, 9, 3, 4.5, 0.4)
 
 
 @pytest.mark.parametrize("text", ["symmetric", "symmetric/", "port-keeping/sieve"])
-def test_a_pair_that_there_is_not_is_refused(text: str) -> None:
+def test_an_invalid_pair_is_rejected(text: str) -> None:
     done = broker("lab", "nat", "--pair", text)
     assert (done.returncode, "HUB_NAT/SPOKE_NAT" in done.stderr) == (2, True)
     assert parse_pair("symmetric/port-keeping") == ("symmetric", "port-keeping")
@@ -70,8 +70,9 @@ def _spaces(prefix: str) -> list[str]:
 
 @pytest.mark.system
 @pytest.mark.timeout(180)
-def test_the_table_is_as_it_must_be(tmp_path: Path) -> None:
-    """Direct where holes can be punched, by relay elsewhere, and no call fails. `broker lab nat` has all nine pairs."""
+def test_each_pair_ends_on_the_expected_path(tmp_path: Path) -> None:
+    """The path is direct where hole punching works and relayed elsewhere, and no call fails. Tests three of
+    nine pairs."""
     pairs = [("port-keeping", "port-keeping"), ("symmetric", "symmetric"), ("udp-blocked", "port-keeping")]
     chosen = [word for pair in pairs for word in ("--pair", "/".join(pair))]
     command = [*COMMAND, "lab", "nat", "--json", "--seconds", "1", "--watch", "2", "--logs", str(tmp_path), *chosen]
@@ -95,7 +96,7 @@ def test_the_table_is_as_it_must_be(tmp_path: Path) -> None:
     ("number", "when"), [(signal.SIGINT, "server"), (signal.SIGTERM, "relay"), (signal.SIGKILL, "relay")]
 )
 def test_it_leaves_nothing_when_it_is_interrupted(tmp_path: Path, number: signal.Signals, when: str) -> None:
-    """One that is killed leaves it to the next."""
+    """After SIGKILL, the next lab does the cleanup."""
     log = tmp_path / f"logs/{when}.log"
     with Running("lab", "nat", "--json", "--seconds", 60, "--logs", tmp_path, errors=tmp_path / "errors") as lab:
         until(lambda: log.exists() and '"ready"' in log.read_text(), 60)
@@ -108,10 +109,10 @@ def test_it_leaves_nothing_when_it_is_interrupted(tmp_path: Path, number: signal
     assert not _spaces(prefix)
 
 
-def test_no_network_but_a_containers_own_becomes_a_router() -> None:
-    """A host that nobody knows: without the refusal it would be the one that is missed, and nothing more."""
+def test_the_router_command_refuses_to_run_outside_its_own_container() -> None:
+    """The host name is invalid so that, even if the guard failed, the command would stop before changing any route."""
     done = broker("lab", "router", "nobody.invalid", "--nat", "symmetric")
-    assert (done.returncode, "a router is a container of its own" in done.stderr) == (2, True)
+    assert (done.returncode, "a router must run in its own container" in done.stderr) == (2, True)
 
 
 def test_a_certificate_stays_until_it_is_for_another_host_or_old(tmp_path: Path) -> None:

@@ -1,10 +1,9 @@
-"""Connections through NAT live through what happens to networks: 100 calls and 100 events a second go on meanwhile, and
-no event is lost. Each program is on a host of its own.
+"""Connections through NAT survive network faults without losing events, at 100 calls and 100 events per second.
 
-Where a direct path is cut, a router forgets, or a spoke's address changes, no call fails. Where a relay ends that
-carries something, calls can fail: what was on the way is sent again when iroh gives that path up, which for a relay's
-is after 30 s (RELAY_PATH_MAX_IDLE_TIMEOUT, no setting), and whoever calls 100 times a second has more calls waiting
-than may be."""
+No call fails when a direct path is cut, a router drops its mappings, or a spoke's address changes. Calls can fail when
+a relay that carries traffic goes down. Data in flight is resent only when iroh abandons the relay path after 30 s
+(RELAY_PATH_MAX_IDLE_TIMEOUT, not configurable), and by then the caller has exceeded its limit of pending calls.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +20,15 @@ pytestmark = pytest.mark.timeout(300)
 system = pytest.mark.system
 
 SOON = 20.0
-"""Seconds in which a path is found; how fast it is in quiet is what `broker lab nat` measures."""
-AGAIN = 60.0
-"""Seconds in which a path is direct again when a public address has changed that nobody tells of: iroh asks for its own
-every 20 to 26 s."""
+"""Seconds allowed for finding a path. `broker lab nat` measures how long it takes on an idle machine."""
+NEW_ADDRESS_TIMEOUT = 60.0
+"""Seconds allowed for a direct path after a public address has changed. iroh checks its own every 20 to 26 s."""
 RESTART = 10.0
-"""Seconds in which all are back when the hub is, or another relay takes over."""
-MORE_THAN_WAIT = 1_200
-"""Events, and calls in the same time: of which 1,024 may be under way."""
+"""Seconds allowed for recovery after a hub restart or a failover to another relay."""
+BEYOND_PENDING_LIMIT = 1_200
+"""A number of events during which more calls are made than the 1,024 that may be pending."""
 STALL = 60.0
-"""Seconds in which all goes on where something was on the way through a path that ended: twice iroh's own 30 s."""
+"""Seconds allowed for recovery if data was in flight on a failed path: twice iroh's timeout of 30 s."""
 
 
 def _no_call_failed(traffic: NatTraffic) -> None:
@@ -66,14 +64,16 @@ def test_a_router_forgets_its_flows_and_goes_on_from_new_ports(tmp_path: Path) -
 
 @system
 def test_no_call_fails_when_the_routers_forget_their_flows(tmp_path: Path) -> None:
-    """Who calls on and on has more calls waiting than may be when an answer is missing for 10 s. That can be until QUIC
-    sends again what was lost with a path (docs/decisions/0011)."""
+    """A steady caller exceeds its limit of pending calls after 10 s without a response.
+
+    QUIC can take that long to resend data that was lost with a path (docs/decisions/0011).
+    """
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
         traffic.wait_path("direct", SOON)
         for router in ("near", "hub"):
             wan.lans[router].rebind()
-            traffic.wait_for_events(STALL, MORE_THAN_WAIT)
+            traffic.wait_for_events(STALL, BEYOND_PENDING_LIMIT)
         _no_call_failed(traffic)
 
 
@@ -99,12 +99,12 @@ def test_the_hubs_own_address_changes_and_then_its_routers(tmp_path: Path) -> No
         wan.lans["hub"].change_public_address()
         traffic.wait_path("relay", SOON)
         traffic.wait_for_events(STALL)
-        traffic.wait_path("direct", AGAIN)
+        traffic.wait_path("direct", NEW_ADDRESS_TIMEOUT)
         traffic.finish()
 
 
 @system
-def test_who_is_on_a_direct_path_for_a_while_does_not_miss_the_relay(tmp_path: Path) -> None:
+def test_an_established_direct_path_survives_a_relay_outage(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
         traffic.wait_path("direct", SOON)
@@ -120,8 +120,8 @@ def test_who_is_on_a_direct_path_for_a_while_does_not_miss_the_relay(tmp_path: P
 
 
 @system
-def test_nobody_misses_the_relay_as_soon_as_all_are_direct(tmp_path: Path) -> None:
-    """Who is not, when the only relay dies, has no way: the hub's router lets in nobody unasked."""
+def test_new_direct_paths_survive_a_relay_outage(tmp_path: Path) -> None:
+    """A spoke without a direct path would be cut off, because the hub's router drops unsolicited packets."""
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
         until(lambda: _paths(wan) == {"direct"}, SOON, lambda: traffic.caller.rows())
@@ -133,7 +133,7 @@ def test_nobody_misses_the_relay_as_soon_as_all_are_direct(tmp_path: Path) -> No
 
 
 def _paths(wan: NatNetwork) -> set[str]:
-    """Of all spokes but the one that asks, as the hub sees them."""
+    """Return the paths of all spokes, except the one that asks, as the hub sees them."""
     asks = wan.spoke("near", "call", "hub.spokes", "{}")
     assert asks.status(SOON) == 0, asks.errors
     (page,) = asks.rows()
@@ -143,19 +143,19 @@ def _paths(wan: NatNetwork) -> set[str]:
 @system
 @pytest.mark.parametrize("name", ["relay1", "relay2"])
 def test_one_relay_of_two_is_stopped_for_ever(tmp_path: Path, name: str) -> None:
-    """Either of them: all are at home on one. Calls that are under way over it fail."""
+    """Tries both relays, because all peers use one of them as their home relay. Calls in flight through it fail."""
     with nat_network(tmp_path, hub="symmetric", spokes="symmetric", relays=2) as wan:
         traffic = wan.traffic()
         traffic.wait_path("relay", SOON)
         wan.relays[name].kill()
         traffic.wait_for_events(RESTART)
-        calls_go(wan)
+        assert_a_call_succeeds(wan)
         traffic.finish()
 
 
 @system
-def test_who_needs_the_relay_goes_on_when_it_is_there_again(tmp_path: Path) -> None:
-    """Calls can fail meanwhile: there is no way."""
+def test_relayed_spokes_recover_when_the_relay_restarts(tmp_path: Path) -> None:
+    """Calls can fail while the relay is down, because there is no other path."""
     with nat_network(tmp_path, hub="symmetric", spokes="symmetric") as wan:
         traffic = wan.traffic()
         traffic.wait_path("relay", SOON)
@@ -163,11 +163,11 @@ def test_who_needs_the_relay_goes_on_when_it_is_there_again(tmp_path: Path) -> N
         wan.relays["relay1"].status(SOON)
         wan.start_relay("relay1")
         traffic.wait_for_events(STALL)
-        calls_go(wan)
+        assert_a_call_succeeds(wan)
         traffic.finish()
 
 
-def calls_go(wan: NatNetwork) -> None:
+def assert_a_call_succeeds(wan: NatNetwork) -> None:
     call = wan.spoke("near", "call", "lab.echo", '{"n": 7}')
     assert (call.status(3 * SOON), call.rows()) == (0, [7]), call.errors
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Makes stand-ins for the public images where none can be pulled: a Debian base, and Debian's Prometheus on it.
+# Builds replacements for public images on machines that cannot pull them: a Debian base, and Debian's Prometheus on it.
 #
-# usage: images.sh          makes what is missing; prints the variables for docker-compose.yml, one NAME=VALUE a line
+# usage: images.sh          builds missing images and prints the variables for docker-compose.yml, one NAME=VALUE a line
 #
 # It uses this machine's own apt sources and CA certificates: such an image trusts what this machine trusts, so it is
 # never to be pushed. A second run takes seconds: the file systems are cached outside the checkout.
@@ -24,10 +24,10 @@ need_tools() {
 }
 
 # The machine's own certificates go in, so that apt, pip and cargo inside `docker build` reach what this machine reaches.
-# In a process group of its own: mmdebstrap ends its whole group when it fails, and that would be whoever calls this.
+# mmdebstrap gets its own process group, because on failure it kills its whole group, which would include our caller.
 bootstrap() {
     local file sources=()
-    UNFINISHED=$(mktemp "$CACHE/base.XXXXXX")  # of its own, so that a run that was cut short is in nobody's way
+    UNFINISHED=$(mktemp "$CACHE/base.XXXXXX")  # unique, so that an interrupted run does not block later ones
     trap 'rm -f "$UNFINISHED"' EXIT
     for file in /etc/apt/sources.list /etc/apt/sources.list.d/debian.sources /etc/apt/sources.list.d/debian.list; do
         if [ -s "$file" ]; then sources+=("$file"); fi
@@ -48,7 +48,7 @@ make_base() {
     docker image inspect "$BASE" >/dev/null 2>&1 && return
     mkdir -p "$CACHE"
     if [ ! -s "$CACHE/base.tar.zst" ]; then
-        say "making $BASE: a minute or two the first time"
+        say "building $BASE: a minute or two the first time"
         need_tools
         bootstrap
     fi
@@ -59,7 +59,7 @@ make_base() {
 
 make_prometheus() {
     docker image inspect "$PROMETHEUS" >/dev/null 2>&1 && return
-    say "making $PROMETHEUS"
+    say "building $PROMETHEUS"
     docker build --quiet --tag "$PROMETHEUS" - >/dev/null <<DOCKERFILE
 FROM $BASE
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus && rm -rf /var/lib/apt/lists/* \
@@ -71,7 +71,7 @@ ENTRYPOINT ["/usr/bin/prometheus"]
 DOCKERFILE
 }
 
-docker info >/dev/null 2>&1 || { say "there is no Docker engine here, or no permission to use it (docker info)"; exit 3; }
+docker info >/dev/null 2>&1 || { say "\`docker info\` failed: no Docker engine is running, or this user may not use it"; exit 3; }
 make_base
 make_prometheus
 echo "BASE_IMAGE=$BASE"

@@ -1,6 +1,7 @@
-"""Fifty nodes in containers, each with twenty events a second: all are seen, and nothing is lost.
+"""Fifty nodes in containers publish twenty events per second each; all are monitored and nothing is lost.
 
-It wants more than two processors and 6 GB, so CI leaves it out: `make fifty`."""
+This needs more than two CPUs and 6 GB, so CI skips it. Run it with `make fifty`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from tests.testbed.testbed import Testbed, until
 pytestmark = [pytest.mark.large, pytest.mark.timeout(1800)]
 
 NODES, RATE = 50, 20
-PATIENCE = 600.0
+TIMEOUT = 600.0
 
 
 def test_fifty_nodes_are_up_and_nothing_is_lost() -> None:
@@ -23,14 +24,14 @@ def test_fifty_nodes_are_up_and_nothing_is_lost() -> None:
     try:
         bed.build()
         bed.up(spokes=NODES)
-        until(lambda: bed.value('sum(up{job="spoke"})') == NODES, f"{NODES} nodes are up in Prometheus", PATIENCE)
-        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 1, "all have a hub", PATIENCE)
-        until(lambda: bed.value(load) >= 0.9 * NODES * RATE, "the load is there", PATIENCE)
+        until(lambda: bed.value('sum(up{job="spoke"})') == NODES, f"{NODES} nodes are up in Prometheus", TIMEOUT)
+        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 1, "all have a hub", TIMEOUT)
+        until(lambda: bed.value(load) >= 0.9 * NODES * RATE, "the load is there", TIMEOUT)
         before = bed.wait_for_value(received)
-        until(lambda: bed.value(received) > before + 20_000, "twenty seconds of it at the observer", PATIENCE)
+        until(lambda: bed.value(received) > before + 20_000, "twenty seconds of it at the observer", TIMEOUT)
         good = 'sum(broker_observer_sequences{verdict=~"complete|repaired"})'
         whole = f"{good} == sum(broker_observer_sequences)"
-        until(lambda: bed.value(whole) >= NODES, "all sequences complete or repaired", PATIENCE)
+        until(lambda: bed.value(whole) >= NODES, "all sequences complete or repaired", TIMEOUT)
         assert bed.value("sum(broker_observer_events_lost_total)") == 0
         assert bed.value('sum(up{job="spoke"})') == NODES
     finally:

@@ -1,4 +1,4 @@
-"""What is said when the testbed cannot be: no engine, no Compose, a port that somebody has."""
+"""Error messages when the testbed cannot start: no Docker engine, no Compose, a port in use or a stale wheel."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.testbed.testbed import BUILD_TIMEOUT, IMAGES, ROOT, Testbed, hide_whe
 pytestmark = pytest.mark.system
 
 
-def test_without_an_engine_it_is_said_which(tmp_path: Path) -> None:
+def test_a_missing_docker_engine_is_reported(tmp_path: Path) -> None:
     nowhere = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/none.sock"}
     done = subprocess.run([IMAGES], env=nowhere, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (3, "")
-    assert "there is no Docker engine here, or no permission to use it" in done.stderr
+    assert "no Docker engine is running, or this user may not use it" in done.stderr
 
 
-def test_without_compose_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_compose_is_reported_with_install_instructions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(AssertionError, match=r"docker-compose is not installed\. As root, type: apt-get install"):
         Testbed("nothing")
@@ -30,7 +30,7 @@ def test_without_compose_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.timeout(BUILD_TIMEOUT)  # the first on a machine makes the images
 def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
-    """By Compose itself: the message has the port, and docs/testbed.md says which variable changes it."""
+    """Compose's own message names the port, and docs/testbed.md says which variable changes it."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -67,10 +67,10 @@ def test_a_wheel_of_older_sources_is_refused(tmp_path: Path) -> None:
     ]
     done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode != 0
-    assert "broker/new.py is newer than dist/one.whl: build that again, or remove it" in done.stdout + done.stderr
+    assert "broker/new.py is newer than dist/one.whl: rebuild the wheel or remove it" in done.stdout + done.stderr
 
 
-def test_wheels_of_others_step_aside_and_come_back(tmp_path: Path) -> None:
+def test_existing_wheels_are_hidden_and_restored(tmp_path: Path) -> None:
     (tmp_path / "theirs.whl").write_text("theirs")
     with hide_wheels(tmp_path):
         assert not list(tmp_path.glob("*.whl"))

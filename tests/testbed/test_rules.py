@@ -1,4 +1,4 @@
-"""Rules and alerts as Prometheus's own tool sees them."""
+"""Checks the recording rules and alerts with promtool."""
 
 from __future__ import annotations
 

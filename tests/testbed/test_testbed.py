@@ -1,4 +1,4 @@
-"""The testbed as a person uses it: up, look, scale, break, look again, down."""
+"""End-to-end tests of the Docker testbed: start, monitor, scale, inject faults and shut down."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.testbed.testbed import ROOT, Testbed, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
-CHAOS_PATIENCE = 300.0
-"""Seconds for two scenarios: each may take its SETTLE three times (broker/lab/chaos.py)."""
+CHAOS_TIMEOUT = 300.0
+"""Seconds for two scenarios. Each may take RECOVERY_TIMEOUT (broker/lab/chaos.py) three times."""
 
 
 @pytest.fixture(scope="module")
@@ -36,15 +36,15 @@ def _targets_up(bed: Testbed, spokes: int) -> bool:
     return {job: up.count(job) for job in ("hub", "spoke", "observer")} == {"hub": 2, "spoke": spokes, "observer": 1}
 
 
-def _flows(bed: Testbed) -> None:
-    """Events reach the observer, and calls are answered, from now on."""
+def _wait_for_traffic(bed: Testbed) -> None:
+    """Wait until new events reach the observer and new calls succeed."""
     received, answered = "sum(broker_observer_events_received_total)", 'sum(broker_calls_total{code="OK"})'
     before = bed.wait_for_value(received), bed.wait_for_value(answered)
     until(lambda: bed.value(received) > before[0] + 50 and bed.value(answered) > before[1] + 10, "traffic flows")
 
 
-def _settled(bed: Testbed, sequences: int) -> None:
-    """So many sequences are known, all of them are whole at one moment, and none has lost anything."""
+def _wait_until_complete(bed: Testbed, sequences: int) -> None:
+    """Wait until at least ``sequences`` are tracked and all are complete or repaired. Assert that nothing was lost."""
     good = 'sum(broker_observer_sequences{verdict=~"complete|repaired"})'
     whole = f"{good} == sum(broker_observer_sequences)"
     until(lambda: bed.value(whole) >= sequences, f"{sequences} sequences, all of them complete or repaired")
@@ -53,8 +53,8 @@ def _settled(bed: Testbed, sequences: int) -> None:
 
 def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
     until(lambda: _targets_up(testbed, 3), "all targets are up in Prometheus")
-    _flows(testbed)
-    _settled(testbed, 3)
+    _wait_for_traffic(testbed)
+    _wait_until_complete(testbed, 3)
 
 
 def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
@@ -64,7 +64,7 @@ def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
     assert run("docker", "exec", hub, "cat", "/invites/hub2") == invite, "another invite for the same first hub"
     until(lambda: _targets_up(testbed, 10), "ten nodes are up in Prometheus")
     until(lambda: testbed.value("sum(broker_spokes_connected)") >= 11, "all have a hub")
-    _settled(testbed, 10)
+    _wait_until_complete(testbed, 10)
 
 
 def test_nodes_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
@@ -74,13 +74,13 @@ def test_nodes_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
         assert mounts.split() == [f"{testbed.project}_tickets"]
 
 
-def test_who_is_in_a_hubs_container_finds_the_command(testbed: Testbed) -> None:
-    told = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "spokes", "--json")
-    assert '"name":"observer"' in told
+def test_the_broker_command_works_in_a_hubs_container(testbed: Testbed) -> None:
+    output = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "spokes", "--json")
+    assert '"name":"observer"' in output
 
 
-def test_a_service_of_ones_own_is_seen(testbed: Testbed, tmp_path: Path) -> None:
-    """As docs/testbed.md has it."""
+def test_a_user_defined_service_is_scraped(testbed: Testbed, tmp_path: Path) -> None:
+    """Uses the example in docs/testbed.md."""
     text = (ROOT / "docs/testbed.md").read_text()
     (tmp_path / "own.yml").write_text(
         text.partition("docker-compose.override.yml")[2].partition("```yaml\n")[2].partition("```")[0]
@@ -91,15 +91,15 @@ def test_a_service_of_ones_own_is_seen(testbed: Testbed, tmp_path: Path) -> None
     try:
         testbed.compose("up", "-d", "--no-build", "--no-deps", "mine")
         until(lambda: testbed.value('broker_spoke_connected{node="guest"}') == 1, "its metrics")
-        told = testbed.compose("exec", "-T", "hub1", "broker", "call", "@/tickets/hub1", "words", '"a b c"')
-        assert "3" in told
+        output = testbed.compose("exec", "-T", "hub1", "broker", "call", "@/tickets/hub1", "words", '"a b c"')
+        assert "3" in output
     finally:
         testbed.compose("rm", "--stop", "--force", "mine")
         run("docker", "image", "rm", "iroh-broker:local")
         del testbed.env["COMPOSE_FILE"], testbed.env["COMPOSE_PROJECT_DIRECTORY"]
 
 
-def test_the_hubs_are_one_realm(testbed: Testbed) -> None:
+def test_the_hubs_form_a_cluster(testbed: Testbed) -> None:
     """A node of the second hub publishes; the observer, at the first, gets it."""
     (hub,) = testbed.compose("ps", "-q", "hub2").split()
     before = testbed.wait_for_value("sum(broker_observer_sequences)")
@@ -108,12 +108,12 @@ def test_the_hubs_are_one_realm(testbed: Testbed) -> None:
 
 
 def test_every_panel_shows_something(testbed: Testbed) -> None:
-    """Each expression of each dashboard, on this Prometheus. What may be empty says why (grafana/boards/)."""
-    _all_show(testbed, "")
+    """Runs every dashboard query on the testbed's Prometheus, except those of panels that may be empty."""
+    _wait_for_panel_data(testbed, "")
 
 
-def _all_show(bed: Testbed, profile: str) -> None:
-    """The panels for which this profile is needed; no word: those for which none is."""
+def _wait_for_panel_data(bed: Testbed, profile: str) -> None:
+    """Wait until all panels that need this Compose profile ("" for none) have data."""
     wanted: dict[tuple[str, ...], str] = {
         (board.title, panel.title, legend): re.sub(r"\$\w+", ".*", expression)
         for board in BOARDS
@@ -123,19 +123,19 @@ def _all_show(bed: Testbed, profile: str) -> None:
         if not panel.empty and panel.profile == profile
     }
     assert wanted
-    # A share of two rates has no value in an interval without events: each must have one at some time.
-    until(lambda: not _drop(wanted, bed), ("panels that show nothing", wanted))
+    # A ratio of two rates has no value in an interval without events, so each query only needs data at some point.
+    until(lambda: not _remove_answered(wanted, bed), ("panels that show nothing", wanted))
 
 
-def _drop(wanted: dict[tuple[str, ...], str], bed: Testbed) -> dict[tuple[str, ...], str]:
-    """Takes out what gives series now. Returns the rest."""
+def _remove_answered(wanted: dict[tuple[str, ...], str], bed: Testbed) -> dict[tuple[str, ...], str]:
+    """Remove the queries that now return data from ``wanted``, and return the rest."""
     for key in [key for key, expression in wanted.items() if bed.query(expression)]:
         del wanted[key]
     return wanted
 
 
 def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
-    """None of them in error; each `record:` gives series; annotations are queries that can be asked."""
+    """No rule has an error, each recording rule has data, and each annotation query is valid."""
     groups = until(lambda: (testbed.api("rules") or {}).get("groups"), "rules")
     rules = [rule for group in groups for rule in group["rules"]]
     assert [(rule["name"], rule["health"], rule.get("lastError")) for rule in rules if rule["health"] != "ok"] == []
@@ -143,7 +143,7 @@ def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
         ("rule", rule["name"]): rule["name"] for rule in rules if rule["type"] == "recording"
     }
     assert len(recorded) >= 3
-    until(lambda: not _drop(recorded, testbed), ("rules that give no series", recorded))
+    until(lambda: not _remove_answered(recorded, testbed), ("rules that give no series", recorded))
     for board in BOARDS:
         for annotation in json.loads(dashboard(board))["annotations"]["list"]:
             assert testbed.api("query", query=annotation["expr"]) is not None, annotation
@@ -156,11 +156,11 @@ def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -
     assert testbed.value('up{instance="hub1:9464"}') == 0, "it stays a target, so that the alert stays"
     testbed.compose("start", "hub1")
     until(lambda: testbed.value("min(broker_spoke_connected)") == 1, "all nodes have their hub again")
-    _flows(testbed)
-    _settled(testbed, 10)
+    _wait_for_traffic(testbed)
+    _wait_until_complete(testbed, 10)
 
 
-def test_a_node_that_is_killed_is_missed(testbed: Testbed) -> None:
+def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
     node, *_ = testbed.compose("ps", "-q", "spoke").split()
     run("docker", "kill", node)
     until(lambda: testbed.query('ALERTS{alertname="SpokesGone", node="spoke", alertstate="firing"}'), "the alert fires")
@@ -168,12 +168,12 @@ def test_a_node_that_is_killed_is_missed(testbed: Testbed) -> None:
     until(lambda: not testbed.query('ALERTS{alertname="SpokesGone", node="spoke"}'), "it is back")
 
 
-def test_the_chaos_profile_breaks_hubs_and_says_so(testbed: Testbed) -> None:
-    """From inside the hubs' containers, a hub is killed or paused, twice: the one that most nodes are at."""
+def test_the_chaos_profile_injects_and_reports_faults(testbed: Testbed) -> None:
+    """Runs two scenarios that kill or pause the hub with the most nodes, from inside its container."""
     testbed.compose("--profile", "chaos", "up", "-d", "--no-build", "--no-recreate", "chaos1", "chaos2")
     until(lambda: testbed.query("broker_chaos_active == 1"), "something is being broken, and Prometheus knows what")
     ended = "broker_chaos_scenarios_total"
-    until(lambda: testbed.value(f"sum({ended})") >= 2, "two scenarios are over", CHAOS_PATIENCE)
+    until(lambda: testbed.value(f"sum({ended})") >= 2, "two scenarios are over", CHAOS_TIMEOUT)
     assert testbed.value('sum(broker_chaos_scenarios_total{judgement="failed"})') == 0, testbed.compose(
         "logs", "--no-color", "chaos1", "chaos2"
     )
@@ -187,7 +187,7 @@ AWAY = 3
 
 
 def _paths(bed: Testbed, path: str) -> float:
-    """Spokes of the hub behind NAT that are on it."""
+    """Return the number of spokes that use ``path`` to reach the hub behind NAT."""
     return bed.value(f'sum(broker_spokes_connected{{node="home-hub", path="{path}"}})')
 
 
@@ -206,7 +206,7 @@ def test_behind_nat_the_relay_brings_spokes_to_their_hub_and_routers_decide_the_
     until(lambda: testbed.value('min(broker_relay_reachable{node="home-hub"})') == 1, "the hub is reached by its relay")
     until(lambda: _paths(testbed, "direct") == AWAY, "all have a direct path, which they cannot begin with")
     _flows_through_nat(testbed)
-    _all_show(testbed, "nat")
+    _wait_for_panel_data(testbed, "nat")
     testbed.up_nat(AWAY_NAT="symmetric")
     until(lambda: _paths(testbed, "relay") == AWAY, "all are on the relay")
     _flows_through_nat(testbed)

@@ -1,7 +1,6 @@
-"""The testbed of docker-compose.yml on a real engine, under a project name and ports of its own.
+"""Runs docker-compose.yml on a real Docker engine, with its own project name and ports.
 
-Everything that it starts is labelled with the project and removed by :meth:`Testbed.down`. Not here: what is expected
-of it.
+:meth:`Testbed.down` removes everything that was started.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from tests.builds import alone
 ROOT: Final = Path(__file__).parents[2]
 IMAGES: Final = Path(__file__).with_name("images.sh")
 SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "observer", "prometheus")
-"""Without grafana, of which there is no image where nothing can be pulled."""
+"""The services that the tests start. Grafana is omitted because it has no replacement image for offline machines."""
 BEHIND_NAT: Final = ("relay", "home-router", "away-router", "home-hub", "away-spoke", "away-observer")
-"""Of the profile nat."""
+"""The services of the Compose profile nat."""
 BUILD_TIMEOUT: Final = 900.0
 TIMEOUT: Final = 120.0
 """Seconds for a condition of the whole testbed to come true."""
@@ -40,14 +39,14 @@ def free_port() -> int:
 
 
 def run(*command: str, env: Mapping[str, str] | None = None, timeout: float = BUILD_TIMEOUT) -> str:
-    """Its stdout; AssertionError with what it said when it fails."""
+    """Run a command and return its output. Raise AssertionError, with the output, if it fails."""
     done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=timeout, check=False)
     assert done.returncode == 0, f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}\n{done.stderr}"
     return done.stdout
 
 
 def until(condition: Callable[[], Any], what: object, timeout: float = TIMEOUT) -> Any:
-    """What ``condition`` gives as soon as it is true. ``what`` is told as it is at the end."""
+    """Wait until ``condition`` returns a true value, and return that. On timeout, the error shows ``what``."""
     deadline = time.monotonic() + timeout
     while not (found := condition()):
         assert time.monotonic() < deadline, f"not within {timeout} s: {what}"
@@ -61,7 +60,7 @@ def volumes() -> set[str]:
 
 @contextmanager
 def hide_wheels(dist: Path) -> Iterator[None]:
-    """A directory without wheels while the block runs, and as it was afterwards."""
+    """Hide the wheels in ``dist`` for the duration of the context, then delete any new ones and restore the old."""
     hidden = [wheel.rename(wheel.with_name(f"{wheel.name}.aside")) for wheel in dist.glob("*.whl")]
     try:
         yield
@@ -102,8 +101,7 @@ class Testbed:
         return run("docker-compose", *arguments, env=self.env)
 
     def build(self) -> None:
-        """The image, from a wheel made here: inside the image the Rust dependencies would build from nothing. Wheels
-        that are in dist/ already step aside meanwhile, and ours does not stay."""
+        """Build the images from a locally built wheel, which avoids compiling all Rust dependencies in Docker."""
         with hide_wheels(ROOT / "dist"):
             with alone():
                 run(str(ROOT / ".venv/bin/maturin"), "build", "--release", "--out", "dist")
@@ -113,7 +111,8 @@ class Testbed:
         self.compose("up", "-d", "--no-build", "--scale", f"spoke={spokes}", *SERVICES)
 
     def up_nat(self, **variables: str) -> None:
-        """The profile `nat` beside what is up. Who is behind a router finds the way to it at its own start."""
+        """Start the services of the profile `nat`. They are recreated, because each looks up its router only at its
+        start."""
         self.env |= variables
         self.compose("--profile", "nat", "up", "-d", "--no-build", "--force-recreate", *BEHIND_NAT)
 
@@ -134,7 +133,7 @@ class Testbed:
         return [(labels, value) for labels, value in rows if not math.isnan(value)]
 
     def api(self, what: str, **arguments: str) -> Any:
-        """What Prometheus's HTTP API answers; None while it does not."""
+        """Return the data from a request to Prometheus's HTTP API, or None if it is unreachable."""
         url = f"{self.prometheus}/api/v1/{what}?{urllib.parse.urlencode(arguments)}"
         try:
             with urllib.request.urlopen(url, timeout=5) as answer:
@@ -145,18 +144,18 @@ class Testbed:
         return found["data"]
 
     def value(self, expression: str) -> float:
-        """Of an expression with one series. NaN, of which nothing is true, when there is none."""
+        """Return the value of a query with exactly one series. Otherwise return NaN, for which ordinary comparisons
+        fail."""
         found = self.query(expression)
         return found[0][1] if len(found) == 1 else math.nan
 
     def wait_for_value(self, expression: str) -> float:
-        """The same, as soon as there is one."""
+        """Wait until a query has exactly one series, and return its value."""
         until(lambda: not math.isnan(self.value(expression)), f"a value of {expression}")
         return self.value(expression)
 
     def leftovers(self) -> list[str]:
-        """What of this project the engine still has: containers, volumes, networks; and volumes without a name, which
-        have no label either, that were not there before."""
+        """Return this project's remaining containers, volumes and networks, plus any new anonymous volumes."""
         label = f"label=com.docker.compose.project={self.project}"
         kinds = (("container", "ls", "-a"), ("volume", "ls"), ("network", "ls"))
         labelled = [line for kind in kinds for line in run("docker", *kind, "-q", "--filter", label).split()]

@@ -1,4 +1,4 @@
-"""What is counted, as Prometheus sees it."""
+"""The counters of hubs and spokes, as a Prometheus registry exposes them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def busy() -> HubMetrics:
     return metrics
 
 
-def test_what_was_counted_is_told() -> None:
+def test_recorded_values_are_exposed() -> None:
     metrics = busy()
     assert value(metrics, "broker_spokes_connected", transport="iroh", path="direct") == 3
     assert value(metrics, "broker_calls_in_flight") == 2
@@ -61,14 +61,14 @@ def test_what_was_counted_is_told() -> None:
     assert value(metrics, "broker_loop_lag_seconds_count") == 1
 
 
-def test_a_hub_without_spokes_says_so() -> None:
-    """No series would look like a hub that cannot be reached, and compares with nothing."""
+def test_a_hub_without_spokes_exposes_zero() -> None:
+    """Without the series, the hub would look unreachable and comparisons in queries would return nothing."""
     for path in ("direct", "relay"):
         assert value(HubMetrics(), "broker_spokes_connected", transport="iroh", path=path) == 0
 
 
-def test_every_breach_has_its_series_before_it_is_seen() -> None:
-    """One that begins with its first count has not increased by it, and no alert fires (grafana/prometheus)."""
+def test_every_protocol_error_has_a_series_from_the_start() -> None:
+    """Prometheus sees no increase in a series that first appears with the value 1, so no alert would fire."""
     metrics, text = HubMetrics(), (ROOT / "docs/protocol.md").read_text()
     _, _, complaints = text.partition("`hub.error {code")
     codes = {code.lower() for code in re.findall(r"`([A-Z_]+)`", complaints.partition(" is what was wanted")[0])}
@@ -126,7 +126,7 @@ def test_callers_cannot_use_up_labels_with_names_that_nobody_offers() -> None:
     assert value(metrics, "broker_calls_total", operation="real", code="UNKNOWN_ERROR") == 100
 
 
-def test_reasons_are_words_and_bounded() -> None:
+def test_reason_labels_are_names_and_limited() -> None:
     assert (close_label(1), close_label(None), close_label(999)) == ("going_away", "path_lost", "other")
     metrics = HubMetrics()
     for number in range(1_000):
@@ -142,8 +142,8 @@ def test_two_hubs_of_a_process_count_apart() -> None:
     assert (value(one, "broker_connects_total"), value(two, "broker_connects_total")) == (1, 0)
 
 
-def test_what_alerts_look_at_begins_at_zero() -> None:
-    """A series that begins with its first count has not increased by it."""
+def test_series_that_alerts_use_start_at_zero() -> None:
+    """Prometheus sees no increase in a series that first appears with the value 1."""
     metrics = HubMetrics()
     assert value(metrics, "broker_calls_total", operation="other", code="TIMEOUT") == 0
     assert value(metrics, "broker_events_lost_total", topic="other", carrier="stream") == 0
@@ -166,7 +166,7 @@ def test_a_label_may_hold_anything() -> None:
     assert labels == ["other", 'a"\n\\b']
 
 
-def test_a_spoke_counts_its_own() -> None:
+def test_a_spoke_exposes_its_own_metrics() -> None:
     metrics = SpokeMetrics("1", gauges=lambda: SpokeGauges(connected=True, connects=2, published=3, received=4))
     metrics.call_ended("a", "OK", 0.1)
     assert value(metrics, "broker_spoke_connected") == 1

@@ -1,5 +1,4 @@
-"""The scrape page of a running hub and of a running spoke: complete, bounded, and with the ids of calls beside how long
-they took. The real Prometheus reads it."""
+"""``/metrics`` of a running hub and spoke: complete, of bounded size, with exemplars, and readable by Prometheus."""
 
 from __future__ import annotations
 
@@ -81,7 +80,8 @@ async def families(address: str) -> dict[str, Metric]:
 
 
 def count(families: dict[str, Metric]) -> int:
-    """Series, without those of connections that have no path: these come and go while connections begin and end."""
+    """Count the series, except those for connections without a path, which exist only while connections
+    open or close."""
     samples = (sample for family in families.values() for sample in family.samples)
     return sum(sample.labels.get("path") != "none" for sample in samples)
 
@@ -90,7 +90,7 @@ async def get(sku: str) -> str:
     return sku
 
 
-async def test_a_hub_tells_all_that_is_promised() -> None:
+async def test_a_hub_exposes_all_documented_metrics() -> None:
     async with (
         a_hub(http="127.0.0.1:0") as hub,
         serving(hub.ticket, "shop", stock__get=get),
@@ -113,7 +113,7 @@ async def test_a_hub_tells_all_that_is_promised() -> None:
         assert sum(sample.value for sample in trips) == sum(connections.values())
 
 
-async def test_a_spoke_tells_all_that_is_promised() -> None:
+async def test_a_spoke_exposes_all_documented_metrics() -> None:
     async with a_hub() as hub, serving(hub.ticket, "shop", stock__get=get) as shop:
         async with spoke_http("127.0.0.1:0", shop) as address, spokes(hub.ticket, "one") as (one,):
             assert await one.call("stock.get", {"sku": "a1"}) == "a1"
@@ -173,19 +173,19 @@ async def test_series_do_not_grow_with_what_spokes_invent() -> None:
         assert len(operations) == 6
 
 
-async def test_a_call_is_the_exemplar_of_how_long_it_took() -> None:
+async def test_the_request_id_is_an_exemplar_of_call_latency() -> None:
     async with a_hub(http="127.0.0.1:0") as hub, a_peer(hub.ticket) as peer:
         assert hub.http_address is not None
         peer.say("call.requested", {"requestId": "trace-7f", "operationId": "hub.spokes", "input": None})
         await peer.hears("call.responded", requestId="trace-7f")
         peer.say("call.requested", {"requestId": "trace-80", "operationId": "nobody.has", "input": None})
         await peer.hears("call.error", requestId="trace-80")
-        told = {
+        exposed = {
             sample.labels["operation"]: (sample.exemplar.labels, sample.exemplar.value <= float(sample.labels["le"]))
             for sample in (await families(hub.http_address))["broker_call_seconds"].samples
             if sample.exemplar is not None
         }
-        assert told == {"hub.spokes": ({"trace_id": "trace-7f"}, True), "other": ({"trace_id": "trace-80"}, True)}
+        assert exposed == {"hub.spokes": ({"trace_id": "trace-7f"}, True), "other": ({"trace_id": "trace-80"}, True)}
         assert "trace-7f" not in await page(hub.http_address, "text/plain")
 
 
@@ -211,7 +211,7 @@ def test_sockets_are_found_by_their_address(tmp_path: Path) -> None:
 
 
 def test_what_a_full_socket_drops_is_counted() -> None:
-    """The kernel's own count, of a socket that nobody reads."""
+    """Uses the kernel's counter for a socket that is never read."""
     with socket.socket(type=socket.SOCK_DGRAM) as unread, socket.socket(type=socket.SOCK_DGRAM) as sender:
         unread.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         unread.bind(("127.0.0.1", 0))
@@ -227,7 +227,7 @@ def test_what_a_full_socket_drops_is_counted() -> None:
 
 @asynccontextmanager
 async def prometheus(folder: Path, target: str) -> AsyncIterator[str]:
-    """One that reads this target alone, as the testbed's does."""
+    """Run a Prometheus server that scrapes only ``target``, and yield the URL of its API."""
     config = {"global": {"scrape_interval": "1s"}, "scrape_configs": [
         {"job_name": "hub", "static_configs": [{"targets": [target]}]}]}  # fmt: skip
     (folder / "prometheus.yml").write_text(json.dumps(config))
@@ -272,11 +272,11 @@ async def test_promtool_finds_nothing_in_a_hubs_page() -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
 
 
-def test_an_operation_named_as_the_rest_is_shares_its_series() -> None:
+def test_an_operation_named_other_shares_the_overflow_series() -> None:
     """Two series of one name and labels make the whole page unreadable to Prometheus."""
     calls = CallStats(5)
     calls.record("other", "OK", 0.1)
     calls.record("nobody.has", "OPERATION_NOT_FOUND", 0.1)
-    told = [(one.name, *sorted(one.labels.items())) for family in calls.families("broker") for one in family.samples]
-    assert len(told) == len(set(told))
-    assert ("broker_calls_total", ("code", "OK"), ("operation", "other")) in told
+    exposed = [(one.name, *sorted(one.labels.items())) for family in calls.families("broker") for one in family.samples]
+    assert len(exposed) == len(set(exposed))
+    assert ("broker_calls_total", ("code", "OK"), ("operation", "other")) in exposed
