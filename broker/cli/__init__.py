@@ -1,4 +1,4 @@
-"""The command ``broker``. One file a command group; app.py puts them together and turns errors into exit codes."""
+"""The ``broker`` command line. Each command has a module; app.py assembles them and turns errors into exit statuses."""
 
 from broker.cli.app import main
 

@@ -1,7 +1,6 @@
-"""``broker invite``, ``ban``, ``unban``, ``kick``: admission of a running hub, by its own operations.
+"""``broker invite``, ``ban``, ``unban`` and ``kick``: change which NodeIds a running hub admits.
 
-Who may is the hub's to say: it knows its administrators by NodeId, so these need ``--key``. Not here: what the lists
-do.
+Each command calls an operation of the hub that only administrators may call, so it needs an administrator's ``--key``.
 """
 
 from __future__ import annotations
@@ -28,7 +27,12 @@ from broker.protocol.url import HubUrl
 __all__ = ["ban", "invite", "kick", "unban"]
 
 NodeIdArgument = Annotated[
-    str, typer.Argument(metavar="NODE_ID", help="64 hex digits; `broker ls TICKET spokes --json`.", show_default=False)
+    str,
+    typer.Argument(
+        metavar="NODE_ID",
+        help="The NodeId (64 hex digits), as `broker ls TICKET spokes --json` shows it.",
+        show_default=False,
+    ),
 ]
 
 
@@ -37,7 +41,12 @@ def invite(
     ticket: TicketArgument,
     scopes: Annotated[
         list[str] | None,
-        typer.Option("--scopes", metavar="NAME[,NAME]", help="What it will have. Repeatable.", show_default=False),
+        typer.Option(
+            "--scopes",
+            metavar="NAME[,NAME]",
+            help="Scopes that the invited NodeId gets. Repeatable.",
+            show_default=False,
+        ),
     ] = None,
     ttl: Annotated[
         float | None,
@@ -45,23 +54,29 @@ def invite(
             "--ttl",
             metavar="S",
             min=0.001,
-            help="Seconds in which the invite can be used (a day). The access that it grants does not expire.",
+            help="Seconds for which the invite can be used; the access that it grants does not expire. "
+            "\\[default: one day]",
             show_default=False,
         ),
     ] = None,
     web: Annotated[
         str | None,
-        typer.Option("--web", metavar="URL", help="Prints a link to the hub at this https:// URL.", show_default=False),
+        typer.Option(
+            "--web",
+            metavar="URL",
+            help="Print an invite link for browsers instead, for the hub at this https:// URL.",
+            show_default=False,
+        ),
     ] = None,
     *,
     common: ClientOptions,
 ) -> int:
-    """Prints a ticket that admits one NodeId, once: the first that connects with it."""
+    """Create a single-use invite: a ticket that admits the first NodeId that connects with it."""
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
         page = None if web is None else HubUrl.read(web)
     except ValueError as error:
-        raise UsageError(f"--web is a hub's URL, such as https://hub.example.org: {error}") from None
+        raise UsageError(f"--web must be a hub's URL, such as https://hub.example.org: {error}") from None
     return run(_invite(common, ticket, page, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
 
 
@@ -81,13 +96,14 @@ async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input
     else:
         until = datetime.fromtimestamp(answer["expires"], UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         usable = f"admits one NodeId, once, until {until}; that NodeId stays admitted until it is banned"
-        lasts = "" if answer["durable"] else "; gone when this hub stops, which has no --data"
-        await writer.text(f"{shown}\n\n{usable}{lasts}", wrap=False)
+        duration = "" if answer["durable"] else "; this is lost when the hub stops, because it has no --data"
+        await writer.text(f"{shown}\n\n{usable}{duration}", wrap=False)
     return 0
 
 
 def _node_command(verb: str, text: str) -> Callable[..., int]:
-    """The command that changes what one NodeId may: they differ in the word alone."""
+    """Build the command ``ban``, ``unban`` or ``kick``, which calls ``hub.<verb>`` for one NodeId. ``text`` is its
+    help."""
 
     @client_command
     def command(
@@ -102,11 +118,9 @@ def _node_command(verb: str, text: str) -> Callable[..., int]:
     return command
 
 
-ban = _node_command("ban", "Ends a NodeId's connections and refuses it from now on.")
-unban = _node_command(
-    "unban", "Takes a ban back: the NodeId is admitted again if it was before, or if the hub is open."
-)
-kick = _node_command("kick", "Ends a NodeId's connections. It may come back at once.")
+ban = _node_command("ban", "Close a NodeId's connections and refuse it from now on.")
+unban = _node_command("unban", "Lift a ban. The NodeId is admitted again if it was before, or if the hub is open.")
+kick = _node_command("kick", "Close a NodeId's connections. It may reconnect immediately.")
 
 
 def _parse_node_id(node_id: str) -> str:
@@ -128,13 +142,13 @@ async def _change(common: ClientOptions, ticket: str, verb: str, node_id: str) -
 
 
 def _describe(verb: str, answer: dict[str, Any]) -> str:
-    lasts = "" if answer.get("durable", True) else "; until this hub stops, which has no --data"
-    ended = f"{answer.get('connections', 0)} of its connections ended"
+    duration = "" if answer.get("durable", True) else " until the hub stops, because it has no --data"
+    ended = f"{answer.get('connections', 0)} of its connections were closed"
     match verb:
         case "kick":
-            return f"{ended}; it may come back"
+            return f"{ended}; it may reconnect"
         case "ban":
-            return f"banned{lasts}; {ended}" if answer["changed"] else "it was banned already"
+            return f"banned{duration}; {ended}" if answer["changed"] else "it was banned already"
         case _:
-            word = "no ban on it any more" if answer["changed"] else "it was not banned"
-            return f"{word}{lasts}; it is {'admitted' if answer['admitted'] else 'not admitted: invite it'}"
+            outcome = "the ban is lifted" if answer["changed"] else "it was not banned"
+            return f"{outcome}{duration}; it is {'admitted' if answer['admitted'] else 'not admitted: invite it'}"

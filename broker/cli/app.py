@@ -1,7 +1,7 @@
-"""The root of the command line: the commands, and errors turned into lines and exit codes.
+"""Assembles the ``broker`` command line, and turns exceptions into error messages and exit statuses.
 
-0 done; 1 the work failed; 2 wrong usage or config; 3 could not connect, refused or timed out; 130 interrupted. An error
-is at most three lines on stderr. Not here: what a command does.
+The statuses are: 0 success; 1 the work failed; 2 wrong usage or config; 3 could not connect, was refused or timed out;
+130 interrupted. An error message is at most three lines on stderr.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ __all__ = ["app", "main"]
 TIMED_OUT = 3
 ADVICE = {
     "OPERATION_NOT_FOUND": "`broker ls TICKET operations` lists what is offered now",
-    "TIMEOUT": "`broker ls TICKET` tells who is slow",
-    "ACCESS_DENIED": "whoever runs the hub decides that",
+    "TIMEOUT": "`broker ls TICKET` shows which spokes are slow",
+    "ACCESS_DENIED": "ask the hub's operator for access",
     "VALIDATION_ERROR": "`broker ls TICKET operations --json` has the schema of its input",
-    "EXECUTION_ERROR": "whoever runs the spoke that offers it finds more in its log",
+    "EXECUTION_ERROR": "the log of the spoke that offers the operation may have details",
 }
-"""What to do about a remote's answer; it knows what happened, but not that it is read here."""
+"""The advice that is printed after a remote error, by error code. The remote side cannot know about these commands."""
 COMMANDS_WITH_TIMEOUT = ("call", "pub")
 """The commands that have ``--timeout``."""
 
@@ -41,7 +41,7 @@ HELP = {"help_option_names": ["-h", "--help"]}
 
 app = typer.Typer(
     name="broker",
-    help="Spokes speak JSON events to a hub: calls, topics and streams with one identity. Try `broker demo`.",
+    help="Run and use a message hub for RPC, publish/subscribe and work queues. Try `broker demo`.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings=HELP,
@@ -56,13 +56,15 @@ def _version(value: bool) -> None:
 
 @app.callback()
 def root(
-    _: Annotated[bool, typer.Option("--version", callback=_version, is_eager=True, help="Shows the version.")] = False,
+    _: Annotated[
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
 ) -> None:
-    """Options before the command."""
+    """Declare the options that come before the command name."""
 
 
-# A hub's and a relay's options are keys of a config, whose variables are read with it; the others' are
-# BROKER_<COMMAND>_<OPTION>.
+# The options of `hub` and `relay` are config keys, so the config loader reads their variables. The variables of other
+# commands are BROKER_<COMMAND>_<OPTION>.
 app.command(rich_help_panel="Run", context_settings=HELP)(hub.hub)
 app.command(rich_help_panel="Run", context_settings=HELP)(relay.relay)
 for command, panel in (
@@ -91,7 +93,7 @@ app.add_typer(lab.app, rich_help_panel="Tools")
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Runs a command line and returns its exit status."""
+    """Run a ``broker`` command line, by default that of this process, and return its exit status."""
     args = list(sys.argv[1:] if args is None else args)
     command = args[0] if args else ""
     try:
@@ -103,7 +105,7 @@ def main(args: Sequence[str] | None = None) -> int:
 
 
 def _innermost(error: BaseException) -> BaseException:
-    """The error itself, where a task group has wrapped it, or typer has made an exit of a broken pipe."""
+    """Unwrap an error from a task group's ExceptionGroup, or from the SystemExit that typer makes of a broken pipe."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, SystemExit) and isinstance(error.__context__, BrokenPipeError):
@@ -112,11 +114,12 @@ def _innermost(error: BaseException) -> BaseException:
 
 
 def _report_failure(error: BaseException, command: str) -> int:
+    """Print the message for an exception that ended a command, and return the exit status."""
     if logging.getLogger("broker").getEffectiveLevel() <= logging.DEBUG:
         traceback.print_exception(error)
     match error:
         case BrokenPipeError():
-            # Whoever read us has what they wanted. Python would complain again when it flushes at exit.
+            # The reader has all that it wanted. Redirect stdout, or Python reports the error again when it exits.
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
             return 0
         case KeyboardInterrupt():
@@ -138,13 +141,13 @@ def _report_failure(error: BaseException, command: str) -> int:
             _print_error(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}")
             return 1
         case _:
-            advice = "this is a fault of broker itself; --log-level debug shows where, for a report"
+            advice = "this is a bug in broker; --log-level debug shows the traceback for a bug report"
             _print_error(f"{type(error).__name__}: {error}\n{advice}")
             return 1
 
 
 def _remote_error_code(error: BrokerError) -> str | None:
-    """The remote's word for it, where there is a remote that said one."""
+    """Return the error code that the hub or another spoke sent, or None if the error arose locally."""
     return error.code if isinstance(error, CallError | Refused) and not isinstance(error, HubAway) else None
 
 

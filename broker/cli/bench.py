@@ -1,5 +1,7 @@
-"""``broker bench``: load on a hub from this machine, and what it took. Not here: who answers and who
-listens (bench_worker.py)."""
+"""``broker bench``: puts load on a hub from this machine, and reports throughput and latency.
+
+The spokes that answer the calls and receive the events run in child processes (bench_worker.py).
+"""
 
 from __future__ import annotations
 
@@ -41,26 +43,39 @@ __all__ = ["bench", "percentiles"]
 
 WORKER_READY_SECONDS = 60.0
 QUIET_SECONDS = 10.0
-"""Deliveries that have not come so long after the last one are counted as missing. The subscribers' patience too: what
-is measured is how fast all of them get everything."""
+"""Seconds without a delivery after which the remaining events count as missing. It is also the subscribers'
+``max_block``, because the benchmark measures how fast all of them receive everything."""
 OVERHEAD_BYTES = len(orjson.dumps({"n": 1_000_000, "t": time.monotonic_ns(), "x": ""}))
 
 
 def bench(
     ticket: TicketArgument,
-    calls: Annotated[int, typer.Option("--calls", metavar="N", min=0, help="0: no calls.")] = 10_000,
-    inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Calls at a time.")] = 64,
-    events: Annotated[int, typer.Option("--events", metavar="N", min=0, help="0: no events.")] = 20_000,
-    subscribers: Annotated[int, typer.Option("--subscribers", metavar="N", min=1, max=5_000)] = 10,
+    calls: Annotated[
+        int, typer.Option("--calls", metavar="N", min=0, help="Number of calls to make; 0 skips the calls.")
+    ] = 10_000,
+    inflight: Annotated[
+        int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Number of concurrent calls.")
+    ] = 64,
+    events: Annotated[
+        int, typer.Option("--events", metavar="N", min=0, help="Number of events to publish; 0 skips the events.")
+    ] = 20_000,
+    subscribers: Annotated[
+        int, typer.Option("--subscribers", metavar="N", min=1, max=5_000, help="Number of subscribers.")
+    ] = 10,
     size: Annotated[
-        int, typer.Option("--size", metavar="N", min=1, max=1_000_000, help="Bytes of an event's detail.")
+        int, typer.Option("--size", metavar="N", min=1, max=1_000_000, help="Size of each event's payload in bytes.")
     ] = 256,
     carrier: CarrierOption = "auto",
-    native: Annotated[bool, typer.Option("--native", help="Subscribers count in Rust and decode nothing.")] = False,
+    native: Annotated[
+        bool, typer.Option("--native", help="Count events in Rust without decoding them, to measure only the hub.")
+    ] = False,
     processes: Annotated[
-        int, typer.Option("--processes", metavar="N", min=1, max=64, help="The subscribers are spread over so many.")
+        int,
+        typer.Option("--processes", metavar="N", min=1, max=64, help="Number of processes that run the subscribers."),
     ] = 1,
-    direct: Annotated[bool, typer.Option("--direct", help="Lets calls take a shortcut, past the hub.")] = False,
+    direct: Annotated[
+        bool, typer.Option("--direct", help="Let calls use a direct connection that bypasses the hub.")
+    ] = False,
     json: Json = False,
     connect_timeout: ConnectTimeout = 10.0,
     relay: RelaysOption = None,
@@ -68,10 +83,10 @@ def bench(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Measures calls (to a spoke in a process of its own) and events through a hub: rates, percentiles, losses."""
+    """Measure the throughput, latency and losses of calls and events through a hub."""
     if carrier == "datagram":
         raise UsageError(
-            "bench counts to the last event, and nobody acknowledges a datagram; auto, stream and gossip go"
+            "bench must count every event, and nobody acknowledges a datagram; use --carrier auto, stream or gossip"
         )
     common = ClientOptions.start(
         json=json,
@@ -88,7 +103,7 @@ def bench(
 
 
 class _Benchmark:
-    """One run of a bench."""
+    """One run of ``broker bench``: it measures calls first and then events."""
 
     def __init__(
         self,
@@ -138,12 +153,12 @@ class _Benchmark:
 
     async def _measure_calls(self, spoke: Spoke, bar: Progress) -> dict[str, Any]:
         operation = f"bench.echo.{self._token}"
-        shown = bar.add_task("calls", total=self._calls)
+        bar_task = bar.add_task("calls", total=self._calls)
         async with _workers([{"role": "answer", "operation": operation, "direct": self._direct, **self._hub}]):
             seconds: list[float] = []
             failures: dict[str, int] = {}
             left = iter(range(self._calls))
-            value = {"x": "x" * 150}  # with its envelope about 200 B
+            value = {"x": "x" * 150}  # about 200 B with the envelope
 
             async def caller() -> None:
                 for _ in left:
@@ -154,7 +169,7 @@ class _Benchmark:
                         failures[error.code] = failures.get(error.code, 0) + 1
                     else:
                         seconds.append(time.perf_counter() - began)
-                    bar.advance(shown)
+                    bar.advance(bar_task)
 
             began = time.perf_counter()
             async with asyncio.TaskGroup() as group:
@@ -192,23 +207,23 @@ class _Benchmark:
             }
             for share in shares
         ]
-        shown = bar.add_task("events", total=self._events)
+        bar_task = bar.add_task("events", total=self._events)
         async with _workers(jobs) as workers:
             began = time.perf_counter()
-            await self._publish(spoke, topic, bar, shown)
+            await self._publish(spoke, topic, bar, bar_task)
             published = time.perf_counter() - began
             await spoke.flush(WORKER_READY_SECONDS)
             carrier = spoke.carrier(topic)
             reports = [await worker.result() for worker in workers]
         return self._summary(reports, began, published, carrier)
 
-    async def _publish(self, spoke: Spoke, topic: str, bar: Progress, shown: Any) -> None:
+    async def _publish(self, spoke: Spoke, topic: str, bar: Progress, bar_task: Any) -> None:
         filler = "x" * max(0, self._size - OVERHEAD_BYTES)
         for number in range(self._events):
             detail = {"n": number, "t": time.monotonic_ns(), "x": filler}
             await spoke.publish(topic, detail, carrier=self._carrier)
             if number % 256 == 255:
-                bar.advance(shown, 256)
+                bar.advance(bar_task, 256)
                 await asyncio.sleep(0)
 
     def _summary(
@@ -230,13 +245,14 @@ class _Benchmark:
             "deliveries": deliveries,
             "deliveries_per_second": round(deliveries / seconds),
             "missing": self._events * self._subscribers - deliveries,
-            "verdicts": sorted({word for report in reports for word in report["verdicts"]}),
+            "verdicts": sorted({status for report in reports for status in report["verdicts"]}),
             **percentiles(latencies, "ms", 1e3),
         }
 
 
 def percentiles(seconds: Sequence[float], unit: str, factor: float) -> dict[str, float | None]:
-    """p50, p90, p99 and the most of a sample, in a unit."""
+    """Return p50, p90, p99 and the maximum of some durations, multiplied by ``factor``, under keys that end in
+    ``unit``."""
     ordered = sorted(seconds)
     if not ordered:
         return {}
@@ -272,7 +288,7 @@ def _format_result(result: dict[str, Any]) -> Text:
 
 
 class _Worker:
-    """A process of bench_worker: a job in, two lines out."""
+    """A child process that runs bench_worker.py. It writes one line when it is ready and one with its result."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -302,12 +318,12 @@ class _Worker:
 
 @asynccontextmanager
 async def _workers(jobs: Sequence[dict[str, Any]]) -> AsyncIterator[list[_Worker]]:
-    """One process a job; inside, all are ready."""
+    """Start one worker process for each job, wait until all are ready, and stop them when the block ends."""
     workers: list[_Worker] = []
     try:
         for job in jobs:
             worker = _Worker(await _start(job))
-            workers.append(worker)  # one by one: what has started is ended, whatever becomes of the next
+            workers.append(worker)  # immediately, so that it is stopped even if the next one fails to start
         for worker in workers:
             await worker.wait_ready()
         yield workers
@@ -322,7 +338,7 @@ async def _start(job: dict[str, Any]) -> asyncio.subprocess.Process:
         *(sys.executable, "-P", "-m", "broker.cli.bench_worker"), stdin=pipe, stdout=pipe, limit=64 << 20
     )
     assert process.stdin is not None
-    # The ticket may hold a secret, so it is not an argument that `ps` shows.
+    # The ticket may contain a secret, so the job goes to stdin and not into an argument that `ps` would show.
     process.stdin.write(orjson.dumps(job) + b"\n")
     await process.stdin.drain()
     return process

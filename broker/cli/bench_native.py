@@ -1,5 +1,8 @@
-"""A subscriber that counts in Rust: it registers and subscribes like any spoke, and from then on its frames are counted
-by the extension and never reach Python. It measures the hub and not the reader. Not here: Python subscribers."""
+"""The subscriber of ``broker bench --native``, which counts events in Rust.
+
+It registers and subscribes like any spoke. After that the extension counts its frames without passing them to Python,
+so the benchmark measures the hub and not the subscriber.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ POLL_SECONDS = 0.005
 
 
 class NativeReader:
-    """The handler of one endpoint with one connection (broker.runtime.ffi.Handler)."""
+    """A minimal subscriber with one endpoint and one connection. It implements ``broker.runtime.ffi.Handler``."""
 
     def __init__(self, endpoint: ext.Endpoint, topic: str, expected: int, quiet: float) -> None:
         self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet
@@ -34,7 +37,7 @@ class NativeReader:
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         self._conn = conn
         registration = {"operations": [], "protocol": 1, "name": "bench counts", "capabilities": ["topic.ack"]}
-        # The call's answer comes after the hub has seen the subscription.
+        # The hub answers this call only after it has processed the subscription.
         call = {"requestId": "ready", "operationId": "hub.topics", "input": None}
         hello = [
             encode("hub.register", registration),
@@ -54,24 +57,27 @@ class NativeReader:
         self._fail(ConnectionLost(f"the hub closed the connection: {reason}", close_code=code, reason=reason))
 
     def drained(self, conn: int) -> None:
-        """Nothing waits to be sent."""
+        """Ignore free space in the send queue, because this subscriber never waits to send."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._fail(Unreachable(f"the hub did not answer: {message}"))
 
     def datagram(self, conn: int, payload: bytes) -> None:
-        """None are expected."""
+        """Ignore a datagram; the benchmark sends none."""
 
     def batch_done(self, size: int) -> None:
-        """Nothing is gathered."""
+        """Ignore the end of a batch, because this subscriber buffers nothing."""
 
     def _fail(self, error: Exception) -> None:
         if not self.subscribed.done():
             self.subscribed.set_exception(error)
 
     async def count(self) -> dict[str, Any]:
-        """Polls until all have come, or none has for a while. What else the hub sends (``topic.head``) counts too; it
-        is a handful of frames, and hidden by the cut at what was expected."""
+        """Poll the frame counter until all events have arrived or none has for a while, and return the result.
+
+        The few other frames that the hub sends (``topic.head``) are counted too, so the count is capped at the expected
+        number.
+        """
         assert self._conn is not None
         self._endpoint.count_only(self._conn)
         before = self._frames()
@@ -91,7 +97,7 @@ class NativeReader:
 async def native_reader(
     ticket: str, options: SpokeOptions, topic: str, expected: int, quiet: float
 ) -> AsyncIterator[NativeReader]:
-    """A connected, subscribed reader with an endpoint of its own."""
+    """Connect a NativeReader with an endpoint of its own, and yield it once it is subscribed to ``topic``."""
     hub = Ticket.decode(ticket)
     address, relays = way(hub, options.relays)
     endpoint = ext.Endpoint.bind(

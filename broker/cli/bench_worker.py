@@ -1,5 +1,8 @@
-"""A process of ``broker bench``: answers calls, or subscribes many times. Its job is one line of JSON on stdin; it
-writes one line when it is ready and one with what it saw. When stdin ends, so does it."""
+"""A child process of ``broker bench`` that answers calls or runs many subscribers.
+
+It reads its job as one line of JSON from stdin, and writes one line when it is ready and one with its result. It exits
+when stdin is closed.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 SAMPLE_EVERY = 16
-"""Every so many-th event's latency is kept."""
+"""The latency of one event in this many is recorded."""
 POLL_SECONDS = 0.005
 VERDICT_TIMEOUT = 1.0
-"""Seconds that the hub has to say whether it held anything back."""
+"""Seconds to wait after the last event until the subscription's verdict is no longer pending."""
 MAX_CONCURRENT_CONNECTS = 50
 
 
 async def main() -> None:
-    """Reads the job and does it."""
+    """Read the job from stdin, and run it until it ends or stdin is closed."""
     chunks = read_chunks(0)
     job = orjson.loads((await anext(chunks)).partition(b"\n")[0])
     work = asyncio.create_task(_answer(job) if job["role"] == "answer" else _subscribe(job))
@@ -69,7 +72,7 @@ async def _answer(job: dict[str, Any]) -> None:
     async def echo(input: Any, _call: Any) -> Any:
         return input
 
-    spoke.offer(job["operation"], echo, kind="query", description="answers with its input")
+    spoke.offer(job["operation"], echo, kind="query", description="Return the input unchanged")
     serving = asyncio.create_task(spoke.run(job["ticket"]))
     await spoke.wait_connected(10.0)
     _write_line({"ready": True})
@@ -101,7 +104,7 @@ async def _subscribe(job: dict[str, Any]) -> None:
 
 
 class _CountingSubscriber:
-    """A subscription whose events are decoded, as a program would; or, of a spoke that counts, are not."""
+    """Counts the events of a subscription. It decodes them as an application would, unless the job is ``native``."""
 
     def __init__(self, events: Subscription, job: dict[str, Any]) -> None:
         self._events, self._expected, self._quiet = events, job["events"], job["quiet"]
@@ -121,8 +124,8 @@ class _CountingSubscriber:
             details = () if self._native else batch
             latencies += [(now - detail["t"]) / 1e9 for detail in details if detail["n"] % SAMPLE_EVERY == 0]
             received += len(batch)
-        by = time.monotonic() + VERDICT_TIMEOUT
-        while self._events.verdict == "pending" and time.monotonic() < by:  # noqa: ASYNC110 - no event says so
+        deadline = time.monotonic() + VERDICT_TIMEOUT
+        while self._events.verdict == "pending" and time.monotonic() < deadline:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
         return {"received": received, "ended": ended, "latencies": latencies, "verdict": self._events.verdict}
 
@@ -133,9 +136,9 @@ async def _python_subscriber(job: dict[str, Any]) -> AsyncIterator[_CountingSubs
 
     async with (
         connect(job["ticket"], name="bench subscribes", options=_options(job)) as spoke,
-        spoke.subscribe(job["topic"], patience=job["quiet"], carrier=job["carrier"]) as events,
+        spoke.subscribe(job["topic"], max_block=job["quiet"], carrier=job["carrier"]) as events,
     ):
-        await spoke.call("hub.topics")  # calls are answered in order after it: the hub has the subscription
+        await spoke.call("hub.topics")  # the answer proves that the hub has processed the subscription
         yield _CountingSubscriber(events, job)
 
 

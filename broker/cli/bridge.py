@@ -1,4 +1,4 @@
-"""``broker bridge``: events between a hub and Redis. How they are carried: targets/redis_bridge.py."""
+"""``broker bridge``: forwards events between a hub and Redis. The bridge itself is in targets/redis_bridge.py."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from broker.targets.redis_bridge import Bridge
 __all__ = ["bridge"]
 
 STATUS_TEXTS = {
-    "working": "{name} carries events between the hub and {redis}",
-    "waiting": "another bridge called {name} works at {redis}: this one stands by (--name makes it one of its own)",
+    "working": "{name} forwards events between the hub and {redis}",
+    "waiting": "another bridge called {name} is active at {redis}, so this one stands by; to run both, change --name",
     "stopped": "{out:,} events out, {in:,} in, {lost:,} lost, {bad:,} unreadable, {gaps:,} gaps of unknown size",
 }
 
@@ -35,33 +35,57 @@ STATUS_TEXTS = {
 def bridge(
     ticket: TicketArgument,
     url: Annotated[
-        str, typer.Argument(metavar="URL", envvar="BROKER_BRIDGE_URL", help="redis://HOST:PORT", show_default=False)
+        str,
+        typer.Argument(
+            metavar="URL",
+            envvar="BROKER_BRIDGE_URL",
+            help="The Redis server, as redis://HOST:PORT.",
+            show_default=False,
+        ),
     ],
     outward: Annotated[
         list[str] | None,
-        typer.Option("--out", envvar="BROKER_BRIDGE_OUT", metavar="PATTERN", help="From the hub to Redis. Repeatable."),
+        typer.Option(
+            "--out",
+            envvar="BROKER_BRIDGE_OUT",
+            metavar="PATTERN",
+            help="Topics to forward from the hub to Redis. Repeatable.",
+        ),
     ] = None,
     inward: Annotated[
         list[str] | None,
-        typer.Option("--in", envvar="BROKER_BRIDGE_IN", metavar="PATTERN", help="From Redis to the hub. Repeatable."),
+        typer.Option(
+            "--in",
+            envvar="BROKER_BRIDGE_IN",
+            metavar="PATTERN",
+            help="Topics to forward from Redis to the hub. Repeatable.",
+        ),
     ] = None,
     history: Annotated[
-        int, typer.Option("--history", metavar="N", min=0, help="By a stream that keeps N events; 0: by Pub/Sub.")
+        int,
+        typer.Option("--history", metavar="N", min=0, help="Use a Redis stream that retains N events; 0 uses Pub/Sub."),
     ] = 0,
-    stream: Annotated[str, typer.Option("--stream", metavar="KEY", help="That stream.")] = KEY,
+    stream: Annotated[
+        str, typer.Option("--stream", metavar="KEY", help="With --history: the key of the Redis stream.")
+    ] = KEY,
     name: Annotated[
-        str, typer.Option("--name", metavar="NAME", help="Of the bridges of one name one works; the others stand by.")
+        str,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Name of this bridge. Among bridges with the same name, one is active and the others stand by.",
+        ),
     ] = "bridge",
     drain_timeout: DrainTimeout = 10.0,
     *,
     common: ClientOptions,
 ) -> int:
-    """Carries events between the hub and Redis until it is stopped. Started again, it goes on where it was."""
+    """Forward events between a hub and Redis until stopped. After a restart, resume from the last position."""
     outs, ins = outward or [], inward or []
     if not outs and not ins:
-        raise UsageError("say what to carry: --out 'orders.>' to Redis, --in 'legacy.>' from it, or both")
+        raise UsageError("give the topics to forward: --out 'orders.>' to Redis, --in 'legacy.>' from it, or both")
     if stream != KEY and not history:
-        raise UsageError("--stream needs --history N, the number of events that it keeps")
+        raise UsageError("--stream needs --history N, the number of events that the stream retains")
     for pattern in (*outs, *ins):
         check_pattern(pattern)
     server = Server(url)
@@ -75,7 +99,7 @@ def bridge(
             await (writer.json(row) if common.plain(writer) else writer.text(text))
 
         async with aclosing(server), common.connect(ticket, name) as spoke:
-            await server.execute(("PING",))  # a wrong address is said at once; later breaks are waited out
+            await server.execute(("PING",))  # fail now for a wrong address; later outages are retried
             one = Bridge(spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, tell=tell)
             with stop_signal() as stop:
                 work = asyncio.create_task(one.run())

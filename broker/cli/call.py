@@ -1,4 +1,4 @@
-"""``broker call TICKET OPERATION [INPUT]``: one answer, a stream of them, or one from each spoke."""
+"""``broker call``: calls an operation and prints its result, its stream of results, or the result of every provider."""
 
 from __future__ import annotations
 
@@ -34,9 +34,14 @@ CALL_TIMEOUT = 30.0
 @client_command
 def call(
     ticket: TicketArgument,
-    operation: Annotated[str, typer.Argument(metavar="OPERATION", show_default=False)],
+    operation: Annotated[str, typer.Argument(metavar="OPERATION", help="The operation to call.", show_default=False)],
     input: Annotated[
-        str | None, typer.Argument(metavar="[INPUT]", help="JSON; @FILE and - (stdin) are read.", show_default=False)
+        str | None,
+        typer.Argument(
+            metavar="[INPUT]",
+            help="The input as JSON, @FILE to read it from a file, or - for stdin.",
+            show_default=False,
+        ),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -44,20 +49,24 @@ def call(
             "--timeout",
             metavar="S",
             min=0.001,
-            help=f"Seconds for the answer (default {CALL_TIMEOUT:g}; {ROLL_CALL_TIMEOUT:g} with --all).",
+            help=f"Seconds to wait for the result. \\[default: {CALL_TIMEOUT:g}; {ROLL_CALL_TIMEOUT:g} with --all; "
+            "none with --stream]",
             show_default=False,
         ),
     ] = None,
     all: Annotated[
-        bool, typer.Option("--all", help="Asks every spoke that offers it; ends with who is missing.")
+        bool,
+        typer.Option("--all", help="Call every spoke that offers the operation, and list those that did not answer."),
     ] = False,
-    stream: Annotated[bool, typer.Option("--stream", help="Prints each item of a subscription as it comes.")] = False,
+    stream: Annotated[
+        bool, typer.Option("--stream", help="Call a streaming operation, and print each item as it arrives.")
+    ] = False,
     *,
     common: ClientOptions,
 ) -> int:
-    """Calls an operation and prints its output, one JSON a line."""
+    """Call an operation (RPC) and print its output as JSON."""
     if all and stream:
-        raise UsageError("--all and --stream are two different questions; choose one")
+        raise UsageError("--all and --stream cannot be combined; choose one")
     value = read_json(input, "INPUT")
     if all:
         return run(_roll_call(common, ticket, operation, value, timeout or ROLL_CALL_TIMEOUT))
@@ -68,22 +77,22 @@ def call(
 
 @asynccontextmanager
 async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) -> AsyncIterator[Spoke]:
-    """A session for one call. When its hub goes away that is no answer of the spoke that was asked."""
+    """Connect to the hub for one call. Report the loss of the hub as a connection error, not as the call's result."""
     async with common.connect(ticket, "broker call") as spoke:
         try:
             yield spoke
         except HubAway as error:
             raise ConnectionLost(
-                f"{error}\nthe call may have been done, or not: find out before you call again"
+                f"{error}\nthe operation may or may not have run: check before you call it again"
             ) from None
 
 
 async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
     writer = LineWriter()
-    # Where the hub has yet to write its ticket, all begins at once: who is asked may come a bit later.
-    patience = common.connect_timeout if is_awaited(ticket) else 0.0
+    # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
+    provider_wait = common.connect_timeout if is_awaited(ticket) else 0.0
     async with _connect_for_call(common, ticket, operation) as spoke:
-        until = time.monotonic() + patience
+        until = time.monotonic() + provider_wait
         while True:
             try:
                 output = await spoke.call(operation, value, timeout=seconds)
@@ -101,7 +110,7 @@ async def _stream(common: ClientOptions, ticket: str, operation: str, value: Any
     async with (
         writer.watch_reader(),
         _connect_for_call(common, ticket, operation) as spoke,
-        # It ends the call when this command ends before it.
+        # Closing the generator cancels the call if this command ends first.
         aclosing(cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds))) as items,
     ):
         async for item in items:

@@ -1,4 +1,4 @@
-"""``broker check FILE``: validates a hub's or a relay's config file, and lists the keys that there are."""
+"""``broker check``: validates the config file of a hub or relay, or lists all config keys."""
 
 from __future__ import annotations
 
@@ -19,12 +19,16 @@ __all__ = ["check"]
 
 
 def check(
-    file: Annotated[Path | None, typer.Argument(metavar="FILE", show_default=False)] = None,
-    keys: Annotated[bool, typer.Option("--keys", help="Lists every key, its variable and its default.")] = False,
-    relay: Annotated[bool, typer.Option("--relay", help="Of a relay, not of a hub.")] = False,
+    file: Annotated[
+        Path | None, typer.Argument(metavar="FILE", help="The TOML file to validate.", show_default=False)
+    ] = None,
+    keys: Annotated[
+        bool, typer.Option("--keys", help="List every config key with its variable, default and description.")
+    ] = False,
+    relay: Annotated[bool, typer.Option("--relay", help="Use the config of a relay instead of a hub.")] = False,
     json: Json = False,
 ) -> None:
-    """Validates a config file: a mistake is named with its key and line."""
+    """Validate a config file, and report a mistake with its key and line."""
     from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     model: type[Table]
@@ -32,7 +36,7 @@ def check(
     if keys:
         _list_keys("relay" if relay else "hub", describe_keys(model, prefix), json)
     elif file is None:
-        raise UsageError("which file? Give a config file to check, or --keys for what can be in one")
+        raise UsageError("no FILE is given: give a config file to validate, or --keys to list the config keys")
     else:
         config = load(model, prefix, file)
         if isinstance(config, HubConfig):
@@ -41,13 +45,13 @@ def check(
 
 
 def _read_files(config: HubConfig) -> None:
-    """What a hub would stop at when it starts."""
-    if config.key is not None and config.data is None:  # with a data directory the first start makes one
+    """Read the identity and CA files that a config names, to raise the errors that would stop the hub at its start."""
+    if config.key is not None and config.data is None:  # with a data directory, the first start creates the key
         read_identity(config.key)
     read_authorities(config.relay_ca)
 
 
-def _list_keys(whose: str, described: list[KeyDescription], json: bool) -> None:
+def _list_keys(program: str, described: list[KeyDescription], json: bool) -> None:
     rows = [
         {"key": row.key, "variable": row.variable, "default": row.default, "description": row.description}
         for row in described
@@ -57,4 +61,6 @@ def _list_keys(whose: str, described: list[KeyDescription], json: bool) -> None:
             typer.echo(dumps(row), nl=False)
         return
     columns = {header: (lambda row, header=header: row[header]) for header in ("key", "variable", "default")}
-    Console().print(table(f"Keys of a {whose}'s config", {**columns, "": lambda row: row["description"]}, rows))
+    Console().print(
+        table(f"Keys of a {program}'s config", {**columns, "description": lambda row: row["description"]}, rows)
+    )

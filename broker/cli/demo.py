@@ -1,8 +1,7 @@
-"""``broker demo``: a hub and a few spokes on this machine's own live data, and somebody who looks at them.
+"""``broker demo``: runs a hub, a few spokes that report this machine's live data, and a viewer that shows it.
 
-Hub, spokes and viewer are one process but talk over the network as anybody would: each has an endpoint and an identity
-of its own. Not here: what is measured (lab/host.py), the broadcast to a fleet (demo_broadcast.py),
-nor anything that the demo alone can do.
+All of them run in one process, but each has its own endpoint and identity and uses the network as any program would.
+The measurements come from lab/host.py, and the gossip broadcast from demo_broadcast.py.
 """
 
 from __future__ import annotations
@@ -35,33 +34,39 @@ __all__ = ["demo"]
 log = logging.getLogger("broker.cli")
 
 INTERVAL = 1.0
-"""Seconds between events, and between calls."""
+"""Seconds between the events of each demo spoke. The viewer makes a call twice as often."""
 OPERATIONS = tuple(READINGS)
 HTTP = "127.0.0.1:9464"
 
 
 def demo(
-    spokes: Annotated[int, typer.Option("--spokes", metavar="N", min=1, max=100)] = 3,
+    spokes: Annotated[
+        int, typer.Option("--spokes", metavar="N", min=1, max=100, help="Number of reporting spokes.")
+    ] = 3,
     seconds: Annotated[
         float | None,
         typer.Option(
             "--seconds",
             metavar="S",
             min=0.1,
-            help="Ends after so long. \\[default: when interrupted]",
+            help="Stop after S seconds. \\[default: run until interrupted]",
             show_default=False,
         ),
     ] = None,
     http: Annotated[
         str | None,
-        typer.Option("--http", metavar="HOST:PORT", help=f"\\[default: {HTTP}, or a free port]", show_default=False),
+        typer.Option(
+            "--http",
+            metavar="HOST:PORT",
+            help=f"Address for metrics and the console. \\[default: {HTTP}, or a free port]",
+            show_default=False,
+        ),
     ] = None,
     json: Json = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a hub with spokes that report this machine's load, memory, disks and processes, broadcasts to a fleet by
-    gossip, and shows what happens."""
+    """Run a live demo: a hub, spokes that report this machine's load, and a gossip broadcast to a fleet."""
     start_logging(log_level or "warning", log_format or "text")
     return run(_demo(spokes, seconds, http, json))
 
@@ -79,17 +84,17 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
         for number in range(1, count + 1):
             await stack.enter_async_context(_host(f"host-{number}", hub.ticket))
         viewer = await stack.enter_async_context(connect(hub.ticket, name="viewer"))
-        looking = asyncio.create_task(_run_viewer(hub, viewer, view))
-        stack.push_async_callback(_cancel_and_wait, looking)
-        stopped = await wait_for_either(looking, stop, seconds)
-        await _cancel_and_wait(looking)  # nothing is shown after the summary
+        viewing = asyncio.create_task(_run_viewer(hub, viewer, view))
+        stack.push_async_callback(_cancel_and_wait, viewing)
+        stopped = await wait_for_either(viewing, stop, seconds)
+        await _cancel_and_wait(viewing)  # nothing is shown after the summary
         await view.end()
     return INTERRUPTED if stopped is signal.SIGINT else 0
 
 
 @asynccontextmanager
 async def _hub(http: str | None) -> AsyncIterator[Hub]:
-    """On the usual HTTP port if it is free: another hub on this machine must not stop a demo."""
+    """Run the demo's hub. Without ``http``, use the default HTTP port, or a free one if another hub has that."""
     from broker import Hub
 
     hub = Hub(HubConfig(open=True, http=HTTP if http is None else http))
@@ -105,19 +110,20 @@ async def _hub(http: str | None) -> AsyncIterator[Hub]:
 
 @asynccontextmanager
 async def _host(name: str, ticket: str) -> AsyncIterator[None]:
+    """Run a spoke that publishes this machine's load and offers its readings as operations."""
     from broker import Spoke
 
     spoke = Spoke(name)
     for operation in OPERATIONS:
         spoke.offer(operation, _make_handler(operation), kind="query", description=READINGS[operation].__doc__)
     serving = asyncio.create_task(spoke.run(ticket))
-    telling = asyncio.create_task(_publish_load(spoke, f"host.{name}.load"))
+    publishing = asyncio.create_task(_publish_load(spoke, f"host.{name}.load"))
     try:
         await spoke.wait_connected(10.0)
         yield
     finally:
         await spoke.close()
-        await _cancel_and_wait(serving, telling)
+        await _cancel_and_wait(serving, publishing)
 
 
 async def _publish_load(spoke: Spoke, topic: str) -> None:
@@ -127,7 +133,7 @@ async def _publish_load(spoke: Spoke, topic: str) -> None:
 
 def _make_handler(operation: str) -> Any:
     async def handler(_input: Any, _call: Any) -> Any:
-        # Reading every process takes tens of milliseconds: not on the loop.
+        # Reading every process takes tens of milliseconds, which must not block the event loop.
         return await asyncio.to_thread(READINGS[operation])
 
     return handler

@@ -24,11 +24,11 @@ TIMEOUT: Final = 10.0
 """Seconds for the swarm to form, and for the receipts of one broadcast."""
 POLL: Final = 0.1
 ROUTES: Final = [f"10.0.{subnet}.0/24" for subnet in range(200)]
-"""About 3 kB of configuration."""
+"""The payload of the demo's broadcast: about 3 kB of made-up configuration."""
 
 
 class Broadcast(NamedTuple):
-    """The receipts of one broadcast, and the bytes of all so far."""
+    """The result of one demo broadcast: its receipts, and the bytes of all broadcasts so far."""
 
     version: int
     subscribers: int

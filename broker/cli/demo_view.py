@@ -1,4 +1,5 @@
-"""How the demo is shown: a live table on a terminal, lines of text in a pipe, lines of JSON when asked for."""
+"""The output of ``broker demo``: live tables on a terminal, lines of text in a pipe, or lines of JSON with
+``--json``."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ class _CallStats:
 
 
 class View:
-    """Counts what happens. The subclasses show it."""
+    """The base class of the demo's output formats. It counts events and calls, and subclasses display them."""
 
     def __init__(self, hub: Hub, writer: LineWriter) -> None:
         self._hub, self._writer = hub, writer
@@ -46,16 +47,16 @@ class View:
         self._broadcast: Broadcast | None = None
 
     async def begin(self) -> None:
-        """The hub is there."""
+        """Show the hub's addresses once it has started."""
 
     async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
-        """One more event, and the verdicts so far."""
+        """Record a received event and the subscription's current verdicts."""
         self._events[event.type] = self._events.get(event.type, 0) + 1
         self._latest[event.type] = event.detail
         self._verdicts = verdicts
 
     async def on_call(self, operation: str, seconds: float, output: Any) -> None:
-        """A call has ended, with its output or an exception."""
+        """Record a finished call. ``output`` is its result or its exception."""
         row = self._operations.setdefault(operation, _CallStats())
         row.calls += 1
         row.failed += isinstance(output, Exception)
@@ -67,7 +68,7 @@ class View:
         self._broadcast = result
 
     async def end(self) -> None:
-        """The last word: a summary."""
+        """Print the summary when the demo ends."""
         await self._writer.write(self._summary_line().encode() + b"\n")
 
     def summary(self) -> dict[str, Any]:
@@ -79,7 +80,7 @@ class View:
             "calls": sum(row.calls for row in self._operations.values()),
             "failed_calls": sum(row.failed for row in self._operations.values()),
             "call_p50_ms": round(statistics.median(seconds) * 1000, 3) if seconds else None,
-            "verdicts": sorted({verdict.word for verdict in self._verdicts}),
+            "verdicts": sorted({verdict.status for verdict in self._verdicts}),
             "broadcast": self._broadcast and _broadcast_row(self._broadcast),
         }
 
@@ -97,7 +98,7 @@ class View:
 
 
 class JsonView(View):
-    """Each happening is an object."""
+    """Prints each event, call and broadcast of the demo as one line of JSON."""
 
     async def begin(self) -> None:
         hub = self._hub
@@ -123,7 +124,7 @@ class JsonView(View):
 
 
 class LineView(View):
-    """Plain lines, for pipes and logs."""
+    """Prints each event, call and broadcast of the demo as one line of text, for pipes and logs."""
 
     async def begin(self) -> None:
         await self._writer.write("\n".join([f"hub      {self._hub.node_id}", *self._addresses(), ""]).encode())
@@ -143,14 +144,14 @@ class LineView(View):
 
 
 class LiveView(View):
-    """Tables that are drawn again as things change."""
+    """Shows the demo on a terminal, as tables that are redrawn when values change."""
 
     def __init__(self, hub: Hub, writer: LineWriter) -> None:
         super().__init__(hub, writer)
         self.live = Live(get_renderable=self._draw, refresh_per_second=REFRESH_PER_SECOND)
 
     async def begin(self) -> None:
-        # Above what is drawn again, in one piece: a ticket is there to be copied.
+        # Print these once and unwrapped above the live tables, so that the ticket can be copied.
         link = f"console  {self._hub.console_link() or 'off'}"
         self.live.console.print(Text("\n".join([*self._addresses(), link, ""])), soft_wrap=True)
 
@@ -162,12 +163,12 @@ class LiveView(View):
         return Group(self._topics(), self._calls(), broadcast, hint)
 
     def _topics(self) -> Table:
-        words = {verdict.topic: verdict.word for verdict in self._verdicts}
+        statuses = {verdict.topic: verdict.status for verdict in self._verdicts}
         table = Table("topic", "events", "cpu %", "load", "verdict", title="Events", title_justify="left", expand=True)
         for topic in sorted(self._events):
             detail = self._latest[topic]
             load = " ".join(f"{value:.2f}" for value in detail["load"])
-            table.add_row(topic, str(self._events[topic]), str(detail["cpu_percent"]), load, words.get(topic, ""))
+            table.add_row(topic, str(self._events[topic]), str(detail["cpu_percent"]), load, statuses.get(topic, ""))
         return table
 
     def _calls(self) -> Table:
@@ -186,7 +187,7 @@ def _broadcast_row(result: Broadcast) -> dict[str, Any]:
 
 @contextmanager
 def make_view(hub: Hub, writer: LineWriter, json: bool) -> Iterator[View]:
-    """The view that fits where the output goes."""
+    """Yield the view for the demo: JSON if requested, live tables on a terminal, and otherwise lines of text."""
     if json:
         yield JsonView(hub, writer)
     elif not writer.terminal:

@@ -1,8 +1,8 @@
-"""Commands as operations: ``--exec NAME=COMMAND`` of ``broker serve``; and as handlers of ``broker sub``.
+"""Runs external commands as operations (``broker serve --exec``) and as event handlers (``broker sub --exec``).
 
-The input goes to the command's stdin as JSON, its stdout is the output. No shell is in between: the command is split
-as a shell would, and run. It has a process group of its own, which is killed when the call ends before it does, and
-when this process dies. Not here: the spoke.
+A command receives its input as JSON on stdin, and an operation's stdout is its output. The command line is split by
+shell rules but run without a shell. Each run has its own process group, which is killed when the call ends or this
+process dies.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 __all__ = ["Command", "offer_commands"]
 
 MAX_OUTPUT_BYTES: Final = 1_000_000
-"""Below the default frame limit of 1 MiB, with room for the envelope."""
+"""Maximum size of a command's output. It leaves space for the envelope within the default frame limit of 1 MiB."""
 STDERR_TAIL_BYTES: Final = 2_000
-"""The end of stderr is where programs say why they failed."""
+"""Bytes from the end of a failed command's stderr that go into the error, because programs print the cause last."""
 READ_BYTES: Final = 65_536
 KILL_SECONDS: Final = 2.0
 STDERR: Final = 2
@@ -43,19 +43,20 @@ STDERR: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One ``NAME=COMMAND``."""
+    """An external command, and the name of the operation or consumer group that it runs for."""
 
     operation: str
     argv: tuple[str, ...]
 
     @property
     def program(self) -> str:
-        """What others are told: arguments may be passwords, and directories are nobody's business."""
+        """The program's file name, which is all that peers are told: arguments and paths may be confidential."""
         return Path(self.argv[0]).name
 
     @staticmethod
     def parse(text: str, option: str) -> Command:
-        """Raises :class:`UsageError`, also when there is no such program."""
+        """Parse the ``NAME=COMMAND`` value of ``option``. Raises UsageError if it is malformed or the program is not
+        found."""
         operation, equals, line = text.partition("=")
         if not equals or not operation.strip():
             raise UsageError(f"{option} {text!r}: give it as NAME=COMMAND, as in {option} 'uptime=cat /proc/uptime'")
@@ -63,7 +64,10 @@ class Command:
 
     @staticmethod
     def from_command_line(operation: str, line: str, where: str, before: str = "") -> Command:
-        """The same of the command alone. Errors say ``where`` it was given, and what stands ``before`` it there."""
+        """Split a command line by shell rules. Raises UsageError if it is malformed or the program is not found.
+
+        Error messages name the option ``where``, and put ``before`` in front of the command in their example.
+        """
         try:
             argv = tuple(shlex.split(line))
         except ValueError as error:
@@ -72,20 +76,20 @@ class Command:
             raise UsageError(f"{where}: the command is empty")
         if shutil.which(argv[0]) is None:
             raise UsageError(
-                f"{where}: there is no program {argv[0]!r}\nno shell is in between; "
+                f"{where}: there is no program {argv[0]!r}\nthe command runs without a shell; "
                 f"for pipes and variables write {before}sh -c '...'"
             )
         return Command(operation, argv)
 
     async def handle_call(self, input: Any, call: Call) -> Any:
-        """The handler of a query: the whole of stdout is one JSON value."""
+        """Run the command for one call, and return its whole stdout parsed as one JSON value."""
         async with self._process(input) as (process, stderr):
             stdout = await self._read_output(process)
             self._check_status(await process.wait(), await stderr)
         return self._parse_output(stdout)
 
     async def handle_stream(self, input: Any, call: Call) -> AsyncIterator[Any]:
-        """The handler of a subscription: each line of stdout is an item."""
+        """Run the command for a streaming call, and yield each line of its stdout parsed as JSON."""
         async with self._process(input) as (process, stderr):
             assert process.stdout is not None
             async for line in _lines(self.operation, process.stdout):
@@ -102,7 +106,7 @@ class Command:
     async def _process(
         self, input: Any, *, pass_through: bool = False, env: Mapping[str, str] | None = None
     ) -> AsyncIterator[tuple[Process, asyncio.Task[bytes]]]:
-        """The process, which has its input, and the end of its stderr when there is one."""
+        """Start the command and feed it ``input``. Yield the process, and a task that returns the end of its stderr."""
         process = await self._start(None if pass_through else PIPE, env)
         feeding = asyncio.create_task(_feed(process, orjson.dumps(input)))
         stderr = asyncio.create_task(_tail(process, pass_through))
@@ -110,7 +114,7 @@ class Command:
             with _killed_with_this_process(process.pid):
                 yield process, stderr
         finally:
-            # Also after a good end: what it left running in its group would outlive every call.
+            # Kill the group after a success too, or background children would outlive the call.
             await asyncio.shield(_kill(process, feeding, stderr))
 
     async def _start(self, stdout: int | None, env: Mapping[str, str] | None) -> Process:
@@ -120,7 +124,7 @@ class Command:
             )
         )
         try:
-            # Cancelled while it connects the pipes, asyncio waits for ever for their end (seen with 3.11).
+            # If cancelled while it connects the pipes, asyncio waits for them for ever (seen with Python 3.11).
             return await asyncio.shield(starting)
         except asyncio.CancelledError:
             await asyncio.shield(_kill(await asyncio.shield(starting)))
@@ -158,7 +162,7 @@ class Command:
 
 
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:
-    """Adds the commands of ``--exec`` and ``--exec-stream`` to what a spoke offers."""
+    """Offer the commands of ``--exec`` (``once``) and ``--exec-stream`` (``streams``) as operations of a spoke."""
     for text in once:
         command = Command.parse(text, "--exec")
         _offer(spoke, command, "mutation")
@@ -191,13 +195,13 @@ def _killed_with_this_process(group: int) -> Iterator[None]:
 
 
 async def _kill(process: Process, *helpers: asyncio.Task[Any]) -> None:
-    """Ends a process and its group. asyncio says that it ended only when its pipes have, so they are read out."""
+    """Kill a process group and drain its pipes, because asyncio reports a process's exit only once they are closed."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     for helper in helpers:
         helper.cancel()
     await asyncio.gather(*helpers, return_exceptions=True)
-    with contextlib.suppress(TimeoutError):  # a child of a group of its own may hold a pipe for as long as it likes
+    with contextlib.suppress(TimeoutError):  # a child in another process group may hold a pipe open indefinitely
         async with asyncio.timeout(KILL_SECONDS):
             for stream in (process.stdout, process.stderr):
                 while stream is not None and await stream.read(READ_BYTES):
@@ -207,7 +211,7 @@ async def _kill(process: Process, *helpers: asyncio.Task[Any]) -> None:
 
 async def _feed(process: Process, content: bytes) -> None:
     assert process.stdin is not None
-    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # it need not read its input
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the command may ignore its input
         process.stdin.write(content)
         await process.stdin.drain()
     process.stdin.close()

@@ -21,9 +21,9 @@ from broker.errors import BrokerError, UsageError, ValidationFailed
 __all__ = ["group"]
 
 SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-WHEN = "start, now, so long ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
+WHEN = "start, now, a duration ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
 RELEASED_USAGE = "the input has name, and one of"
-"""How a hub that does not know ``acceptLoss`` begins its error."""
+"""The start of the error message from an older hub that does not support ``acceptLoss``."""
 TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group's members and use --rewind"
 
 
@@ -32,7 +32,9 @@ def group(
     ticket: TicketArgument,
     which: Annotated[
         str | None,
-        typer.Argument(metavar="NAME", help="The group; `broker ls TICKET groups` lists them.", show_default=False),
+        typer.Argument(
+            metavar="NAME", help="The consumer group; `broker ls TICKET groups` lists them.", show_default=False
+        ),
     ] = None,
     rewind: Annotated[
         str | None,
@@ -59,16 +61,17 @@ def group(
     *,
     common: ClientOptions,
 ) -> int:
-    """Rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss of the store.
+    """Rewind or delete a consumer group, redeliver its dead letters, or accept a loss of stored events.
 
-    Stop all its members before --rewind or --forget."""
+    Stop all its members before --rewind or --forget.
+    """
     flags = {"forget": forget, "retryDead": retry_dead, "acceptLoss": accept_loss}
     input: dict[str, Any] = {key: True for key, given in flags.items() if given}
     if rewind is not None:
         input["rewind"] = _parse_when(rewind)
     if len(input) != 1:
         raise UsageError(
-            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss; `broker ls TICKET groups` only looks"
+            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss\n`broker ls TICKET groups` lists groups"
         )
     if which is not None:
         input["name"] = which
@@ -87,7 +90,7 @@ def _parse_when(text: str) -> Any:
     except (ValueError, OverflowError):
         raise UsageError(f"--rewind {text[:80]}: give {WHEN}") from None
     if at > time.time():
-        raise UsageError(f"--rewind {text}: that is yet to come; --rewind now skips all that waits")
+        raise UsageError(f"--rewind {text}: that time is in the future; use --rewind now to skip all waiting events")
     return at
 
 
@@ -96,7 +99,7 @@ async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> 
     async with common.connect(ticket, "broker group") as spoke:
         try:
             answer = await spoke.call("hub.name", input)
-        except ValidationFailed as error:  # it says what to do, and no schema would
+        except ValidationFailed as error:  # the message has its own advice, so omit the usual hint about the schema
             if "acceptLoss" in input and error.message.startswith(RELEASED_USAGE):
                 raise BrokerError(TOO_OLD) from None
             raise BrokerError(error.message) from None
@@ -112,8 +115,8 @@ def _describe(answer: dict[str, Any]) -> str:
     dropped = f"; {count} unacknowledged events were dropped" if count else ""
     match answer:
         case {"accepted": accepted}:
-            whom = group or "all consumer groups"
-            return f"the loss is accepted for {whom}" if accepted else "the hub knows of no loss to accept"
+            target = group or "all consumer groups"
+            return f"the loss is accepted for {target}" if accepted else "the hub knows of no loss to accept"
         case {"retried": retried}:
             return f"{group} gets {retried} dead letters again"
         case {"waiting": waiting}:

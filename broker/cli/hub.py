@@ -1,4 +1,4 @@
-"""``broker hub``: runs a hub until it is told to stop, then drains."""
+"""``broker hub``: runs a hub until a signal arrives, then drains it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ log = logging.getLogger("broker.cli")
 
 
 def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
-    """An option that is a key of the config too: its variable is read there, after the file and before the flags."""
+    """Declare an option that is also a config key. The config loader reads its variable, so the help only names it."""
     variable = "BROKER_" + (key or name.removeprefix("--").replace("-", "_")).upper()
     return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
 
@@ -39,54 +39,67 @@ def hub(
             "--config",
             envvar="BROKER_CONFIG",
             metavar="F",
-            help="TOML; `broker check` validates it.",
+            help="TOML config file; `broker check` validates it.",
             show_default=False,
         ),
     ] = None,
     data: Annotated[
-        Path | None, _flag("--data", "DIR", "Keeps the identity and the port: the ticket outlives a restart.")
+        Path | None, _flag("--data", "DIR", "Data directory for the identity, port, admissions and durable topics.")
     ] = None,
-    key: Annotated[Path | None, _flag("--key", "F", "Identity file (`broker key new`).")] = None,
-    bind: Annotated[str | None, _flag("--bind", "HOST:PORT", "UDP address; 127.0.0.1:0 if not given.")] = None,
+    key: Annotated[Path | None, _flag("--key", "F", "The hub's identity file, from `broker key new`.")] = None,
+    bind: Annotated[
+        str | None, _flag("--bind", "HOST:PORT", "UDP address to listen on; 127.0.0.1:0 if not given.")
+    ] = None,
     advertise: Annotated[
         list[str] | None,
-        _flag("--advertise", "HOST:PORT", "Where others dial it, behind a port mapping for example. Repeatable."),
+        _flag(
+            "--advertise",
+            "HOST:PORT",
+            "Public address for the ticket, if the hub is behind a port mapping. Repeatable.",
+        ),
     ] = None,
     http: Annotated[
-        str | None, _flag("--http", "HOST:PORT", "Metrics and health; 127.0.0.1:9464 if not given; `off` for none.")
+        str | None,
+        _flag(
+            "--http", "HOST:PORT", "Address for metrics, console and WebSocket, or `off`; 127.0.0.1:9464 if not given."
+        ),
     ] = None,
     relay: Annotated[
-        list[str] | None, _flag("--relay", "URL", "A relay to be reachable through. Repeatable.", "relays")
+        list[str] | None, _flag("--relay", "URL", "Relay through which the hub can be reached. Repeatable.", "relays")
     ] = None,
     relay_ca: Annotated[
-        Path | None, _flag("--relay-ca", "F", "PEM file of who signs the relays' certificates; the web's if not given.")
+        Path | None, _flag("--relay-ca", "F", "PEM file of the CAs to trust for relays; the public web's if not given.")
     ] = None,
     lookup: Annotated[
-        str | None, _flag("--lookup", "URL", "A pkarr service: says there where it is, asks there for NodeIds to dial.")
+        str | None,
+        _flag("--lookup", "URL", "pkarr service for publishing the hub's address and looking up NodeIds to dial."),
     ] = None,
-    ticket_file: Annotated[Path | None, _flag("--ticket-file", "F", "Gets the ticket once the hub accepts.")] = None,
-    join: Annotated[str | None, _flag("--join", "TICKET", "Joins the realm of another hub.")] = None,
+    ticket_file: Annotated[
+        Path | None, _flag("--ticket-file", "F", "Write the ticket to this file once the hub is ready.")
+    ] = None,
+    join: Annotated[str | None, _flag("--join", "TICKET", "Join the cluster of the hub with this ticket.")] = None,
     dial: Annotated[
         list[str] | None,
         _flag(
-            "--dial", "TICKET", "A spoke (`serve --listen`) to dial, or the NodeId of one dialled before. Repeatable."
+            "--dial", "TICKET", "Connect to a listening spoke, given its ticket or a NodeId dialled before. Repeatable."
         ),
     ] = None,
     open_: Annotated[
         bool | None,
         typer.Option(
-            "--open/--closed", help="Admits every NodeId that is not denied. \\[BROKER_OPEN]", show_default=False
+            "--open/--closed", help="Admit every NodeId that is not denied. \\[BROKER_OPEN]", show_default=False
         ),
     ] = None,
-    name: Annotated[str | None, _flag("--name", "NAME", "How the hub is shown.")] = None,
+    name: Annotated[str | None, _flag("--name", "NAME", "Display name of the hub.")] = None,
     drain_timeout: Annotated[
-        float | None, _flag("--drain-timeout", "S", "To finish what is in flight when told to stop; 10 if not given.")
+        float | None,
+        _flag("--drain-timeout", "S", "Seconds for work in flight to finish at shutdown; 10 if not given."),
     ] = None,
     json: Json = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a hub. Each option is also a key of the config file and a variable (BROKER_BIND, ...)."""
+    """Run a hub. The options override the config file and BROKER_* variables."""
     settings = load_config(
         config,
         overrides={
@@ -113,7 +126,7 @@ def hub(
 
 
 def _with_tickets(config: HubConfig) -> HubConfig:
-    """``@FILE`` is read here: the hub itself takes tickets only."""
+    """Return the config with each ``@FILE`` in ``dial`` and ``join`` replaced by the ticket in that file."""
     join = read_ticket(config.join) if config.join else None
     return config.model_copy(update={"dial": tuple(map(read_ticket, config.dial)), "join": join})
 
@@ -132,7 +145,7 @@ async def _serve(config: HubConfig, json: bool) -> int:
                     await _drain(hub, config.drain_timeout)
             finally:
                 serving.cancel()
-    # An interrupt is what 130 says; SIGTERM is how a supervisor asks for an orderly end, and gets one.
+    # Status 130 reports an interrupt. SIGTERM is a supervisor's request for an orderly shutdown, which is a success.
     return INTERRUPTED if stopped is signal.SIGINT else 0
 
 
@@ -157,7 +170,7 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         *([labelled("url", hub.url)] if hub.url else []),
         labelled("metrics", f"{scheme}://{hub.http_address}/metrics" if hub.http_address else "off"),
         "",
-        *([] if hub.config.open else ["Only NodeIds of its allow list may connect (--open lets everybody in).", ""]),
+        *([] if hub.config.open else ["Only allowed or invited NodeIds may connect (--open admits everybody).", ""]),
         *_console_lines(hub),
         "Next, in other terminals:",
         f"  broker ls {ticket}",
@@ -168,7 +181,7 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
 
 
 def _console_lines(hub: Hub) -> list[str]:
-    """For a terminal alone: a log is no place for an administrator's invite."""
+    """Return the lines with the console link. Print them only to a terminal: the link is an administrator's invite."""
     try:
         link = hub.console_link()
     except ExecutionFailed as error:
@@ -177,7 +190,7 @@ def _console_lines(hub: Hub) -> list[str]:
 
 
 async def _drain(hub: Hub, timeout: float) -> None:
-    note(f"draining: no new connections, {timeout:g} s at most for what is in flight (again to stop at once)")
+    note(f"draining: no new connections, {timeout:g} s at most for work in flight (signal again to stop now)")
     left = {what: count for what, count in (await hub.drain(timeout)).items() if count}
     if left:
         note("dropped: " + ", ".join(f"{count} {what.replace('_', ' ')}" for what, count in left.items()))

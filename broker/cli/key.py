@@ -1,4 +1,4 @@
-"""``broker key new|show FILE``: an identity in a file. ``broker key token``: one in a string."""
+"""``broker key``: creates identities, as files or as tokens, and prints their NodeIds."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ from broker.protocol.access.login import TOKEN_PREFIX
 
 __all__ = ["app"]
 
-app = typer.Typer(name="key", help="Ed25519 identities in files that only their owner can read.", no_args_is_help=True)
+app = typer.Typer(name="key", help="Create and inspect identities (Ed25519 keys).", no_args_is_help=True)
 
-KeyPath = Annotated[Path, typer.Argument(metavar="FILE", show_default=False)]
+KeyPath = Annotated[Path, typer.Argument(metavar="FILE", help="The identity file.", show_default=False)]
 
 
 @app.command()
 def new(
     file: KeyPath,
-    force: Annotated[bool, typer.Option("--force", help="Replaces an identity that is there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     json: Json = False,
 ) -> None:
-    """Makes an identity (mode 0600) and prints its NodeId."""
+    """Create an identity file that only its owner can read, and print its NodeId."""
     _show(file, keys.create(file, overwrite=force), json)
 
 
 @app.command()
 def show(file: KeyPath, json: Json = False) -> None:
-    """Prints the NodeId of an identity. The secret stays in the file."""
+    """Print the NodeId of an identity file, without its secret key."""
     _show(file, keys.load(file), json)
 
 
 @app.command()
 def token(json: Json = False) -> None:
-    """Makes an identity for WebSocket clients that cannot sign: prints a secret token, then its NodeId."""
+    """Create an identity for WebSocket clients that cannot sign. Print its secret token, then its NodeId."""
     from broker import _gossip_ext as ext
 
     made = TOKEN_PREFIX + secrets.token_hex(32)

@@ -1,4 +1,4 @@
-"""``broker ls TICKET [spokes|operations|topics|names]``: what is there now. The hub's own operations tell it."""
+"""``broker ls``: lists a hub's spokes, operations, topics or consumer groups, by calling the hub's own operations."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ COLUMNS: dict[Kind, Columns] = {
         "subscribers": lambda row: row.get("subscribers"),
         "by gossip": lambda row: row.get("by_gossip"),
         "carrier": lambda row: row.get("carrier"),
-        "authors": lambda row: row.get("authors"),
+        "publishers": lambda row: row.get("authors"),
         "events": lambda row: row.get("events"),
     },
     "groups": {
@@ -67,7 +67,7 @@ COLUMNS: dict[Kind, Columns] = {
 
 
 FULL_NODE_ID: Columns = {"NodeId": lambda row: row["node_id"]}
-"""For who is no terminal."""
+"""The column with the unabbreviated NodeId, used when the output is not a terminal."""
 
 
 @client_command
@@ -97,7 +97,7 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
         for kind in kinds:
             listed: list[Any] = []
             async for page in _pages(spoke, "hub.names" if kind == "groups" else f"hub.{kind}"):
-                # The one that asks is no news.
+                # Leave out this command's own connection.
                 rows = [row for row in page if kind != "spokes" or row["node_id"] != spoke.node_id]
                 if common.json:
                     await writer.lines(rows)
@@ -109,7 +109,7 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
 
 
 async def _pages(spoke: Spoke, operation: str) -> AsyncIterator[list[Any]]:
-    """A hub that does not know pages answers with everything at once."""
+    """Yield the rows of a listing page by page. An older hub without paging returns all rows at once."""
     after = ""
     while True:
         page = await spoke.call(operation, {"after": after, "limit": PAGE_ROWS})
@@ -121,7 +121,7 @@ async def _pages(spoke: Spoke, operation: str) -> AsyncIterator[list[Any]]:
         if after is None:
             return
         if after <= before:
-            raise ExecutionFailed(f"{operation} gives the page after {before!r} again: the hub is at fault")
+            raise ExecutionFailed(f"{operation} returned the page after {before!r} again, which is a bug in the hub")
 
 
 def _name(spoke: Any) -> str:

@@ -1,4 +1,4 @@
-"""``broker sub --name``: a member of a name that prints its events, or runs a command for each."""
+"""``broker sub --group``: a consumer group member that prints each event, or runs a command for it."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from broker.errors import ExecutionFailed, Retry
 
 if TYPE_CHECKING:
     from broker import Event
-    from broker.spoke.groups.subscription import NamedSubscription
+    from broker.spoke.groups.subscription import GroupSubscription
 
 __all__ = ["run_member"]
 
 log = logging.getLogger("broker.cli")
 
 DRAIN_TIMEOUT = 30.0
-"""Seconds for commands that run at the end; a second signal does not wait."""
+"""Seconds that running commands have to finish when the member stops. A second signal ends the wait."""
 
 
 async def run_member(
-    events: NamedSubscription,
+    events: GroupSubscription,
     show: Callable[[Event], Awaitable[None]],
     command: Command | None,
     *,
@@ -36,7 +36,12 @@ async def run_member(
     seconds: float | None,
     check: bool,
 ) -> int:
-    """Until ``count`` are handled, the time is up, or a signal. The exit status."""
+    """Process a group's events until ``count`` succeeded, ``seconds`` passed or a signal arrived. Return the exit
+    status.
+
+    Each event goes to ``command``, or to ``show`` if there is none. With ``check``, the group's verdict is printed and
+    decides the status.
+    """
     if command is None and _stdout_is_pipe():
         log.warning(
             "consumer group %s: each event is acknowledged when it is written to the pipe, even if the reader never "
@@ -44,24 +49,24 @@ async def run_member(
             events.name,
         )
     handled = 0
-    over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    output_error: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def handle(event: Event) -> None:
         nonlocal handled
         try:
             await (show(event) if command is None else command.run(event.detail, _variables(event)))
         except ExecutionFailed as error:
-            log.warning("try %d of an event of %s failed: %s", event.tries + 1, event.type, error)
+            log.warning("attempt %d of an event of %s failed: %s", event.tries + 1, event.type, error)
             raise Retry(str(error)) from None
-        except OSError as error:  # nobody reads, or the disk is full: no fault of the event's
-            over.set_exception(error)
+        except OSError as error:  # stdout is closed or the disk is full, which must not count against the event
+            output_error.set_exception(error)
             await asyncio.Event().wait()
         handled += 1
         if handled == count:
             await events.drain(0)
 
     working = asyncio.create_task(events.handle(handle))
-    over.add_done_callback(lambda _: working.cancel())
+    output_error.add_done_callback(lambda _: working.cancel())
     try:
         with stop_signal() as stop:
             await wait_for_either(working, stop, seconds)
@@ -70,12 +75,12 @@ async def run_member(
         if not working.cancelling():
             working.cancel()
         await asyncio.wait([working])
-        if over.done():
-            over.result()
+        if output_error.done():
+            output_error.result()
     if check:
-        note(f"name {events.name}: {events.verdict} {events.why}".rstrip())
-    whole = events.verdict == "complete" or (events.verdict == "pending" and count is not None and handled >= count)
-    return INTERRUPTED if stop.done() else int(check and not whole)
+        note(f"consumer group {events.name}: {events.verdict} {events.why}".rstrip())
+    complete = events.verdict == "complete" or (events.verdict == "pending" and count is not None and handled >= count)
+    return INTERRUPTED if stop.done() else int(check and not complete)
 
 
 def _stdout_is_pipe() -> bool:
@@ -86,5 +91,5 @@ def _variables(event: Event) -> dict[str, str]:
     return {
         "EVENT_TOPIC": event.type,
         "EVENT_ID": f"{event.type}/{event.author}/{event.meta['epoch']}/{event.seq}",
-        "EVENT_AGAIN": str(int(event.again)),
+        "EVENT_AGAIN": str(int(event.redelivered)),
     }

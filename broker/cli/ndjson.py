@@ -1,5 +1,7 @@
-"""Lines of JSON from a file or stdin, as they come and as people save them: in UTF-8 or UTF-16, with any line ends. A
-line that is not JSON is named with its file and number, and told why."""
+"""Reads newline-delimited JSON from a file or stdin as it arrives, in UTF-8 or UTF-16 and with any line endings.
+
+An invalid line is reported with its file, its line number and the cause.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,13 @@ from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 __all__ = ["EARLIER_LINES_PUBLISHED", "Lines", "ProgressBar", "json_lines", "stdin_is_redirected"]
 
 MAX_LINE_CHARACTERS: Final = MAX_HUB_FRAME_BYTES
-"""Characters of a line. Whether its event fits the hub's frame limit is checked when it is published."""
+"""Maximum length of a line. Whether its event fits the hub's frame limit is checked when it is published."""
 EARLIER_LINES_PUBLISHED: Final = "the lines before it are published"
-FILE_ADVICE: Final = "--file takes a file of one JSON a line, or - for stdin"
+FILE_ADVICE: Final = "--file takes a file with one JSON value per line, or - for stdin"
 
 
 class ProgressBar:
-    """A bar on stderr for a file of known size, where somebody can see it."""
+    """A progress bar on stderr for reading a file. It does nothing unless stderr is a terminal."""
 
     def __init__(self, bar: RichProgress | None) -> None:
         self._bar = bar
@@ -60,11 +62,12 @@ class ProgressBar:
 
 
 Lines = AsyncIterator[list[tuple[str, Any]]]
-"""Batches of what lines hold, each with its place as an error names it: ``file:number``."""
+"""Batches of parsed lines. Each value comes with its location for error messages, as ``file:line``."""
 
 
 def json_lines(file: str, progress: ProgressBar) -> Lines:
-    """The lines of a file, or of stdin for ``-``. Opens it at once; raises :class:`UsageError`."""
+    """Open a file, or stdin for ``-``, and return its parsed lines. Raises UsageError immediately if it cannot be
+    opened."""
     if file == "-":
         return _values(0, "<stdin>", progress, close=False)
     try:
@@ -78,12 +81,12 @@ def json_lines(file: str, progress: ProgressBar) -> Lines:
 
 
 def stdin_is_redirected() -> bool:
-    """Whether somebody has given this command something to read. A terminal and /dev/null are there by themselves."""
+    """Return whether stdin is a pipe or a file, and not a terminal or /dev/null."""
     return sys.stdin is not None and not stat.S_ISCHR(os.fstat(0).st_mode)
 
 
 async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> Lines:
-    number, parts, size = 0, list[str](), 0  # lines so far, and what there is of the next one
+    number, parts, size = 0, list[str](), 0  # complete lines so far; pieces and length of the next line
     try:
         with progress.shown():
             async for text in _text(fd, name, progress):
@@ -109,7 +112,7 @@ async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> 
 
 
 async def _text(fd: int, name: str, progress: ProgressBar) -> AsyncIterator[str]:
-    """Lines end as Unix has it."""
+    """Yield the decoded text of a file as it arrives, with all line endings converted to newlines."""
     decoder: io.IncrementalNewlineDecoder | None = None
     held = b""
     try:
@@ -123,12 +126,15 @@ async def _text(fd: int, name: str, progress: ProgressBar) -> AsyncIterator[str]
             progress.advance(len(chunk))
         yield (decoder or _decoder(held)).decode(held, final=True)
     except UnicodeDecodeError as error:
-        raise UsageError(f"{name}: begins as UTF-16 and goes on as something else: {error.reason}") from None
+        raise UsageError(f"{name}: starts as UTF-16 but continues in another encoding: {error.reason}") from None
 
 
 def _decoder(begin: bytes) -> io.IncrementalNewlineDecoder:
-    """JSON begins with ASCII, so a zero in the first two bytes tells UTF-16 too. What is not UTF-8 is left for its line
-    to fail on."""
+    """Choose a decoder from the first bytes of a file.
+
+    JSON starts with ASCII, so a zero in the first two bytes means UTF-16 even without a byte order mark. Invalid UTF-8
+    is passed through, so that the error is reported with its line.
+    """
     encoding, errors = "utf-8-sig", "surrogateescape"
     if begin.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         encoding, errors = "utf-16", "surrogatepass"
@@ -138,7 +144,8 @@ def _decoder(begin: bytes) -> io.IncrementalNewlineDecoder:
 
 
 async def _parsed(lines: list[str], name: str, before: int) -> Lines:
-    """The values of good lines are handed on before a bad one is complained of. Empty lines are none."""
+    """Parse lines as JSON, skipping blank ones. Before raising UsageError for a bad line, yield the values
+    before it."""
     values: list[tuple[str, Any]] = []
     for number, line in enumerate(lines, before + 1):
         try:
@@ -157,9 +164,11 @@ def _explain(line: str, error: Exception) -> str:
         return str(error)
     rest = line[error.pos :].lstrip("-")
     if not line.isprintable() and any("\ud800" <= letter <= "\udfff" for letter in line):
-        return "the text is not UTF-8; save it so"
+        return "the text is not UTF-8; save the file as UTF-8"
     if rest.startswith(("NaN", "Infinity")):
-        return "it has no NaN and no infinity; null is there for what is not known"
+        return "JSON has no NaN and no Infinity; use null for an unknown value"
     if not rest:
-        return "the value does not end on its line; `jq -c .` writes it so, and `jq -c '.[]'` each item of a list"
+        return (
+            "the value does not end on its line; use `jq -c .` for one value per line, or `jq -c '.[]'` to split a list"
+        )
     return f"{error.msg}, column {error.colno}: {rest[:30]!r}"

@@ -1,4 +1,4 @@
-"""Arguments and options that several commands share, and what becomes of them. Not here: any command."""
+"""The arguments and options that several commands share, and the code that parses them."""
 
 from __future__ import annotations
 
@@ -50,15 +50,20 @@ __all__ = [
 
 TicketArgument = Annotated[
     str,
-    typer.Argument(metavar="TICKET", help="The hub's ticket or wss:// URL, or @FILE that has it.", show_default=False),
+    typer.Argument(
+        metavar="TICKET", help="The hub's ticket or wss:// URL, or @FILE to read it from a file.", show_default=False
+    ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="One JSON object a line on stdout, and nothing else there.")]
+Json = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout, one value per line.")]
 LogLevelOption = Annotated[
     LogLevel | None,
-    typer.Option("--log-level", envvar="BROKER_LOG_LEVEL", help="Logs go to stderr.", show_default=False),
+    typer.Option(
+        "--log-level", envvar="BROKER_LOG_LEVEL", help="Lowest level that is logged to stderr.", show_default=False
+    ),
 ]
 LogFormatOption = Annotated[
-    LogFormat | None, typer.Option("--log-format", envvar="BROKER_LOG_FORMAT", show_default=False)
+    LogFormat | None,
+    typer.Option("--log-format", envvar="BROKER_LOG_FORMAT", help="Format of the log on stderr.", show_default=False),
 ]
 KeyFile = Annotated[
     Path | None,
@@ -66,18 +71,22 @@ KeyFile = Annotated[
         "--key",
         envvar="BROKER_KEY",
         metavar="FILE",
-        help="Identity file (`broker key new FILE`). Without it, a new identity each time.",
+        help="Identity file, from `broker key new FILE`. Without it, each run has a new identity.",
         show_default=False,
     ),
 ]
 SpokeName = Annotated[
     str | None,
-    typer.Option("--name", metavar="NAME", help="How this spoke is shown in `broker ls`.", show_default=False),
+    typer.Option("--name", metavar="NAME", help="Display name of this spoke in `broker ls`.", show_default=False),
 ]
 ConnectTimeout = Annotated[
     float,
     typer.Option(
-        "--connect-timeout", envvar="BROKER_CONNECT_TIMEOUT", metavar="S", min=0.1, help="Seconds to reach the hub."
+        "--connect-timeout",
+        envvar="BROKER_CONNECT_TIMEOUT",
+        metavar="S",
+        min=0.1,
+        help="Seconds to wait for a connection to the hub.",
     ),
 ]
 RelaysOption = Annotated[
@@ -86,7 +95,7 @@ RelaysOption = Annotated[
         "--relay",
         envvar="BROKER_RELAYS",
         metavar="URL",
-        help="A relay to use beside the ticket's. Repeatable.",
+        help="Relay to use in addition to those in the ticket. Repeatable.",
         show_default=False,
     ),
 ]
@@ -96,7 +105,7 @@ RelayCaOption = Annotated[
         "--relay-ca",
         envvar="BROKER_RELAY_CA",
         metavar="F",
-        help="PEM file of who signs the relays' certificates; the web's if not given.",
+        help="PEM file of the CAs to trust for relays; the public web's if not given.",
         show_default=False,
     ),
 ]
@@ -111,18 +120,18 @@ DrainTimeout = Annotated[
         envvar="BROKER_DRAIN_TIMEOUT",
         metavar="S",
         min=0.0,
-        help="Seconds to finish what is in flight when told to stop.",
+        help="Seconds for work in flight to finish at shutdown.",
     ),
 ]
 Carrier = Literal["auto", "stream", "gossip", "datagram"]
-CarrierOption = Annotated[Carrier, typer.Option("--carrier", help="The way that events take.")]
+CarrierOption = Annotated[Carrier, typer.Option("--carrier", help="Delivery mode of the events.")]
 
 log = logging.getLogger("broker.cli")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
-    """How a client command talks to its user and to the hub."""
+    """The options that all client commands share: the output format, the identity, and how to connect to the hub."""
 
     json: bool
     key: Path | None = None
@@ -159,7 +168,7 @@ class ClientOptions:
         return keys.load(self.key) if self.key is not None else None
 
     def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
-        """A session with the ticket's hub."""
+        """Return a context manager that connects a spoke called ``name`` to the ticket's hub."""
         from broker import connect
         from broker.spoke.options import SpokeOptions
 
@@ -173,7 +182,7 @@ class ClientOptions:
         )
 
     def plain(self, writer: LineWriter) -> bool:
-        """Whether output is for programs: asked for, or no terminal to look at."""
+        """Return whether to print JSON, which is the case with ``--json`` or when stdout is not a terminal."""
         return self.json or not writer.terminal
 
     def check_carrier(self, carrier: Carrier) -> None:
@@ -212,7 +221,7 @@ def client_command(command: Callable[..., int]) -> Callable[..., int]:
 
 
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:
-    """Of ``--relay``, or of the variable, where commas may stand between them. Raises UsageError."""
+    """Return the normalised URLs of ``--relay``; each value may be a comma-separated list. Raises UsageError."""
     from broker.config import relay_url
 
     urls = [url.strip() for text in options or () for url in text.split(",") if url.strip()]
@@ -223,19 +232,25 @@ def relay_urls(options: list[str] | None) -> tuple[str, ...]:
 
 
 def check_invite_has_key(ticket: str, key: Path | None) -> str:
-    """The argument again. When it is an invite and nobody would keep the identity that it admits, who sits there is
-    asked for one (UsageError), and who left it to a program is told."""
-    # An invite is there before anybody can be told to use it.
+    """Return ``ticket`` unchanged, after checking that an invite is not about to be spent on a temporary identity.
+
+    Without ``key`` an invite raises UsageError on a terminal, and prints a warning otherwise.
+    """
+    # A ticket file that does not exist yet is a starting hub's, and not an invite.
     if not is_awaited(ticket) and key is None and Ticket.read(read_ticket(ticket)).secret is not None:
-        what = "this ticket is an invite: it admits one identity, once; without --key that is gone with this command"
+        what = (
+            "this ticket is an invite: it admits one identity, once; without --key that is lost when this command ends"
+        )
         if sys.stderr.isatty():
-            raise UsageError(f"{what}\n`broker key new me.key` makes one to keep; then give --key me.key, each time")
+            raise UsageError(
+                f"{what}\n`broker key new me.key` creates a permanent one; then give --key me.key each time"
+            )
         note(what)
     return ticket
 
 
 def read_json(argument: str | None, what: str) -> Any:
-    """A JSON argument; ``@FILE`` and ``-`` (stdin) are read."""
+    """Parse a JSON argument, reading ``@FILE`` from that file and ``-`` from stdin. ``what`` names it in errors."""
     if argument is None:
         return None
     try:

@@ -1,8 +1,8 @@
-"""What commands write: JSON lines or tables on stdout, notes and errors on stderr, logs beside them.
+"""Output of the commands: JSON lines and tables on stdout; notes, errors and logs on stderr.
 
-Standard output may be a pipe that nobody reads. A write that blocked would stop the event loop, and with it the
-connection; so bytes are written when the other end has room, and the loop waits for that. What others have said
-reaches a terminal as text, whatever is in it (protocol/text.py). Not here: what is written.
+Stdout may be a pipe that nobody reads, and a blocking write would stall the event loop and with it the connection. So
+writes wait asynchronously until the pipe has space. Control characters in text from peers are escaped before they reach
+a terminal (protocol/text.py).
 """
 
 from __future__ import annotations
@@ -44,23 +44,23 @@ LogFormat = Literal["text", "json"]
 
 MAX_ERROR_LINES: Final = 3
 MAX_ERROR_LINE_CHARACTERS: Final = 500
-"""Of a message that may come from far away; the rest is in the remote's log."""
+"""Maximum length of one line of an error message. A remote error can be longer; the rest is in the remote log."""
 PIPE_SAFE_BYTES: Final = select.PIPE_BUF
-"""A pipe that poll calls writable takes this much without blocking."""
+"""The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000
-"""Columns for who is no terminal: rich would fold and cut at 80."""
+"""The line width used when stdout is not a terminal, where rich would otherwise wrap and cut at 80 columns."""
 FILE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 1 << 18
 JSON_OPTIONS: Final = orjson.OPT_NON_STR_KEYS
 
 
 def dumps(value: Any) -> bytes:
-    """One line of JSON."""
+    """Serialise a value as one line of JSON, including the newline."""
     return orjson.dumps(value, option=JSON_OPTIONS) + b"\n"
 
 
 class LineWriter:
-    """Standard output for a command that runs in an event loop."""
+    """Writes to stdout without blocking the event loop."""
 
     def __init__(self, fd: int | None = None) -> None:
         self._fd = sys.stdout.fileno() if fd is None else fd
@@ -73,23 +73,26 @@ class LineWriter:
             self._poll.register(self._fd, select.POLLOUT)
 
     async def json(self, value: Any) -> None:
-        """One object, one line."""
+        """Write a value as one line of JSON."""
         await self.write(dumps(value))
 
     async def lines(self, values: Iterable[Any]) -> None:
-        """Several at once."""
+        """Write each value as one line of JSON."""
         await self.write(b"".join(map(dumps, values)))
 
     async def text(self, value: Any, *, wrap: bool = True) -> None:
-        """A text, or something of rich's, with colours on a terminal. ``wrap=False`` leaves whole what is there to be
-        copied, as all is for a program that reads."""
+        """Write a string or a rich renderable, in colour on a terminal.
+
+        Pass ``wrap=False`` for text that users copy. Output that is not for a terminal is never wrapped.
+        """
         console = Console(highlight=False, markup=False, emoji=False, width=None if self.terminal else UNWRAPPED_WIDTH)
         with console.capture() as capture:
             console.print(value if isinstance(value, str) else Sanitized(value), soft_wrap=not wrap)
         await self._write(capture.get().encode())
 
     async def write(self, content: bytes) -> None:
-        """All of it, in order. Raises BrokenPipeError when nobody will read it."""
+        """Write all the bytes, escaping control characters on a terminal. Raises BrokenPipeError if the
+        reader is gone."""
         if self.terminal:
             content = escape_unprintable(content.decode(errors="replace"), "\n", json=True).encode()
         await self._write(content)
@@ -104,7 +107,8 @@ class LineWriter:
 
     @contextlib.asynccontextmanager
     async def watch_reader(self) -> AsyncIterator[None]:
-        """Inside, BrokenPipeError comes as soon as nobody will read any more, and not only with the next write."""
+        """Raise BrokenPipeError from the block as soon as stdout's reader closes it, without waiting for the next
+        write."""
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(self._raise_when_reader_closes())
             try:
@@ -116,13 +120,13 @@ class LineWriter:
         if self._poll is None:
             return
         with select.epoll() as epoll:
-            epoll.register(self._fd, 0)  # what is asked for is nothing: an end without a reader is told of anyway
+            epoll.register(self._fd, 0)  # no events requested: epoll always reports a closed reader
             await _ready(epoll.fileno(), write=False)
         raise BrokenPipeError
 
 
 async def read_chunks(fd: int) -> AsyncIterator[bytes]:
-    """What comes from a file descriptor, as it comes, without blocking the loop."""
+    """Yield the bytes from a file descriptor as they arrive, without blocking the event loop."""
     waits = True
     while True:
         if waits:
@@ -148,7 +152,7 @@ async def _ready(fd: int, *, write: bool) -> None:
 
 
 class Sanitized:
-    """Something of rich's without what others may have put into its texts."""
+    """Wraps a rich renderable and escapes the control characters in its text, which may come from peers."""
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -161,12 +165,13 @@ class Sanitized:
 
 
 def note(message: str) -> None:
-    """A word to whoever is watching, on stderr."""
+    """Print an informational message for the user on stderr."""
     print_stderr(logging.INFO, message.splitlines())
 
 
 def print_stderr(level: int, lines: list[str]) -> None:
-    """Lines on stderr, red where there is an error; among JSON logs they are one of them, whatever their level."""
+    """Print lines on stderr, errors in red. With JSON logging, emit them as one log record regardless of
+    the log level."""
     if any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers):
         logger = logging.getLogger("broker.cli")
         logger.handle(logger.makeRecord(logger.name, level, "", 0, "\n".join(lines), (), None))
@@ -177,11 +182,11 @@ def print_stderr(level: int, lines: list[str]) -> None:
 
 
 def table(title: str, columns: dict[str, Callable[[dict[str, Any]], Any]], rows: Iterable[dict[str, Any]]) -> Table:
-    """``columns`` is header -> how a row fills it; numbers stand to the right."""
+    """Build a rich table. ``columns`` maps each header to a function that gets its cell from a row."""
     result = Table(title=title, title_justify="left", title_style="bold", header_style="bold")
     filled = [[fill(row) for fill in columns.values()] for row in rows]
-    for place, header in enumerate(columns):
-        numeric = bool(filled) and all(isinstance(cells[place], int | float) for cells in filled)
+    for index, header in enumerate(columns):
+        numeric = bool(filled) and all(isinstance(cells[index], int | float) for cells in filled)
         result.add_column(header, justify="right" if numeric else "left", overflow="fold")
     for cells in filled:
         result.add_row(*(Text("" if cell is None else escape_unprintable(str(cell))) for cell in cells))
@@ -189,17 +194,17 @@ def table(title: str, columns: dict[str, Callable[[dict[str, Any]], Any]], rows:
 
 
 def labelled(label: str, text: str) -> Text:
-    """A line of what a command says of itself."""
+    """Return a line with a bold, padded label followed by ``text``."""
     return Text.assemble((f"{label:<9}", "bold"), text)
 
 
 def join_lines(lines: Iterable[str | Text]) -> Text:
-    """Lines as one text. A plain one stands as it is: whatever is in it is no markup."""
+    """Join lines into one rich Text. Plain strings are not interpreted as markup."""
     return Text("\n").join(Text(line) if isinstance(line, str) else line for line in lines)
 
 
 def error_lines(message: str, code: str | None = None) -> list[str]:
-    """An error as it is shown: what, whose fault, what next; never more than three lines."""
+    """Format an error message for stderr as at most three lines of limited length, with control characters escaped."""
     text = f"error: {code}: {message}" if code else f"error: {message}"
     lines = [_truncate(escape_unprintable(line)) for line in text.splitlines() if line.strip()]
     if len(lines) > MAX_ERROR_LINES:
@@ -212,7 +217,7 @@ def _truncate(line: str) -> str:
 
 
 class TextFormatter(logging.Formatter):
-    """One record a line, whatever a peer has put into it; the lines of a traceback are indented."""
+    """Formats each log record as one line of text, with control characters escaped. Traceback lines are indented."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
@@ -225,7 +230,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One object a line."""
+    """Formats each log record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
         entry = {
@@ -241,7 +246,8 @@ class JsonFormatter(logging.Formatter):
 
 
 def _message(record: logging.LogRecord) -> str:
-    """Logging itself would write a traceback of many lines in place of a record whose arguments do not fit."""
+    """Return a log record's message. If its arguments do not fit, show them raw and avoid logging's multi-line
+    traceback."""
     try:
         return record.getMessage()
     except Exception:
@@ -249,12 +255,12 @@ def _message(record: logging.LogRecord) -> str:
 
 
 def _escape_surrogates(text: str) -> str:
-    """The name of a file need not be."""
+    """Escape lone surrogates, which come from file names that are not valid UTF-8 and which JSON cannot hold."""
     return text.encode(errors="backslashreplace").decode()
 
 
 def start_logging(level: LogLevel, format: LogFormat) -> None:
-    """Logs of this package, and warnings of others, to stderr."""
+    """Send this package's log from ``level`` up, and other libraries' warnings, to stderr."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if format == "json" else TextFormatter())
     root = logging.getLogger()

@@ -1,4 +1,4 @@
-"""``broker pub``: one event, or one for each line of a file or of stdin."""
+"""``broker pub``: publishes one event, or one for each line of a file or of stdin."""
 
 from __future__ import annotations
 
@@ -31,33 +31,44 @@ if TYPE_CHECKING:
 __all__ = ["pub"]
 
 DATAGRAMS_PER_YIELD = 64
-"""Sent before the network has its turn: far below what QUIC holds of them."""
+"""Number of datagrams to send before yielding to the event loop. It is far below what QUIC can buffer."""
 
 
 @client_command
 def pub(
     ticket: TicketArgument,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", show_default=False)],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic to publish to.", show_default=False)],
     data: Annotated[
         str | None,
         typer.Argument(
             metavar="[DATA]",
-            help="One event's JSON. Without it and --file: the lines of stdin if that is a pipe or a file, else null.",
+            help="The event's payload as JSON. Without DATA or --file, each line of a redirected stdin is an event; "
+            "otherwise the payload is null.",
             show_default=False,
         ),
     ] = None,
     file: Annotated[
         str | None,
-        typer.Option("--file", "-f", metavar="FILE|-", help="One event a line (NDJSON).", show_default=False),
+        typer.Option(
+            "--file",
+            "-f",
+            metavar="FILE|-",
+            help="Publish each line of this file, or of stdin, as an event (NDJSON).",
+            show_default=False,
+        ),
     ] = None,
     rate: Annotated[
-        float | None, typer.Option("--rate", metavar="N", min=0.001, help="Events a second.", show_default=False)
+        float | None,
+        typer.Option("--rate", metavar="N", min=0.001, help="Maximum number of events per second.", show_default=False),
     ] = None,
     carrier: CarrierOption = "auto",
     event_key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="A named subscription handles events of one key in order.")
+        str | None,
+        typer.Option(metavar="KEY", help="Ordering key: a consumer group processes events with the same key in order."),
     ] = None,
-    ttl: Annotated[float | None, typer.Option(metavar="S", help="Seconds after which the hub has it no more.")] = None,
+    ttl: Annotated[
+        float | None, typer.Option(metavar="S", help="Seconds after which the stored event expires.")
+    ] = None,
     timeout: Annotated[
         float, typer.Option("--timeout", metavar="S", min=0.001, help="Seconds to wait for the hub's acknowledgement.")
     ] = 60.0,
@@ -78,8 +89,10 @@ def pub(
     *,
     common: ClientOptions,
 ) -> int:
-    """Publishes one event, or one for each line of a file, and ends when the hub has acknowledged all of them. With
-    --carrier datagram each is sent once, and nobody acknowledges it."""
+    """Publish one event, or one for each line of a file, and wait until the hub has acknowledged them.
+
+    With --carrier datagram, each event is sent once and is not acknowledged.
+    """
     if data is not None and file is not None:
         raise UsageError("give the event as DATA or a --file of them, not both")
     if receipts is not None and carrier == "datagram":
@@ -108,7 +121,7 @@ async def _one(value: Any) -> Lines:
 
 @dataclass(slots=True)
 class _Publishing:
-    """What was asked for, and how far it is."""
+    """The settings and the progress of one run of ``broker pub``."""
 
     topic: str
     carrier: Carrier
@@ -124,19 +137,19 @@ class _Publishing:
     async def publish_all(self, spoke: Spoke, batches: Lines) -> None:
         started = time.monotonic()
         async for batch in batches:
-            for place, detail in batch:
+            for location, detail in batch:
                 try:
                     await self._publish_one(spoke, detail)
                 except EventTooLarge as error:
-                    message = f"{place}: {error}\n{EARLIER_LINES_PUBLISHED}" if place else str(error)
+                    message = f"{location}: {error}\n{EARLIER_LINES_PUBLISHED}" if location else str(error)
                     raise EventTooLarge(message, size=error.size, limit=error.limit) from None
                 except ValueError as error:  # nested too deeply
                     raise UsageError(
-                        f"{place}: {error}\n{EARLIER_LINES_PUBLISHED}" if place else f"DATA: {error}"
+                        f"{location}: {error}\n{EARLIER_LINES_PUBLISHED}" if location else f"DATA: {error}"
                     ) from None
                 if self.rate is not None:
                     await asyncio.sleep(max(0.0, started + self.count / self.rate - time.monotonic()))
-            await asyncio.sleep(0)  # publishing alone does not let the network have its turn
+            await asyncio.sleep(0)  # publish() may never suspend, so let the event loop send
         self.dropped = spoke.counts()["datagrams_unsent"]
 
     async def _publish_one(self, spoke: Spoke, detail: Any) -> None:
@@ -149,7 +162,8 @@ class _Publishing:
             await asyncio.sleep(0)
 
     def unacknowledged_error(self, error: CallTimeout, trouble: str | None) -> CallTimeout | ConnectionLost:
-        """What the hub may not have, which ends with this command. ``trouble``: why there is no hub, if so."""
+        """Build the error for events that the hub has not acknowledged. ``trouble`` is why it is disconnected, if it
+        is."""
         left = error.details["unacknowledged"]
         message = (
             f"{left:,} of {self.count:,} events on {self.topic} are not acknowledged and may be lost: "
@@ -157,14 +171,14 @@ class _Publishing:
         )
         return CallTimeout(message) if trouble is None else ConnectionLost(f"{message}\n{trouble}")
 
-    def summary(self, author: str) -> dict[str, Any]:
+    def summary(self, publisher: str) -> dict[str, Any]:
         return {
             "event": "published",
             "count": self.count,
             "first_seq": self.first,
             "last_seq": self.last,
             "epoch": self.epoch,
-            "author": author,
+            "author": publisher,
             **({"carrier": "datagram", "dropped": self.dropped} if self.carrier == "datagram" else {}),
         }
 
@@ -184,7 +198,7 @@ async def _pub(
             status = await _publish(common, spoke, events, publishing, drain_timeout)
         except (CallTimeout, asyncio.CancelledError) as error:
             trouble = spoke.trouble()
-            await spoke.close(0)  # the hub has had its time, or nobody wants to wait for it
+            await spoke.close(0)  # do not wait again: the timeout has passed, or the user interrupted
             if isinstance(error, CallTimeout):
                 raise publishing.unacknowledged_error(error, trouble) from None
             raise
@@ -212,7 +226,7 @@ async def _publish(
         try:
             interrupted = await wait_for_either(work, stop)
         except (UsageError, EventTooLarge):
-            # A bad line in the middle: what went before it is published, and said to be.
+            # The lines before the bad one were published, so flush and report them first.
             if publishing.count:
                 await _finish(common, writer, spoke, publishing, publishing.timeout, started)
             raise
@@ -226,7 +240,7 @@ async def _publish(
 async def _finish(
     common: ClientOptions, writer: LineWriter, spoke: Spoke, publishing: _Publishing, timeout: float, started: float
 ) -> None:
-    await spoke.flush(timeout)  # of datagrams there is nothing to wait for
+    await spoke.flush(timeout)  # returns immediately for datagrams
     if common.plain(writer):
         await writer.json(publishing.summary(spoke.node_id))
         return
@@ -234,7 +248,7 @@ async def _finish(
     if publishing.carrier == "datagram":
         await writer.text(
             f"{publishing.count - publishing.dropped:,} datagrams on {publishing.topic} sent, "
-            f"{publishing.dropped:,} dropped here; nobody acknowledges them"
+            f"{publishing.dropped:,} dropped locally; datagrams are not acknowledged"
         )
         return
     await writer.text(

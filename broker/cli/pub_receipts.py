@@ -23,7 +23,7 @@ PARTIAL: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ReceiptWait:
-    """The options ``--receipts`` and ``--max-offline``."""
+    """Waits for the receipts of published events, as the options ``--receipts`` and ``--max-offline`` request."""
 
     topic: str
     timeout: float

@@ -1,4 +1,4 @@
-"""``broker relay``: runs an iroh relay until it is told to stop, then drains. Not here: the relay (broker/relay_server.py)."""
+"""``broker relay``: runs an iroh relay until a signal arrives. The server itself is in broker/relay_server.py."""
 
 from __future__ import annotations
 
@@ -21,41 +21,51 @@ __all__ = ["relay"]
 
 
 def _flag(name: str, metavar: str, text: str) -> Any:
-    """An option that is a key of the config too: its variable is read there, after the file and before the flags."""
+    """Declare an option that is also a config key. The config loader reads its variable, so the help only names it."""
     variable = "BROKER_RELAY_" + name.removeprefix("--").replace("-", "_").upper()
     return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
 
 
 def relay(
     config: Annotated[
-        Path | None, typer.Option("--config", envvar="BROKER_RELAY_CONFIG", metavar="F", help="TOML.")
+        Path | None,
+        typer.Option(
+            "--config",
+            envvar="BROKER_RELAY_CONFIG",
+            metavar="F",
+            help="TOML config file; `broker check --relay` validates it.",
+        ),
     ] = None,
     bind: Annotated[
-        str | None, _flag("--bind", "HOST:PORT", "TCP and UDP address; 127.0.0.1:3340 if not given.")
+        str | None, _flag("--bind", "HOST:PORT", "TCP and UDP address to listen on; 127.0.0.1:3340 if not given.")
     ] = None,
-    tls_cert: Annotated[Path | None, _flag("--tls-cert", "F", "PEM chain. Without it plain http, for a lab.")] = None,
-    tls_key: Annotated[Path | None, _flag("--tls-key", "F", "Its PEM key.")] = None,
+    tls_cert: Annotated[
+        Path | None,
+        _flag("--tls-cert", "F", "PEM certificate chain. Without it the relay uses plain HTTP, for tests only."),
+    ] = None,
+    tls_key: Annotated[Path | None, _flag("--tls-key", "F", "PEM private key of the certificate.")] = None,
     http: Annotated[
-        str | None, _flag("--http", "HOST:PORT", "Metrics and health; 127.0.0.1:9465 if not given; `off` for none.")
+        str | None,
+        _flag("--http", "HOST:PORT", "Address for metrics and health checks, or `off`; 127.0.0.1:9465 if not given."),
     ] = None,
-    name: Annotated[str | None, _flag("--name", "HOST", "The host in the URL that it prints.")] = None,
+    name: Annotated[str | None, _flag("--name", "HOST", "Host name in the relay's URL.")] = None,
     open_: Annotated[
         bool | None,
-        typer.Option("--open/--closed", help="Admits every NodeId. \\[BROKER_RELAY_OPEN]", show_default=False),
+        typer.Option("--open/--closed", help="Admit every NodeId. \\[BROKER_RELAY_OPEN]", show_default=False),
     ] = None,
-    allow: Annotated[list[str] | None, _flag("--allow", "NODE_ID", "Admits a NodeId. Repeatable.")] = None,
+    allow: Annotated[list[str] | None, _flag("--allow", "NODE_ID", "Admit this NodeId. Repeatable.")] = None,
     allow_file: Annotated[
-        Path | None, _flag("--allow-file", "F", "NodeIds, one a line; read again when it changes.")
+        Path | None, _flag("--allow-file", "F", "File of NodeIds to admit, one per line; reloaded when it changes.")
     ] = None,
     drain_timeout: Annotated[
         float | None,
-        _flag("--drain-timeout", "S", "To close its connections in order when told to stop; 10 if not given."),
+        _flag("--drain-timeout", "S", "Seconds for closing connections cleanly at shutdown; 10 if not given."),
     ] = None,
     json: Json = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a relay: NodeIds reach each other through it, whatever NAT they are behind."""
+    """Run a relay, through which hubs and spokes behind NAT or a firewall reach each other."""
     from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     settings = load(
@@ -108,25 +118,27 @@ async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None
         metrics = f"http://{server.http_address}/metrics" if server.http_address else "off"
         udp = f", {row['quic']} UDP" if row["quic"] else "; NO TLS, for a lab"
         lines: list[str | Text] = [
-            Text("The relay serves.", "bold green"),
+            Text("The relay accepts connections.", "bold green"),
             "",
             labelled("relay", server.url),
             labelled("ports", f"{row['address']} TCP{udp}"),
             labelled("metrics", metrics),
             "",
-            "Next, where the hub is:",
+            "Next, on the hub's machine:",
             f"  broker hub --relay {server.url} --bind 0.0.0.0:0",
         ]
         await writer.text(join_lines(lines), wrap=False)
 
 
 def _announce_stop(server: RelayServer) -> None:
-    """A relay has nothing in flight that would wait for it: packets are passed on as they come, and its clients stay
-    for as long as it lets them. So it says whom it leaves, and goes."""
+    """Mark the relay as draining, and print how many clients it disconnects.
+
+    There is nothing to wait for: a relay forwards packets immediately, and clients stay connected until it closes.
+    """
     server.draining = True
     clients = server.relay.counters()["clients"]
     note(
-        f"stopping; cut off: {clients} clients, which go on by a direct path or another relay"
+        f"stopping; disconnecting {clients} clients, which continue over a direct path or another relay"
         if clients
         else "stopping"
     )

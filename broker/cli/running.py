@@ -1,7 +1,7 @@
-"""How a command's coroutine runs: the event loop, and what SIGINT and SIGTERM do to it.
+"""Runs a command's coroutine in the event loop, and handles SIGINT and SIGTERM.
 
-Two kinds of command. One does its work and ends: a signal cancels it, status 130. The other serves until it is told
-to stop: a signal asks it to drain, a second one ends it at once. Not here: what draining is.
+A signal cancels a one-off command, which exits with status 130. A long-running command uses :func:`stop_signal`: the
+first signal asks it to drain, and the second cancels it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def run(main: Coroutine[Any, Any, int]) -> int:
-    """The exit status of a command. Once it has one, signals change nothing."""
+    """Run a command's coroutine and return its exit status. Signals that arrive after it has finished are ignored."""
     from broker.runtime.loop import run as run_loop
 
     status = INTERRUPTED
@@ -34,7 +34,7 @@ def run(main: Coroutine[Any, Any, int]) -> int:
         nonlocal status
         status = await main
 
-    hear(anyway=True)  # scripts start what they put in the background with SIGINT ignored
+    hear(anyway=True)  # even if ignored, as SIGINT is for a script's background jobs
     atexit.register(_ignore_signals)
     with suppress(Stopped, asyncio.CancelledError):
         run_loop(command())
@@ -42,14 +42,14 @@ def run(main: Coroutine[Any, Any, int]) -> int:
 
 
 def _ignore_signals() -> None:
-    """Python's own last handlers would end the process with another status."""
+    """Ignore SIGINT and SIGTERM while Python exits, when its default handlers would change the exit status."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
 @contextmanager
 def stop_signal() -> Iterator[asyncio.Future[signal.Signals]]:
-    """Inside, the first signal is the future's result; the second one cancels the task that is in here."""
+    """Yield a future that the first SIGINT or SIGTERM completes. A second signal cancels the current task."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     stop: asyncio.Future[signal.Signals] = loop.create_future()
 
@@ -66,7 +66,10 @@ def stop_signal() -> Iterator[asyncio.Future[signal.Signals]]:
 async def wait_for_either(
     work: asyncio.Task[Any], stop: asyncio.Future[signal.Signals], timeout: float | None = None
 ) -> signal.Signals | None:
-    """The signal, or None when ``work`` ended first (what it raised is raised) or the time was up. ``work`` goes on."""
+    """Wait until ``work`` ends, a signal arrives or ``timeout`` seconds pass. Return the signal, if there was one.
+
+    An exception of ``work`` is raised here. ``work`` is not cancelled.
+    """
     await asyncio.wait((work, stop), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
     if work.done():
         work.result()
@@ -74,8 +77,10 @@ async def wait_for_either(
 
 
 async def in_thread(work: Callable[[], T], stop: threading.Event) -> T:
-    """What blocks, while signals are still heard. Who is cancelled sets ``stop`` and waits until ``work`` has put
-    everything back, however often it is cancelled."""
+    """Run blocking ``work`` in a thread, so that signals are still handled.
+
+    On cancellation, set ``stop`` and wait until ``work`` has cleaned up, even if cancelled again.
+    """
     working = asyncio.ensure_future(asyncio.to_thread(work))
     cancelled: asyncio.CancelledError | None = None
     while not working.done():
@@ -85,6 +90,6 @@ async def in_thread(work: Callable[[], T], stop: threading.Event) -> T:
             cancelled = error
             stop.set()
     if cancelled is not None:
-        working.exception()  # it was told to stop: whatever it says of that is no news
+        working.exception()  # discard any error: it is a result of being stopped
         raise cancelled
     return working.result()

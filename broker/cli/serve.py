@@ -1,4 +1,5 @@
-"""``broker serve``: runs a spoke that offers an app's operations, or commands, until it is told to stop."""
+"""``broker serve``: runs a spoke that offers an application's operations or external commands, until a
+signal arrives."""
 
 from __future__ import annotations
 
@@ -41,46 +42,59 @@ if TYPE_CHECKING:
 __all__ = ["serve"]
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between looks whether a hub that refused this spoke has it now."""
+"""Seconds between checks whether a hub that refused this spoke has since accepted it."""
 
 
 def _commands_option(flag: str, text: str) -> Any:
-    """An option of commands. Its variable has one a line; typer itself would split it at each blank."""
+    """Declare a repeatable ``NAME=COMMAND`` option. Its variable has one command per line; typer would
+    split at spaces."""
     variable = "BROKER_SERVE_" + flag.removeprefix("--").replace("-", "_").upper()
 
     def given(commands: list[str] | None) -> list[str]:
         return commands or [line for line in os.environ.get(variable, "").splitlines() if line.strip()]
 
-    help = f"{text} \\[{variable}: one a line]"
+    help = f"{text} \\[{variable}: one per line]"
     return typer.Option(flag, metavar="NAME=COMMAND", help=help, callback=given, allow_from_autoenv=False)
 
 
 def serve(
     first: Annotated[
-        str | None, typer.Argument(metavar="[TICKET]", help="The hub's ticket, or @FILE.", show_default=False)
+        str | None,
+        typer.Argument(
+            metavar="[TICKET]", help="The hub's ticket, or @FILE to read it from a file.", show_default=False
+        ),
     ] = None,
     second: Annotated[
         str | None,
-        typer.Argument(metavar="[MODULE:APP]", help="Where the Spoke is, as in shop.stock:app.", show_default=False),
+        typer.Argument(
+            metavar="[MODULE:APP]", help="Import path of the Spoke object, such as shop.stock:app.", show_default=False
+        ),
     ] = None,
     execs: Annotated[
         list[str] | None,
-        _commands_option("--exec", "Offers a command: JSON on its stdin and stdout. Repeatable."),
+        _commands_option(
+            "--exec", "Offer COMMAND as the operation NAME, with JSON on its stdin and stdout. Repeatable."
+        ),
     ] = None,
     exec_streams: Annotated[
         list[str] | None,
-        _commands_option("--exec-stream", "The same, each line of its stdout an item."),
+        _commands_option("--exec-stream", "Like --exec, but stream each line of stdout as one item. Repeatable."),
     ] = None,
     name: SpokeName = None,
     http: Annotated[
         str | None,
-        typer.Option("--http", metavar="HOST:PORT", help="/metrics, /healthz, /readyz of this spoke. \\[default: off]"),
+        typer.Option(
+            "--http", metavar="HOST:PORT", help="Address for /metrics, /healthz and /readyz. \\[default: off]"
+        ),
     ] = None,
     key: KeyFile = None,
-    listen: Annotated[bool, typer.Option("--listen", help="Waits to be dialled (`broker hub --dial`).")] = False,
+    listen: Annotated[
+        bool, typer.Option("--listen", help="Wait for a hub to connect to this spoke (`broker hub --dial`).")
+    ] = False,
     bind: Annotated[str | None, typer.Option("--bind", metavar="HOST:PORT", help="This spoke's UDP address.")] = None,
     ticket_file: Annotated[
-        Path | None, typer.Option("--ticket-file", metavar="F", help="With --listen: gets this spoke's ticket.")
+        Path | None,
+        typer.Option("--ticket-file", metavar="F", help="With --listen: write this spoke's ticket to this file."),
     ] = None,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
@@ -91,7 +105,7 @@ def serve(
             "--lookup",
             envvar="BROKER_LOOKUP",
             metavar="URL",
-            help="A pkarr service where it looks for its hub, and with --listen says where it is.",
+            help="pkarr service for looking up the hub and, with --listen, publishing this spoke's address.",
             show_default=False,
         ),
     ] = None,
@@ -101,7 +115,7 @@ def serve(
             "--address-book",
             envvar="BROKER_ADDRESS_BOOK",
             metavar="F",
-            help="Keeps where its hub was last, for the next start.",
+            help="File that stores the hub's last known address for the next start.",
             show_default=False,
         ),
     ] = None,
@@ -109,7 +123,7 @@ def serve(
         bool | None,
         typer.Option(
             "--direct/--no-direct",
-            help="Frequent calls leave the hub out. \\[default: as the app says]",
+            help="Let frequent calls bypass the hub over direct connections. \\[default: the app's setting]",
             show_default=False,
         ),
     ] = None,
@@ -118,15 +132,18 @@ def serve(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Runs a spoke: TICKET MODULE:APP, TICKET --exec NAME=COMMAND, or --listen MODULE:APP. Reconnects for ever."""
+    """Run a spoke that offers a Python app's operations, or external commands. It reconnects indefinitely.
+
+    Give TICKET MODULE:APP, TICKET --exec NAME=COMMAND, or --listen MODULE:APP.
+    """
     start_logging(log_level or "info", log_format or "text")
     ticket, module = (None, first) if listen else (first, second)
     if listen and second is not None:
         raise UsageError(
-            "--listen takes no ticket: this spoke is dialled, by `broker hub --dial` with the one it prints"
+            "--listen takes no ticket: give the ticket that this spoke prints to `broker hub --dial` instead"
         )
     if not listen and (ticket is None or (":" in ticket and not ticket.startswith("@") and not is_url(ticket))):
-        raise UsageError("which hub? Give its TICKET before MODULE:APP, or --listen to be dialled")
+        raise UsageError("no hub is given: put its TICKET before MODULE:APP, or use --listen to be dialled")
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = None if http == "off" else http
@@ -140,9 +157,9 @@ def serve(
     server = _Server(spoke, LineWriter(), json, drain_timeout)
     if ticket is None:
         return run(server.listen(ticket_file, http))
-    return run(
-        server.serve(ticket if module else check_invite_has_key(ticket, key), http)
-    )  # an app may have a secret of its own
+    if not module:  # an app may have an identity of its own
+        check_invite_has_key(ticket, key)
+    return run(server.serve(ticket, http))
 
 
 def _spoke(module: str | None) -> Spoke:
@@ -152,7 +169,7 @@ def _spoke(module: str | None) -> Spoke:
 
 
 def load_app(path: str) -> Spoke:
-    """The Spoke at ``module:attribute``, with the working directory importable."""
+    """Import and return the Spoke at ``module:attribute``. The working directory is added to the import path."""
     from broker import Spoke
 
     module_name, colon, attribute = path.partition(":")
@@ -218,7 +235,8 @@ class _Server:
         ticket = self._spoke.listen().encode()
         if ticket_file is not None:
             try:
-                keys.write_atomically(ticket_file, ticket.encode() + b"\n", mode=0o600)  # who has it may be its hub
+                # whoever has this ticket can act as the spoke's hub
+                keys.write_atomically(ticket_file, ticket.encode() + b"\n", mode=0o600)
             except OSError as error:
                 raise ConfigError(f"{ticket_file} cannot be written: {error.strerror}", key="--ticket-file") from None
         row = {"event": "listening", "node_id": self._spoke.node_id, "ticket": ticket}
@@ -229,9 +247,9 @@ class _Server:
             await self._spoke.close()
 
     async def _announce(self, http: str | None) -> None:
-        """Says once that the hub has this spoke. What stands in the way is in the log."""
+        """Wait until the spoke is connected, and print the ready message. Connection failures appear in the log."""
         while not self._spoke.connected:
-            with suppress(ConnectError):  # a hub that refused this spoke may have it later
+            with suppress(ConnectError):  # a hub that refused this spoke may admit it later
                 await self._spoke.wait_connected()
             await asyncio.sleep(POLL_INTERVAL)
         offered = [one for one in self._spoke.operations if one not in self._spoke.denied]

@@ -1,4 +1,4 @@
-"""``broker store DIR``: what a data directory keeps, whether it is sound, and a copy of it; also while its hub runs."""
+"""``broker store``: lists, checks or backs up the durable topics in a data directory, even while its hub runs."""
 
 from __future__ import annotations
 
@@ -32,19 +32,21 @@ ON_REDIS = "this hub has stored events in Redis: check and back those up with th
 
 def store(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory.", show_default=False)],
-    check: Annotated[bool, typer.Option("--check", help="Reads every event; status 1 if any is damaged.")] = False,
-    copy: Annotated[Path | None, typer.Option(metavar="FILE", help="Writes a backup to a new file.")] = None,
+    check: Annotated[
+        bool, typer.Option("--check", help="Read every event, and exit with status 1 if any is damaged.")
+    ] = False,
+    copy: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a backup to a new file.")] = None,
     restored: Annotated[
         bool,
-        typer.Option("--restored", help="Marks the store as restored from a copy that --copy did not make."),
+        typer.Option("--restored", help="Mark the store as restored from a copy that --copy did not make."),
     ] = False,
     json: Json = False,
 ) -> None:
-    """Lists, checks or copies the topics that a data directory keeps."""
+    """List, check or back up the durable topics in a hub's data directory."""
     from broker.hub.store import confirmed_commit as witness
     from broker.hub.store.sqlite import FILE, SqliteStore
 
-    def say(text: str, **facts: object) -> None:
+    def report(text: str, **facts: object) -> None:
         typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
 
     path = directory / FILE
@@ -55,7 +57,7 @@ def store(
     if restored:
         with claim_data_dir(directory):
             _mark_restored(path)
-        say(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
+        report(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
         if not restored and _is_stale(directory, state):
@@ -65,14 +67,14 @@ def store(
         if check:
             fault = None
             for fault in _find_damage(opened, state):
-                say(fault, event="fault", what=fault)
+                report(fault, event="fault", what=fault)
             if fault is not None:
                 raise typer.Exit(1)
             events = sum(one.next - one.first for one in state.topics.values())
-            say(f"{path} is sound: {events} events", event="sound", events=events)
+            report(f"{path} is intact: {events} events", event="sound", events=events)
         if copy is not None:
             _copy(opened, state, copy)
-            say(f"copied to {copy}", event="copied", file=str(copy))
+            report(f"copied to {copy}", event="copied", file=str(copy))
     if not check and not restored and copy is None:
         _list(state, json)
 
@@ -98,7 +100,7 @@ def _list(state: StoreState, json: bool) -> None:
         typer.echo(b"".join(map(dumps, rows)), nl=False)
     else:
         columns = "topic", "events", "bytes", "removed"
-        Console().print(table("Kept topics", {name: itemgetter(name) for name in columns}, rows))
+        Console().print(table("Durable topics", {name: itemgetter(name) for name in columns}, rows))
 
 
 def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:
@@ -111,13 +113,13 @@ def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:
 
 
 def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Iterator[str]:
-    place, missing = topic.first, topic.next - topic.first
-    while (runs := opened.read(name, place, READ_BYTES)) and runs[-1].end > place:
+    index, missing = topic.first, topic.next - topic.first
+    while (runs := opened.read(name, index, READ_BYTES)) and runs[-1].end > index:
         for run in runs:
             missing -= run.from_index(topic.first).events
             if not run.frames:
                 yield f"{name}: events {run.first} to {run.last} of {run.publisher[:10]} are damaged"
-        place = runs[-1].end
+        index = runs[-1].end
     if missing > 0:
         yield f"{name}: {missing} events are missing"
 
@@ -136,7 +138,7 @@ def _check_space(source: Path, state: StoreState, target: Path) -> None:
     ):
         warning = (
             f"a copy at {target} leaves the hub's disk less than store.free_bytes ({reserve}), so the hub will delete "
-            "events to make room; copy to another disk instead"
+            "events to free space; copy to another disk instead"
         )
         print_stderr(logging.WARNING, [warning])
 
@@ -154,11 +156,11 @@ def _mark_restored(path: Path) -> None:
 
 def _copy(opened: SqliteStore, state: StoreState, target: Path) -> None:
     if target.exists():
-        raise UsageError(f"{target} exists and is kept\ngive a new file")
+        raise UsageError(f"{target} already exists and was not overwritten\ngive the name of a new file")
     try:
         _check_space(opened.path, state, target)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".copy-") as beside:
-            part = Path(beside, target.name)
+        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".copy-") as scratch:
+            part = Path(scratch, target.name)
             part.touch(0o600)
             opened.copy(part)
             _mark_restored(part)

@@ -1,4 +1,4 @@
-"""``broker sub``: events as lines of JSON, and at the end what became of each author's sequence."""
+"""``broker sub``: prints the events of a subscription, and optionally a final verdict on each publisher's sequence."""
 
 from __future__ import annotations
 
@@ -34,20 +34,21 @@ __all__ = ["sub"]
 log = logging.getLogger("broker.cli")
 
 LOST = 1
-"""Exit status when not everything came, or nobody knows: of --check, and of a --count that what is lost kept from being
+"""The exit status when events were or may have been lost: with ``--check``, or when losses keep ``--count`` from being
 reached."""
 SETTLE_TIMEOUT = 5.0
-"""Seconds at the end of --check in which the hub says what there was, and the rest of it comes."""
-LOSS_CAUSES = "the hub no longer had them, or this reader was too slow for its policy"
+"""Seconds that ``--check`` waits at the end for the hub to report the newest events, and for those to arrive."""
+LOSS_CAUSES = "the hub no longer had them, or this subscriber was too slow for its --policy"
 LOSS_CHECK_INTERVAL = 0.25
-"""Seconds between looks at what is lost while nothing comes: that an event is lost is no event."""
+"""Seconds between checks for lost events while none arrive. A loss does not wake the consumer, so it must poll."""
 
 
 @client_command
 def sub(
     ticket: TicketArgument,
     topics: Annotated[
-        list[str], typer.Argument(metavar="TOPIC...", help="Names or patterns: a.*, a.>", show_default=False)
+        list[str],
+        typer.Argument(metavar="TOPIC...", help="Topic names or patterns, such as a.* or a.>", show_default=False),
     ],
     count: Annotated[
         int | None,
@@ -55,25 +56,28 @@ def sub(
             "--count",
             metavar="N",
             min=1,
-            help="Ends after so many, or with status 1 when what is lost leaves fewer.",
+            help="Stop after N events. Exit with status 1 if fewer arrive because the others were lost.",
             show_default=False,
         ),
     ] = None,
     seconds: Annotated[
-        float | None, typer.Option("--seconds", metavar="S", min=0.001, help="Ends after so long.", show_default=False)
+        float | None,
+        typer.Option("--seconds", metavar="S", min=0.001, help="Stop after S seconds.", show_default=False),
     ] = None,
     since: Annotated[
         str | None,
         typer.Option(
             "--since",
             metavar="SEQ|start|last",
-            help="From this seq of each author on; last: from each topic's newest event. \\[default: now]",
+            help="Replay from this sequence number of each publisher, from the start, or from each topic's last event."
+            " \\[default: now]",
             show_default=False,
         ),
     ] = None,
     carrier: CarrierOption = "auto",
     policy: Annotated[
-        Literal["block", "drop_oldest", "disconnect"], typer.Option("--policy", help="When this reader is too slow.")
+        Literal["block", "drop_oldest", "disconnect"],
+        typer.Option("--policy", help="What happens when this subscriber is too slow."),
     ] = "block",
     max_block: Annotated[
         float | None,
@@ -133,8 +137,10 @@ def sub(
     *,
     common: ClientOptions,
 ) -> int:
-    """Prints events, one a line, until the count or the time is reached. With --check, status 1 if any were lost.
-    Datagrams come too, without a number; --carrier datagram prints them alone."""
+    """Subscribe to topics and print their events, one per line, or process them in a consumer group.
+
+    Datagrams are printed too, without a sequence number; --carrier datagram prints only those.
+    """
     if carrier == "gossip" and (wild := [topic for topic in topics if "*" in topic or ">" in topic]):
         raise UsageError(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
@@ -182,24 +188,24 @@ def _parse_since(text: str | None) -> Literal["start", "last"] | int | None:
     if text == "last":
         return "last"
     if not text.isascii() or not text.isdigit() or int(text) < 1:
-        raise UsageError(f"--since {text}: give a seq from 1, or start, or last")
+        raise UsageError(f"--since {text}: give a sequence number from 1, start or last")
     return int(text)
 
 
 class _EventPrinter:
-    """Reads one subscription until the count, the time, or a signal."""
+    """Prints the events of one subscription until the count or the time limit is reached, or a signal arrives."""
 
     def __init__(self, common: ClientOptions, events: Subscription, count: int | None, seconds: float | None) -> None:
         self._events, self._count, self._printed = events, count, 0
         self._printed_by_sequence: Counter[tuple[str, str, str]] = Counter()
-        """By topic, author and epoch."""
+        """The number of printed events by topic, publisher and epoch."""
         self._deadline = None if seconds is None else time.monotonic() + seconds
         self._writer = LineWriter()
         self._plain = common.plain(self._writer)
 
     async def run(self, check: bool) -> int:
-        """The exit status."""
-        whole = True
+        """Print events until the end, then the verdicts if ``check`` is set. Return the exit status."""
+        complete = True
         with stop_signal() as stop:
             try:
                 async with self._writer.watch_reader():
@@ -207,13 +213,13 @@ class _EventPrinter:
                     if check and not self._count_reached():
                         await self._settle()
             finally:
-                whole = not check or await self._show_verdicts()
+                complete = not check or await self._show_verdicts()
         if stop.done():
             return INTERRUPTED
         if self._count is not None and self._printed < self._count and self._count_reached():
-            note(f"{self._printed} of {self._count} events came, the others are lost: {LOSS_CAUSES}")
+            note(f"{self._printed} of {self._count} events arrived, the others are lost: {LOSS_CAUSES}")
             return LOST
-        return 0 if whole else LOST
+        return 0 if complete else LOST
 
     async def _read(self, stop: asyncio.Future[Any]) -> None:
         batches = aiter(self._events.batches())
@@ -233,54 +239,58 @@ class _EventPrinter:
             await self._writer.text(Text("\n").join(map(_pretty, batch)))
 
     async def _settle(self) -> None:
-        """What was sent up to now is still read, and the hub asked for it: this process may have slept over its end."""
+        """Ask the hub for everything published so far and print it, in case this process was paused past its time
+        limit."""
         self._deadline = None
         await self._read(asyncio.create_task(self._events.settle(SETTLE_TIMEOUT)))
         if self._events.queued:
             await self._print(await anext(self._events.batches()))
 
     async def _next(self, batches: AsyncIterator[list[Event]], stop: asyncio.Future[Any]) -> list[Event] | None:
-        """Nothing is cancelled while it is being written, so that no line is ever cut."""
+        """Wait for the next batch of events, or return None when it is time to stop.
+
+        Only this wait is cancelled, never a write, so no line is cut short.
+        """
         arrival = asyncio.ensure_future(anext(batches, None))
         try:
             while True:
-                rest = math.inf if self._deadline is None else max(0.0, self._deadline - time.monotonic())
-                look = rest if self._count is None else min(rest, LOSS_CHECK_INTERVAL)
-                timeout = None if look == math.inf else look
+                remaining = math.inf if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+                wait = remaining if self._count is None else min(remaining, LOSS_CHECK_INTERVAL)
+                timeout = None if wait == math.inf else wait
                 await asyncio.wait((arrival, stop), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if arrival.done():
                     return arrival.result()
-                if stop.done() or rest <= look or self._count_reached():
+                if stop.done() or remaining <= wait or self._count_reached():
                     return None
         finally:
             arrival.cancel()
 
     def _count_reached(self) -> bool:
-        """As many as were asked for have come, or those that have not are known to be lost."""
+        """Return whether ``--count`` events have been printed or are known to be lost."""
         if self._count is None or self._printed >= self._count:
             return self._count is not None
         return not self._events.queued and self._printed + _count_lost(self._events.verdicts) >= self._count
 
     async def _show_verdicts(self) -> bool:
-        """Whether everything came. The last word is that of `Subscription.verdict`."""
+        """Print the verdicts, and return whether all events arrived according to ``Subscription.verdict``."""
         events, verdicts = self._events, self._events.verdicts
-        rows, word = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
+        rows, status = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
         if self._plain:
-            whole = {"subscription": word, "why": events.why}
-            await self._writer.lines([*(row | whole for row in rows), *_datagram_rows(events)])
+            overall = {"subscription": status, "why": events.why}
+            await self._writer.lines([*(row | overall for row in rows), *_datagram_rows(events)])
         else:
             await self._writer.text(_verdict_table(rows))
             for row in _datagram_rows(events):
-                note(f"{row['datagrams']} datagrams came, {row['dropped']} of them too fast for this reader")
+                note(f"{row['datagrams']} datagrams arrived; {row['dropped']} were dropped for slow reading")
         if lost := _count_lost(verdicts):
             note(f"{lost} events are lost: {LOSS_CAUSES}")
-        elif word == "pending" and not self._count_reached():
-            note("pending: the hub is away, or has not said yet what there is; more may have been sent")
+        elif status == "pending" and not self._count_reached():
+            note("pending: the hub is disconnected or has not reported its newest events; more may have been sent")
         elif events.why:
             note(f"unknown: {events.why}")
-        if word == "pending" and self._count_reached():
-            return True  # as many as were asked for came; that there are more is no fault
-        return events.only_datagrams or word.startswith(("complete", "repaired"))
+        if status == "pending" and self._count_reached():
+            return True  # the requested number arrived; further events do not matter
+        return events.only_datagrams or status.startswith(("complete", "repaired"))
 
 
 def _count_lost(verdicts: list[Verdict]) -> int:
@@ -314,12 +324,12 @@ def _verdict_row(verdict: Verdict, printed: Mapping[tuple[str, str, str], int]) 
         "repaired": verdict.repaired,
         "lost": [list(span) for span in verdict.lost],
         "missing": [list(span) for span in verdict.missing],
-        "verdict": verdict.word,
+        "verdict": verdict.status,
     }
 
 
 def _datagram_rows(events: Subscription) -> list[dict[str, Any]]:
-    """They are in no sequence: one row for all of them, if any came or were asked for."""
+    """Return one summary row for datagrams, which have no sequence, or no row if none arrived or were requested."""
     if not events.datagrams and not events.only_datagrams:
         return []
     return [{"event": "datagrams", "datagrams": events.datagrams, "dropped": events.datagrams_dropped}]
@@ -328,7 +338,7 @@ def _datagram_rows(events: Subscription) -> list[dict[str, Any]]:
 def _verdict_table(rows: list[dict[str, Any]]) -> Any:
     columns = {
         "topic": lambda row: row["topic"],
-        "author": lambda row: f"{row['author'][:10]}…",
+        "publisher": lambda row: f"{row['author'][:10]}…",
         "received": lambda row: row["received"],
         "duplicates": lambda row: row["duplicates"],
         "verdict": lambda row: row["verdict"],

@@ -1,8 +1,7 @@
-"""Administration while the hub runs: hub.invite, hub.ban, hub.unban, hub.kick, hub.admissions, hub.dial, hub.undial,
-hub.dials.
+"""The hub's administrative operations: invites, bans, kicks and outgoing connections to spokes.
 
-They are operations like any other: whoever can call can administer, if its NodeId is an administrator's.
-Not here: what the lists do (admission.py), the commands (cli/admit.py).
+They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.ban``, ``hub.unban``,
+``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial`` and ``hub.dials``.
 """
 
 from __future__ import annotations
@@ -42,8 +41,8 @@ _NODE_INPUT: Final = {
 _DIAL_INPUT: Final = {
     "type": "object",
     "properties": {
-        "ticket": {"type": "string", "description": "of a spoke that listens"},
-        "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$", "description": "of one that the hub has dialled"},
+        "ticket": {"type": "string", "description": "the ticket of a listening spoke"},
+        "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$", "description": "a spoke that was dialled before"},
     },
 }
 _INVITE_INPUT: Final = {
@@ -66,7 +65,12 @@ def add_admin_operations(
     disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
 ) -> None:
-    """Adds the operations. ``end`` kicks a NodeId; ``ticket`` makes the hub's ticket with an invite's secret."""
+    """Register the administrative operations with the hub.
+
+    Args:
+        disconnect: Closes a NodeId's connections with the given reason, and returns their number.
+        ticket: Returns the hub's ticket with the given invite secret in it.
+    """
 
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
         secret, expires = admission.create_invite(**wanted)
@@ -78,11 +82,11 @@ def add_admin_operations(
 
     def ban(node_id: str, caller: str) -> dict[str, Any]:
         if node_id in (caller, cluster.hub):
-            raise ValidationFailed("neither yourself nor the hub: nobody could take that back")
+            raise ValidationFailed("you cannot ban yourself or the hub: nobody might be left to lift the ban")
         if node_id in cluster.others:
             raise ValidationFailed(
-                "this is a hub of the realm, and knows its secret: a ban would keep nothing from it. Stop it, and give "
-                "the others a new realm (docs/hub.md)"
+                "this NodeId is a hub of the cluster and knows its secret, so a ban would have no effect. Stop it, and "
+                "form a new cluster from the others (docs/failover.md)"
             )
         ended = len(sessions.by_node.get(node_id, ()))
         changed = admission.ban(node_id)
@@ -96,19 +100,19 @@ def add_admin_operations(
     def kick(node_id: str, _: str) -> dict[str, Any]:
         return {"node_id": node_id, "connections": disconnect(node_id, "kicked by an administrator")}
 
-    def place_of(input: Any) -> Ticket:
+    def resolve_target(input: Any) -> Ticket:
         try:
             return dialling.resolve(_parse_dial_target(input))
         except (TicketError, Unreachable) as error:
             raise ValidationFailed(str(error)) from None
 
-    def dial(place: Ticket, _: str) -> dict[str, Any]:
+    def dial(target: Ticket, _: str) -> dict[str, Any]:
         try:
-            dialling.add_target(place)
+            dialling.add_target(target)
         except TicketError as error:
             raise ValidationFailed(str(error)) from None
-        dialling.book.keep(place.node_id, True)
-        return {"node_id": place.node_id, "durable": dialling.book.durable}
+        dialling.book.keep(target.node_id, True)
+        return {"node_id": target.node_id, "durable": dialling.book.durable}
 
     def undial(node_id: str, _: str) -> dict[str, Any]:
         return {"node_id": node_id, "changed": dialling.remove_target(node_id), "durable": dialling.book.durable}
@@ -131,54 +135,54 @@ def add_admin_operations(
         schema: dict[str, Any] | None = None,
         read: Callable[[Any], Any] | None = None,
     ) -> None:
-        """``read`` makes of the input what the handler of a change gets."""
+        """Register one operation. A mutation has ``read``, which parses the input for its handler."""
 
         def checked(input: Any, caller: str) -> Any:
             if not admission.policy.is_admin(caller):
                 raise AccessDenied(ADMINS_ONLY.format(id))
             if read is not None:
                 input = read(input)
-                # Only what was understood: a secret may stand anywhere in an input. A ticket does not show its own.
+                # Log only the parsed input, because the raw one may contain a secret. A Ticket hides its own.
                 log.info("%s by %s: %s", id, caller[:10], input)
             return handler(input, caller)
 
         kind: Kind = "query" if read is None else "mutation"
         operations.add(id, f"{description} (administrators)", checked, kind=kind, input_schema=schema)
 
-    add("hub.invite", "a ticket that admits one NodeId", invite, _INVITE_INPUT, _parse_invite)
-    add("hub.ban", "ends a NodeId's connections and refuses it from now on", ban, _NODE_INPUT, _parse_node_id)
-    add("hub.unban", "takes a ban back", unban, _NODE_INPUT, _parse_node_id)
-    add("hub.kick", "ends a NodeId's connections; it may come back", kick, _NODE_INPUT, _parse_node_id)
-    add("hub.dial", "keeps a connection to a spoke that listens", dial, _DIAL_INPUT, place_of)
-    add("hub.undial", "ends that, and the connection", undial, _NODE_INPUT, _parse_node_id)
-    add("hub.dials", "whom this hub dials", dials)
-    add("hub.admissions", "who is admitted, banned and invited", admissions)
+    add("hub.invite", "Create a single-use invite ticket", invite, _INVITE_INPUT, _parse_invite)
+    add("hub.ban", "Disconnect a NodeId and refuse it from now on", ban, _NODE_INPUT, _parse_node_id)
+    add("hub.unban", "Lift the ban of a NodeId", unban, _NODE_INPUT, _parse_node_id)
+    add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, _parse_node_id)
+    add("hub.dial", "Connect to a listening spoke and stay connected", dial, _DIAL_INPUT, resolve_target)
+    add("hub.undial", "Stop dialling a spoke and disconnect it", undial, _NODE_INPUT, _parse_node_id)
+    add("hub.dials", "List the spokes that this hub dials", dials)
+    add("hub.admissions", "List admitted NodeIds, banned NodeIds and unspent invites", admissions)
 
 
 def _parse_node_id(input: Any) -> str:
     node_id = input.get("node_id") if isinstance(input, dict) else None
     if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id.lower()):
-        raise ValidationFailed("node_id is needed: 64 hex digits, as `broker ls TICKET spokes --json` shows them")
+        raise ValidationFailed("node_id must be 64 hex digits, as `broker ls TICKET spokes --json` shows them")
     return node_id.lower()
 
 
 def _parse_dial_target(input: Any) -> str:
-    """A ticket or a NodeId."""
+    """Return the ticket or the NodeId from the input of ``hub.dial``."""
     given = input if isinstance(input, dict) else {}
-    whom = given.get("ticket") or given.get("node_id")
-    if not isinstance(whom, str):
-        raise ValidationFailed("ticket is needed, of a spoke that listens, or node_id, of one that was dialled before")
-    return whom
+    target = given.get("ticket") or given.get("node_id")
+    if not isinstance(target, str):
+        raise ValidationFailed("give the ticket of a listening spoke, or the node_id of one that was dialled before")
+    return target
 
 
 def _parse_invite(input: Any) -> dict[str, Any]:
-    """What `Admission.invite` takes."""
+    """Validate the input of ``hub.invite``, and return the keyword arguments for ``Admission.create_invite``."""
     given = {} if input is None else input
     if not isinstance(given, dict):
-        raise ValidationFailed("the input is an object with scopes and ttl, or nothing")
+        raise ValidationFailed("the input must be an object with scopes and ttl, or null")
     scopes, ttl = given.get("scopes") or [], given.get("ttl")
     if not isinstance(scopes, list) or len(scopes) > MAX_SCOPES or not all(isinstance(one, str) for one in scopes):
-        raise ValidationFailed(f"scopes is a list of at most {MAX_SCOPES} names")
+        raise ValidationFailed(f"scopes must be a list of at most {MAX_SCOPES} names")
     if ttl is not None and type(ttl) not in (int, float):
-        raise ValidationFailed("ttl is a number of seconds")
+        raise ValidationFailed("ttl must be a number of seconds")
     return {"scopes": tuple(dict.fromkeys(scopes)), "ttl": DEFAULT_TTL if ttl is None else float(ttl)}

@@ -1,1 +1,1 @@
-"""Who is let in, what each may use, and the operations of administrators."""
+"""The hub's access control: admission of connections, invites and bans, and the resource limits of each NodeId."""

@@ -1,10 +1,11 @@
-"""Who is let in, while the hub runs and across restarts: the config's lists, and what administrators added to them.
+"""Decides which NodeIds the hub admits, from the config's lists and the invites and bans that administrators add.
 
-State is what was decided live: NodeIds that an invite admitted, NodeIds that are banned, invites not yet spent (as
-hashes: who reads the file cannot join). With a data directory it is written before it counts; a ban counts at once.
-The extension holds the resulting sets, so that a refused handshake costs no Python. While there are unspent
-invites it lets strangers through the handshake; what they are until they bring one is gate.py. Not here: who may ask
-for a change (administration.py), what the admitted may do (protocol/access/policy.py).
+The changes made at run time are an :class:`AdmissionState`. It holds invites only as hashes, so that reading the file
+does not let anybody join. With a data directory a change is written to disk before it takes effect; only a ban takes
+effect first.
+
+The transport holds the resulting allow and deny sets, so a refused handshake runs no Python. While unspent invites
+exist, it lets unknown NodeIds complete the handshake, and gate.py handles them until they present an invite.
 """
 
 from __future__ import annotations
@@ -39,24 +40,25 @@ log = logging.getLogger("broker.hub")
 FILE: Final = "admissions.json"
 SECRET_BYTES: Final = 32
 DEFAULT_TTL: Final = 86_400.0
-"""Seconds until an invite that nobody used is void."""
+"""Default number of seconds after which an unused invite expires."""
 MAX_TTL: Final = 31_536_000.0
 MAX_INVITES: Final = 1_000
-"""Unspent at a time: a guest's secret is compared with each, which takes 0.2 ms then."""
+"""Maximum number of unspent invites. A guest's secret is compared with each of them, which takes 0.2 ms at
+this limit."""
 MAX_SCOPES: Final = 64
-"""Of one NodeId or invite."""
+"""Maximum number of scopes in one invite."""
 MAX_CACHED_PERMISSIONS: Final = 1_000
-"""Sets of scopes whose decisions are remembered."""
+"""Maximum number of distinct sets of scopes whose permissions are cached."""
 
 HUB_PERMISSIONS: Final = Permissions((CLUSTER_SCOPE,), (), everything=True)
 
 _HEX_64: Final = re.compile(r"[0-9a-f]{64}")
-"""Of a NodeId or a hash."""
+"""Matches a NodeId or a SHA-256 hash in lower-case hex."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invite:
-    """``hash`` is the SHA-256 of the secret in hex, ``expires`` Unix seconds."""
+    """An unspent invite. ``hash`` is the SHA-256 of its secret in hex, and ``expires`` is in Unix seconds."""
 
     hash: str
     scopes: tuple[str, ...] = ()
@@ -64,8 +66,12 @@ class Invite:
 
 
 class InvitedNode(NamedTuple):
-    """What an invite has given a NodeId. Of two hubs' decisions the greater counts: that is the later one by whoever
-    knew the other, and if neither did, all hubs choose the same. ``number`` is 0 for one that was made without."""
+    """The scopes that a NodeId received by redeeming an invite.
+
+    ``version`` grows with each invite that the NodeId redeems; it is 0 in entries from hubs that record no versions.
+    When two hubs disagree, the greater tuple wins. That is the later entry if one hub knew the other's, and otherwise
+    an arbitrary one that is the same at every hub.
+    """
 
     version: int
     scopes: tuple[str, ...]
@@ -73,18 +79,24 @@ class InvitedNode(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdmissionState:
-    """What was decided while hubs ran."""
+    """The admissions, bans and unspent invites made at run time, as stored in ``admissions.json``."""
 
     admitted: Mapping[str, InvitedNode] = field(default_factory=dict)
     bans: Bans = field(default_factory=dict)
-    """Of those that are banned or were: the numbers of decisions (protocol/access/bans.py)."""
+    """The ban version of each NodeId that is or was banned; an odd version means banned (protocol/access/bans.py)."""
     invites: tuple[Invite, ...] = ()
 
 
 class Admission(Component):
-    """The lists of one hub. ``admins`` are beside the config's. Without ``data`` nothing outlasts the process;
-    ``state`` stands for what is there. ``connected``: NodeIds with a connection. ``on_change`` is told after each
-    change, with the connections that the transport has ended for it."""
+    """The hub's current access policy, and the invites and bans that change it.
+
+    Args:
+        data: Directory in which changes are stored. Without it they are lost when the process ends.
+        admins: NodeIds of administrators in addition to those in the config.
+        state: Initial state, used instead of reading it from ``data``.
+        connected: A live view of the NodeIds that have a connection.
+        on_change: Called after each change, with the connections that the transport closed because of it.
+    """
 
     def __init__(
         self,
@@ -105,7 +117,7 @@ class Admission(Component):
         self._admins = frozenset(config.admission.admins).union(admins)
         self._allowed, self._denied = frozenset(config.admission.allow), frozenset(config.admission.deny)
         self._sorted_lists: tuple[list[str], list[str]] | None = None
-        """Who is admitted and who is banned, sorted when somebody asks."""
+        """Cache of the admitted and the banned NodeIds in sorted order; None until they are next listed."""
         self._scopes = {name: Scope(**dict(scope)) for name, scope in config.access.scopes.items()}
         self._state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
         self._permissions: dict[tuple[str, ...], Permissions] = {}
@@ -122,16 +134,17 @@ class Admission(Component):
 
     @property
     def has_usable_invites(self) -> bool:
-        """Whether there are any that can be used now."""
+        """Whether an unexpired invite exists and the hub is not draining."""
         now = self._clock.time()
         return self._draining is None and any(invite.expires > now for invite in self._state.invites)
 
     def admits(self, node_id: str) -> bool:
-        """Whether it belongs here: the lists say so, or it is here since the hub has dialled it."""
+        """Return whether the policy admits a NodeId, or it is connected and not denied, like a spoke that the hub
+        dialled."""
         return bool(self.policy.admitted(node_id)) or (node_id in self._connected and node_id not in self.policy.deny)
 
     def permissions_of(self, node_id: str) -> Permissions:
-        """What a NodeId may do."""
+        """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
         if node_id in self._hubs:
             return HUB_PERMISSIONS
         scopes = self.policy.scopes_of(node_id)
@@ -170,23 +183,23 @@ class Admission(Component):
             log.warning("%s", warning)
 
     def drain(self, node_ids: list[str]) -> None:
-        """From now on nobody but these, who are here."""
+        """Refuse connections from all NodeIds except ``node_ids``, which are already connected, until the hub stops."""
         self._draining = node_ids
         self._apply()
 
     def stop(self) -> None:
         self._expiry_alarm.cancel()
 
-    # What other hubs of the realm decide.
+    # Synchronisation with the other hubs of the cluster.
 
     def trust_hubs(self, hubs: Iterable[str]) -> None:
-        """These are hubs of this realm, and may do everything that a hub does."""
-        if (now := frozenset(hubs)) != self._hubs:
-            self._hubs = now
+        """Set the NodeIds of the cluster's other hubs, which are admitted with all permissions."""
+        if (trusted := frozenset(hubs)) != self._hubs:
+            self._hubs = trusted
             self._apply()
 
     def shared_state(self) -> dict[str, Any]:
-        """What other hubs of the realm are told."""
+        """Return the admissions and bans in the form that is sent to the other hubs of the cluster."""
         state = self._state
         return {
             "admitted": {node_id: list(one.scopes) for node_id, one in state.admitted.items()},
@@ -196,16 +209,19 @@ class Admission(Component):
         }
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
-        """Takes over what another hub has told: who is admitted there, and who is banned or is not any more. A hub of
-        the realm is not banned by another. Whether anything is another now. ValueError when it is malformed."""
+        """Merge the admissions and bans that another hub sent, and return whether anything changed.
+
+        A ban of one of the cluster's hubs is ignored. Raises ValueError if ``detail`` is malformed or exceeds the
+        limits.
+        """
         state = self._state
         admitted = dict(state.admitted)
         for node_id, one in _parse_admitted(detail["admitted"], detail.get("admissions", {})).items():
             if node_id not in admitted or (one.version and one > admitted[node_id]):
                 admitted[node_id] = one
-        told = bans.received_versions(state.bans, detail["banned"], detail.get("bans"))
-        told = {_parse_node_id(one): number for one, number in told.items() if one not in self._hubs}
-        merged = bans.merge(state.bans, told, MAX_ENTRIES)
+        received = bans.received_versions(state.bans, detail["banned"], detail.get("bans"))
+        received = {_parse_node_id(one): number for one, number in received.items() if one not in self._hubs}
+        merged = bans.merge(state.bans, received, MAX_ENTRIES)
         state = replace(state, admitted=admitted, bans=merged)
         if len(state.admitted) > MAX_ENTRIES:
             raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
@@ -215,32 +231,35 @@ class Admission(Component):
         try:
             self._save(state)
         except ExecutionFailed as error:
-            log.error("what another hub decided counts, but is not kept: %s", error)
+            log.error("admissions and bans from another hub are in effect, but could not be saved: %s", error)
         return True
 
     # Changes.
 
     def create_invite(self, scopes: tuple[str, ...], ttl: float) -> tuple[str, float]:
-        """The secret of a new invite, and when it expires."""
+        """Create an invite that is usable for ``ttl`` seconds. Return its secret and its expiry in Unix seconds."""
         for scope in scopes:
             self._check_scope(scope)
         if not 0 < ttl <= MAX_TTL:
-            raise ValidationFailed(f"ttl is seconds above 0, at most {MAX_TTL:g}")
+            raise ValidationFailed(f"ttl must be more than 0 and at most {MAX_TTL:.0f} seconds, not {ttl:g}")
         now = self._clock.time()
         live = tuple(invite for invite in self._state.invites if invite.expires > now)
         if len(live) >= MAX_INVITES:
-            raise ExecutionFailed(f"{MAX_INVITES} invites are unspent, which is the limit; some expire with time")
+            raise ExecutionFailed(
+                f"{MAX_INVITES} invites are unspent, which is the limit; wait until some are used or expire"
+            )
         secret = self._rng.randbytes(SECRET_BYTES).hex()
         made = Invite(hash=_hash(secret), scopes=scopes, expires=now + ttl)
         self._save_and_apply(replace(self._state, invites=(*live, made)))
         return secret, made.expires
 
     def redeem(self, node_id: str, secret: object) -> bool:
-        """Whether ``secret`` is an unspent invite's. Then it is spent, durably, and the NodeId is admitted."""
+        """Admit a NodeId if ``secret`` belongs to an unspent invite, and return whether it did. The invite is then
+        spent."""
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
             return False
         wanted, now, found = _hash(secret), self._clock.time(), None
-        for invite in self._state.invites:  # all of them: the time taken tells nothing
+        for invite in self._state.invites:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
         if found is None:
@@ -249,8 +268,8 @@ class Admission(Component):
         if node_id not in state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
             log.error("an invite cannot be used: %d NodeIds are admitted, which is the limit", MAX_ENTRIES)
             return False
-        number, scopes = state.admitted.get(node_id, (0, ()))
-        decided = InvitedNode(number + 1, found.scopes or scopes)
+        version, scopes = state.admitted.get(node_id, (0, ()))
+        decided = InvitedNode(version + 1, found.scopes or scopes)
         rest = tuple(invite for invite in state.invites if invite is not found)
         try:
             self._save_and_apply(replace(state, admitted={**state.admitted, node_id: decided}, invites=rest))
@@ -261,7 +280,10 @@ class Admission(Component):
         return True
 
     def ban(self, node_id: str) -> bool:
-        """False when it was banned already. It counts even if it cannot be written; then this raises."""
+        """Ban a NodeId, and return False if it was already banned.
+
+        If the ban cannot be saved, it still takes effect, and ExecutionFailed is raised.
+        """
         if len(self.policy.deny) >= MAX_ENTRIES and node_id not in self.policy.deny:
             raise ExecutionFailed(f"{MAX_ENTRIES} NodeIds are banned, which is the limit")
         decided = bans.set_banned(self._state.bans, node_id, True)
@@ -270,14 +292,14 @@ class Admission(Component):
         try:
             self._apply_or_roll_back(replace(self._state, bans=decided))
         except ValueError:
-            raise ValidationFailed("64 hex digits, but no NodeId: no key has them") from None
+            raise ValidationFailed(f"{node_id} is not a NodeId: its digits are not a valid public key") from None
         self._save(self._state)
         return True
 
     def unban(self, node_id: str) -> bool:
-        """False when it was not banned."""
+        """Lift the ban of a NodeId, and return False if it was not banned."""
         if node_id in self._denied:
-            raise ValidationFailed("this NodeId is denied by the hub's config (admission.deny), and only there")
+            raise ValidationFailed("this NodeId is denied by the hub's config (admission.deny); remove it there")
         decided = bans.set_banned(self._state.bans, node_id, False)
         if decided == self._state.bans:
             return False
@@ -285,18 +307,19 @@ class Admission(Component):
         return True
 
     def _save_and_apply(self, state: AdmissionState) -> None:
-        """Durable first: a hub that is killed between the two must not have done what it forgets."""
+        """Save a new state and then apply it. In this order, a hub that is killed in between forgets nothing that it
+        did."""
         self._save(state)
-        before, door, self._state = self._state, self.has_usable_invites, state
+        before, had_invites, self._state = self._state, self.has_usable_invites, state
         if (state.admitted, state.bans) != (before.admitted, before.bans):
             self._apply()
             return
-        self._schedule_expiry()  # invites alone: nobody may do anything else than before, and strangers may be let in
-        if self.has_usable_invites != door:
+        self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
+        if self.has_usable_invites != had_invites:
             self._on_change(self._update_transport())
 
     def _apply_or_roll_back(self, state: AdmissionState) -> None:
-        """From now on this. ValueError, and nothing has changed, when the extension knows no key for a NodeId in it."""
+        """Apply a new state without saving it. Raise ValueError and keep the old one if a NodeId is not a valid key."""
         before, self._state = self._state, state
         try:
             self._apply()
@@ -315,7 +338,7 @@ class Admission(Component):
         if self._scopes and scope not in self._scopes and scope != CLUSTER_SCOPE:
             raise ValidationFailed(f"the hub's config has no [access.scopes.{scope}]")
 
-    # What follows from a change.
+    # Applying a change.
 
     def _build_policy(self) -> Policy:
         config, state = self._config, self._state
@@ -337,6 +360,8 @@ class Admission(Component):
         self._on_change(self._update_transport())
 
     def _update_transport(self) -> list[int]:
+        """Give the transport the current allow and deny lists, and return the connections that it closed as
+        a result."""
         policy, deny = self.policy, list(self.policy.deny)
         if self._draining is not None:
             return self._transport.admit(open=False, allow=self._draining, deny=deny, draining=True)
@@ -345,15 +370,15 @@ class Admission(Component):
         )
 
     def _scopes_by_node(self) -> dict[str, tuple[str, ...]]:
-        """The config's scopes of each NodeId, and its invite's besides."""
+        """Return the scopes of each NodeId: those from the config plus those from its invite."""
         nodes = dict(self._config.access.nodes)
         for node_id, one in self._state.admitted.items():
-            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy stamps that
+            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
             nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *invited)))
         return nodes
 
     def _schedule_expiry(self) -> bool:
-        """The door closes when the last invite expires. False: it has."""
+        """Set the alarm that stops letting guests in when the last invite expires. Return False if it already has."""
         self._expiry_alarm.cancel()
         left = max((invite.expires for invite in self._state.invites), default=0.0) - self._clock.time()
         if left > 0:
@@ -361,7 +386,7 @@ class Admission(Component):
         return left > 0
 
     def _on_expiry(self) -> None:
-        if not self._schedule_expiry():  # the wall clock may have been set meanwhile
+        if not self._schedule_expiry():  # the wall clock may have been changed since the alarm was set
             self._on_change(self._update_transport())
 
     def _save(self, state: AdmissionState) -> None:
@@ -379,35 +404,39 @@ class Admission(Component):
         except OSError as error:
             raise ExecutionFailed(f"the hub cannot write {self._path.name}: {error.strerror}") from None
 
-    # What is shown.
+    # Listings for hub.admissions.
 
     def summary(self) -> dict[str, Any]:
-        """What the lists are like now."""
+        """Return the size of each list, the defined scopes, and whether the hub is open and stores its changes."""
         counts = {name: len(keys) for name, (keys, _) in self.lists().items()}
         return {"open": self.policy.open, "durable": self.durable, "counts": counts, "scopes": sorted(self._scopes)}
 
     def lists(self) -> dict[str, tuple[Sequence[str], Callable[[str], dict[str, Any]]]]:
-        """Each list's keys in order, and what makes a row of one: a page does not need them all."""
+        """Return the lists of admitted NodeIds, banned NodeIds and invites, for paging.
+
+        Each list is its sorted keys and a function that builds the row of a key, so that a page builds only its own
+        rows.
+        """
         if self._sorted_lists is None:
             self._sorted_lists = sorted(self.policy.allow | self.policy.admins), sorted(self.policy.deny)
         (admitted, banned), now = self._sorted_lists, self._clock.time()
         live = (one for one in self._state.invites if one.expires > now)
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 
-        def of_admitted(node_id: str) -> dict[str, Any]:
+        def admitted_row(node_id: str) -> dict[str, Any]:
             by = "config" if node_id in self._allowed or node_id in self._admins else "invite"
             return {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
 
-        def of_banned(node_id: str) -> dict[str, Any]:
+        def banned_row(node_id: str) -> dict[str, Any]:
             return {"node_id": node_id, "by": "config" if node_id in self._denied else "command"}
 
-        def of_invite(key: str) -> dict[str, Any]:
+        def invite_row(key: str) -> dict[str, Any]:
             return {"scopes": list(invites[key].scopes), "expires": invites[key].expires}
 
         return {
-            "admitted": (admitted, of_admitted),
-            "banned": (banned, of_banned),
-            "invites": (sorted(invites), of_invite),
+            "admitted": (admitted, admitted_row),
+            "banned": (banned, banned_row),
+            "invites": (sorted(invites), invite_row),
         }
 
 
@@ -416,7 +445,10 @@ def _hash(secret: str) -> str:
 
 
 def read_admissions(path: Path) -> AdmissionState:
-    """What the last hub left. A file that cannot be read is no empty one: a hub must not forget its bans."""
+    """Read the admissions file. A missing file is an empty state.
+
+    A damaged or unreadable file raises ConfigError, because a hub must not start without its bans.
+    """
     try:
         value = orjson.loads(path.read_bytes())
         state = AdmissionState(
@@ -446,14 +478,14 @@ def _parse_node_id(value: Any) -> str:
 
 def _parse_invite(row: Mapping[str, Any]) -> Invite:
     if not _HEX_64.fullmatch(row["hash"]):
-        raise ValueError("the hash of an invite is 64 hex digits")
+        raise ValueError("the hash of an invite must be 64 hex digits")
     return Invite(hash=row["hash"], scopes=_parse_scopes(row["scopes"]), expires=float(row["expires"]))
 
 
-def _parse_admitted(scopes: Mapping[str, Any], known: Any) -> dict[str, InvitedNode]:
-    numbers = bans.parse_versions(known)
+def _parse_admitted(scopes: Mapping[str, Any], raw_versions: Any) -> dict[str, InvitedNode]:
+    versions = bans.parse_versions(raw_versions)
     return {
-        _parse_node_id(one): InvitedNode(numbers.get(one, 0), _parse_scopes(names)) for one, names in scopes.items()
+        _parse_node_id(one): InvitedNode(versions.get(one, 0), _parse_scopes(names)) for one, names in scopes.items()
     }
 
 
@@ -461,15 +493,15 @@ def _versions(admitted: Mapping[str, InvitedNode]) -> dict[str, int]:
     return {node_id: one.version for node_id, one in admitted.items() if one.version}
 
 
-def _parse_bans(names: list[Any], known: Any) -> dict[str, int]:
-    """Of a file, which somebody may have edited: the list is what counts."""
+def _parse_bans(names: list[Any], stored_versions: Any) -> dict[str, int]:
+    """Return the ban versions of an admissions file. If a manual edit made the two disagree, the list of names wins."""
     banned = frozenset(map(_parse_node_id, names))
-    numbers = bans.received_versions({}, names, known)
-    every = {_parse_node_id(one): numbers.get(one, 0) for one in (*numbers, *names)}
-    return {one: number + (number % 2 != (one in banned)) for one, number in every.items()}
+    versions = bans.received_versions({}, names, stored_versions)
+    every = {_parse_node_id(one): versions.get(one, 0) for one in (*versions, *names)}
+    return {one: version + (version % 2 != (one in banned)) for one, version in every.items()}
 
 
 def _parse_scopes(value: Any) -> tuple[str, ...]:
     if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
-        raise ValueError("scopes are a list of names")
+        raise ValueError("scopes must be a list of names")
     return tuple(value)

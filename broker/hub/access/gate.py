@@ -1,8 +1,9 @@
-"""Which connections become sessions. While invites are unspent the transport lets strangers in: they are guests.
+"""Turns new connections into sessions, or refuses them.
 
-A guest's first message is ``hub.register`` with the secret of an invite; then it is admitted, and only then anything of
-it is processed. Any other message, or none in time, ends it with NOT_ADMITTED. Guests are few and brief by named
-bounds, since whoever can reach the hub can be one. Not here: the invites (admission.py).
+While unspent invites exist, the transport accepts unknown NodeIds; such a connection is a *guest*. A guest's first
+message must be ``hub.register`` with the secret of an invite, and nothing that it sends is processed before that. Any
+other message, or none in time, closes the connection with NOT_ADMITTED. Anybody who can reach the hub can become a
+guest, so their number and their time are limited.
 """
 
 from __future__ import annotations
@@ -29,15 +30,17 @@ __all__ = ["GUEST_TIMEOUT", "MAX_GUESTS", "Gate"]
 log = logging.getLogger("broker.hub")
 
 MAX_GUESTS: Final = 64
-"""At a time. One is here for one round trip; of a flood, 64 hold 6 MiB."""
+"""Maximum number of connections that wait to present an invite. An honest one waits for one round trip; in a flood, 64
+of them hold 6 MiB."""
 GUEST_TIMEOUT: Final = 5.0
-"""For the first frame to be whole. Its header has arrived when the guest does."""
+"""Seconds in which a guest must complete its first frame. The frame's header has arrived when the guest is reported."""
 
 NOT_ADMITTED: Final = "not admitted: this NodeId is not on the hub's allow list, and brings no unspent invite"
 
 
 class Gate(Component):
-    """``on_admitted`` is told of each new session."""
+    """Checks each new connection against the access policy and creates its session, which it passes to
+    ``on_admitted``."""
 
     def __init__(
         self,
@@ -55,28 +58,30 @@ class Gate(Component):
         self._on_admitted = on_admitted
         self.refusals = RefusalLog(clock)
         self.guests: dict[int, tuple[str, float]] = {}
-        """Each with its NodeId and the end of its time."""
+        """The connections that have yet to present an invite, each with its NodeId and its deadline."""
 
     def on_opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
-        # The transport has asked the same sets, but they may have changed since. Whom we dial somebody here has chosen.
+        # The transport checked the same lists, but they may have changed since. An outgoing connection needs no
+        # admission, because an operator chose to dial it.
         if node_id in self._admission.policy.deny:
             self._transport.close_connection(conn, CloseCode.BANNED, "banned: this NodeId is on this hub's deny list")
             self.refusals.add(node_id, CloseCode.BANNED)
         elif not incoming or self._admission.policy.admitted(node_id):
             self._admit(conn, node_id, incoming, token)
-        elif not self._admission.has_usable_invites:  # the last was spent while this one shook hands
+        elif not self._admission.has_usable_invites:  # the last invite was spent during this handshake
             self._refuse(conn, node_id, NOT_ADMITTED)
         elif len(self.guests) >= MAX_GUESTS:
             self._metrics.record_refusal("limit")
             self._metrics.record_limit("guests")
-            why = f"busy: {MAX_GUESTS} strangers with an invite, or without, are at the door; try again"
-            self._transport.close_connection(conn, CloseCode.LIMIT, why)
+            reason = f"busy: {MAX_GUESTS} connections are waiting to present an invite; try again"
+            self._transport.close_connection(conn, CloseCode.LIMIT, reason)
         else:
             self.guests[conn] = node_id, self._clock.monotonic() + GUEST_TIMEOUT
             self._agenda.schedule_flush(self)
 
     def redeem(self, conn: int, frame: bytes) -> Session | None:
-        """The session of a guest whose first frame is right. None: it has been ended, now or before."""
+        """Check a guest's first frame for an invite, and return its new session. Return None if the connection is
+        closed."""
         if conn not in self.guests:
             return None
         node_id, _ = self.guests.pop(conn)
@@ -97,7 +102,7 @@ class Gate(Component):
         return None
 
     def on_closed(self, conn: int, code: int | None, reason: str) -> Session | None:
-        """A connection has ended. None: it was no session."""
+        """Forget a closed connection, and return its session if it had one."""
         self.guests.pop(conn, None)
         if (session := self._sessions.remove(conn)) is not None:
             log.info("%s (%s) is gone: %s", session.name, session.node_id[:10], reason)
@@ -105,8 +110,10 @@ class Gate(Component):
         return session
 
     def refresh_permissions(self, ended: list[int]) -> list[Session]:
-        """The lists are others now. What has come from the connections that they ended is not read any more; the others
-        have their scopes from here on. Returns those whose scopes have changed."""
+        """Update every session's permissions after the policy changed, and return the sessions whose scopes changed.
+
+        ``ended`` are the connections that the change closed; frames already received from them are no longer processed.
+        """
         for conn in ended:
             if (gone := self._sessions.get(conn)) is not None:
                 gone.closing = True

@@ -1,10 +1,12 @@
-"""What one NodeId may use of a hub, over all its connections.
+"""Enforces the resource limits of each NodeId, summed over all its connections.
 
-Each limit has its config key (``limits.*_per_node``), its own error and its count in ``broker_limited_total``. Over the
-publish rate nothing is dropped: the acknowledgements of that author wait until the rate allows what it has sent, and an
-author that is not acknowledged stops when its buffer is full. One that goes on all the same is disconnected; what was
-not acknowledged to it, it sends again when it is back. Not here: bounds of one connection, which the extension holds,
-and the call table's own.
+Each limit has a config key (``limits.*_per_node``), an error of its own and a label in ``broker_limited_total``.
+
+Events above the publish rate are not dropped. Their acknowledgements are held until the rate allows them, and a
+publisher without acknowledgements stops when its buffer is full. One that continues anyway is disconnected, and resends
+its unacknowledged events when it reconnects.
+
+The limits of a single connection are enforced by the extension and by the call table.
 """
 
 from __future__ import annotations
@@ -30,13 +32,15 @@ __all__ = ["MAX_EVENTS_OVER_RATE", "QUEUE_CHECK_INTERVAL", "NodeLimits", "TokenB
 log = logging.getLogger("broker.hub")
 
 MAX_EVENTS_OVER_RATE: Final = 65_536
-"""Events that an author may be ahead of its rate: 16 topics' buffers of a spoke (protocol/topics/publication.py)."""
+"""The number of events by which a publisher may exceed its rate before it is disconnected. It equals a spoke's send
+buffers for 16 topics (protocol/topics/publication.py)."""
 QUEUE_CHECK_INTERVAL: Final = 1.0
-"""Seconds between looks at the queues: each holds a bounded number of bytes, so their sum cannot run away meanwhile."""
+"""Seconds between checks of each NodeId's queued bytes. Every single queue is bounded, so their sum is bounded between
+checks too."""
 
 
 class TokenBucket:
-    """A token bucket that may be overdrawn. It begins full, with one second's worth."""
+    """A token bucket for rate limiting that can go into debt. It starts full, with one second's worth of tokens."""
 
     __slots__ = ("_rate", "_tokens", "_updated_at")
 
@@ -44,7 +48,7 @@ class TokenBucket:
         self._rate, self._tokens, self._updated_at = rate, rate, now
 
     def take(self, count: int, now: float) -> float:
-        """Takes ``count`` and returns how many are owed now."""
+        """Take ``count`` tokens and return the bucket's debt, which is 0 while the rate is respected."""
         self._tokens = min(self._rate, self._tokens + (now - self._updated_at) * self._rate) - count
         self._updated_at = now
         return max(-self._tokens, 0.0)
@@ -55,7 +59,8 @@ class TokenBucket:
 
 
 class NodeLimits(Component):
-    """The limits of every NodeId at one hub."""
+    """Enforces a hub's limits on the connections, operations, calls, subscriptions, publish rate and queued bytes of
+    each NodeId."""
 
     def __init__(
         self,
@@ -72,7 +77,7 @@ class NodeLimits(Component):
         self._subscriptions, self._metrics, self._agenda, self._clock = subscriptions, metrics, agenda, clock
         self._buckets: dict[str, TokenBucket] = {}
         self._held_acks: dict[str, dict[tuple[int, str, str], Any]] = {}
-        """NodeIds over their rate, and the newest acknowledgement that waits for each of their sequences."""
+        """For each NodeId above its publish rate, the newest delayed acknowledgement by connection, topic and epoch."""
         self._next_queue_check = clock.monotonic() + QUEUE_CHECK_INTERVAL
 
     def tick(self, now: float) -> None:
@@ -85,70 +90,75 @@ class NodeLimits(Component):
 
     def flush(self, now: float) -> float | None:
         owed = min((self._buckets[one].take(0, now) for one in self._held_acks), default=math.inf)
-        # Not sooner than the clock can tell: a timer may come a little before its time.
+        # At least 1 ms ahead, because a timer may fire slightly early.
         return max(min(self._next_queue_check, now + owed / self._config.publish_rate_per_node), now + 0.001)
 
     # Connections, operations, calls, subscriptions.
 
     def check_connection(self, node_id: str) -> str:
-        """Why one more connection is too many, or nothing."""
-        most = self._config
-        if len(self._sessions) >= most.connections:
+        """Return the reason to refuse another connection of this NodeId, or an empty string if the limits allow it."""
+        limits = self._config
+        if len(self._sessions) >= limits.connections:
             self._metrics.record_limit("hub_connections")
-            return f"the hub has {most.connections} connections, which is its limit (limits.connections)"
-        if len(self._sessions.by_node.get(node_id, ())) >= most.connections_per_node:
+            return f"the hub has {limits.connections} connections, which is its limit (limits.connections)"
+        if len(self._sessions.by_node.get(node_id, ())) >= limits.connections_per_node:
             self._metrics.record_limit("connections")
             return (
-                f"this NodeId has {most.connections_per_node} connections, which is the limit "
+                f"this NodeId has {limits.connections_per_node} connections, which is the limit "
                 "(limits.connections_per_node)"
             )
         return ""
 
     def check_operations(self, session: Session, ids: list[str]) -> int:
-        """How many of the operations that it offers there is room for; it is told of the others."""
-        most = self._config.operations_per_peer
-        if len(ids) > most:
+        """Return how many operations a connection may offer. If ``ids`` has more, send the session an error."""
+        limit = self._config.operations_per_peer
+        if len(ids) > limit:
             self._metrics.record_limit("operations")
             message = (
-                f"{len(ids)} operations of this connection, {most} is the limit (limits.operations_per_peer); "
-                f"those from {ids[most]} on are not offered"
+                f"{len(ids)} operations of this connection, {limit} is the limit (limits.operations_per_peer); "
+                f"those from {ids[limit]} on are not offered"
             )
-            self._sessions.send_error(session.peer, "LIMIT", message, ids[most], "offer")
-        return most
+            self._sessions.send_error(session.peer, "LIMIT", message, ids[limit], "offer")
+        return limit
 
     def check_call(self, session: Session) -> CallRefused | None:
-        """Why one more call is too many. A roll-call counts as often as it asks somebody, but is never refused for that
-        alone: a hub may have more spokes than one NodeId may have calls."""
-        most, table = self._config.calls_in_flight_per_node, self._calls
-        if table.legs < most or sum(map(table.outgoing_legs, self._sessions.by_node[session.node_id])) < most:
+        """Return a refusal if the session's NodeId has reached its limit of calls in flight, otherwise None.
+
+        A scatter-gather call counts once for each spoke that it asks. It is never refused for its own size, because a
+        hub may have more spokes than the limit.
+        """
+        limit, table = self._config.calls_in_flight_per_node, self._calls
+        if table.legs < limit or sum(map(table.outgoing_legs, self._sessions.by_node[session.node_id])) < limit:
             return None
         self._metrics.record_limit("calls_in_flight")
         message = (
-            f"{most} calls of this NodeId are in flight, which is the limit (limits.calls_in_flight_per_node); a "
+            f"{limit} calls of this NodeId are in flight, which is the limit (limits.calls_in_flight_per_node); a "
             "roll-call counts once for each spoke that it asks"
         )
         return CallRefused("EXECUTION_ERROR", message, {"retryable": True, "limit": "calls_in_flight"})
 
     def filter_subscriptions(self, session: Session, patterns: list[str]) -> list[str]:
-        """Those of ``patterns`` that there is room for; it is told of the others."""
-        most, table = self._config.subscriptions_per_node, self._subscriptions
-        room = most - sum(map(table.count, self._sessions.by_node[session.node_id]))
-        if len(patterns) <= room:
+        """Return the patterns that fit within the NodeId's subscription limit, and send an error for each of the
+        others."""
+        limit, table = self._config.subscriptions_per_node, self._subscriptions
+        capacity = limit - sum(map(table.count, self._sessions.by_node[session.node_id]))
+        if len(patterns) <= capacity:
             return patterns
         known = set(table.patterns(session.peer))
         new = [pattern for pattern in dict.fromkeys(patterns) if pattern not in known]
-        refused = set(new[max(room, 0) :])
+        refused = set(new[max(capacity, 0) :])
         if refused:
             self._metrics.record_limit("subscriptions")
         for pattern in refused:
-            message = f"this NodeId has {most} subscriptions, which is the limit (limits.subscriptions_per_node)"
+            message = f"this NodeId has {limit} subscriptions, which is the limit (limits.subscriptions_per_node)"
             self._sessions.send_error(session.peer, "LIMIT", message, pattern, "subscribe")
         return [pattern for pattern in patterns if pattern not in refused]
 
     # The publish rate.
 
     def on_published(self, session: Session, count: int) -> None:
-        """One batch of its events has been taken in."""
+        """Charge ``count`` events to the session's publish rate. Above the rate, delay acknowledgements or
+        disconnect."""
         node_id, now, rate = session.node_id, self._clock.monotonic(), self._config.publish_rate_per_node
         owed = self._bucket(node_id, now).take(count, now)
         if not owed:
@@ -157,7 +167,7 @@ class NodeLimits(Component):
             self._metrics.record_limit("publish_rate")
             self._held_acks[node_id] = {}
             self._agenda.schedule_flush(self)
-            if session.assigned_sequences:  # it waits for no acknowledgement, so it must be told
+            if session.assigned_sequences:  # this publisher does not wait for acknowledgements, so send it an error
                 message = (
                     f"more than {rate:g} events/s of this NodeId, which is the limit (limits.publish_rate_per_node)"
                 )
@@ -165,11 +175,13 @@ class NodeLimits(Component):
                     session.peer, "LIMIT", message, next(reversed(session.assigned_sequences)), "publish"
                 )
         if owed > max(MAX_EVENTS_OVER_RATE, rate):
-            why = f"{int(owed)} events ahead of its {rate:g} events/s (limits.publish_rate_per_node)"
-            self._sessions.close(session.peer, CloseCode.LIMIT, f"{why}; what was not acknowledged is to be sent again")
+            reason = f"{int(owed)} events ahead of its {rate:g} events/s (limits.publish_rate_per_node)"
+            self._sessions.close(
+                session.peer, CloseCode.LIMIT, f"{reason}; what was not acknowledged is to be sent again"
+            )
 
     def allow_datagram(self, node_id: str) -> bool:
-        """Whether one datagram more is within the rate. What is not is dropped: nothing waits for it."""
+        """Charge one datagram to the NodeId's publish rate. Return False if it exceeds the rate and must be dropped."""
         now = self._clock.monotonic()
         bucket = self._bucket(node_id, now)
         if bucket.take(0, now):
@@ -183,7 +195,8 @@ class NodeLimits(Component):
         return bucket
 
     def send(self, peer: int, type: str, detail: Any) -> None:
-        """What topics send. The acknowledgements of those who are over their rate wait."""
+        """Send a topic message to a peer, but hold back acknowledgements for a NodeId that is above its
+        publish rate."""
         if self._held_acks and type == "topic.ack" and (session := self._sessions.get(peer)) is not None:
             held = self._held_acks.get(session.node_id)
             if held is not None:
@@ -194,16 +207,17 @@ class NodeLimits(Component):
     # Queued bytes.
 
     def _check_queues(self, now: float) -> None:
+        """Close the fullest connection of each NodeId with too many queued bytes, and forget idle token buckets."""
         queued: dict[str, list[tuple[int, int]]] = {}
         for conn, size in self._transport.queued():
             if (session := self._sessions.get(conn)) is not None and not session.closing:
                 queued.setdefault(session.node_id, []).append((size, conn))
-        most = self._config.queued_bytes_per_node
+        limit = self._config.queued_bytes_per_node
         for sizes in queued.values():
-            if (total := sum(size for size, _ in sizes)) > most:
+            if (total := sum(size for size, _ in sizes)) > limit:
                 self._metrics.record_limit("queued_bytes")
-                why = f"{total} bytes wait for this NodeId, the limit is {most} (limits.queued_bytes_per_node)"
-                self._sessions.close(max(sizes)[1], CloseCode.LIMIT, why)
+                reason = f"{total} bytes wait for this NodeId, the limit is {limit} (limits.queued_bytes_per_node)"
+                self._sessions.close(max(sizes)[1], CloseCode.LIMIT, reason)
         for node_id in [
             one for one in self._buckets if one not in self._sessions.by_node and one not in self._held_acks
         ]:

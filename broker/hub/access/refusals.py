@@ -1,7 +1,4 @@
-"""The log of refused connections, rate-limited: anybody who can reach the hub can cause a refusal.
-
-Not here: who is refused (admission.py, gate.py).
-"""
+"""Logs refused connections. The log is rate-limited, because anybody who can reach the hub can cause a refusal."""
 
 from __future__ import annotations
 
@@ -18,12 +15,13 @@ log = logging.getLogger("broker.hub")
 
 WINDOW_SECONDS: Final = 60.0
 MAX_LINES: Final = 10
-"""NodeIds logged in one window, each once."""
+"""Maximum number of refused NodeIds that are logged in one time window. Each is logged once."""
 REASONS: Final[dict[int, str]] = {
     CloseCode.NOT_ADMITTED: "it is not admitted; to admit it, use `broker invite` or add it to admission.allow",
     CloseCode.BANNED: "it is banned",
 }
-"""By close code. Other refusals, such as those of a draining hub, say nothing about the peer and are not logged."""
+"""The log text for each close code. Other refusals, such as those of a draining hub, say nothing about the peer and are
+not logged."""
 
 
 class RefusalLog:

@@ -1,1 +1,1 @@
-"""Who may do what, as values: the policy of a hub, bans that hubs agree on, and grants for calls without a hub."""
+"""Access control without I/O: a hub's policy, replicated bans, WebSocket logins, and signed grants for direct calls."""

@@ -1,13 +1,11 @@
-"""Who is banned, as hubs that decide by themselves can agree on it: a number for each NodeId, of decisions about it.
+"""A ban list that hubs can change independently and still agree on (a CRDT). It holds a version for each NodeId.
 
 Rules:
-1. A ban and its taking back raise the NodeId's number by one: odd is banned, even is not. 0 is not kept.
-2. Of two hubs' numbers the higher counts. It is the later decision by one who knew the other, and equal numbers mean
-   the same. So it does not matter in which order, by which way or how often hubs tell each other.
-3. What has no number, from a hub or a file that knows none, is a ban like any new one.
-4. What was taken back stays as a number, so that nobody brings the ban again. Of those the oldest are forgotten first.
-
-Not here: who may decide, and how it is kept (hub/access/admission.py).
+1. Banning or unbanning raises the NodeId's version by one. Odd means banned, even means not banned, and 0 is omitted.
+2. In a merge the higher version wins. It comes from a hub that knew the lower one, and equal versions mean the same.
+   So the result does not depend on the order, the route or the repetition of messages between hubs.
+3. A ban without a version, from an older hub or file, counts as a new ban.
+4. A lifted ban keeps its version, so that no other hub brings it back. The oldest lifted bans are forgotten first.
 """
 
 from __future__ import annotations
@@ -18,55 +16,62 @@ from typing import Any, Final
 __all__ = ["MAX_VERSION", "Bans", "banned", "merge", "parse_versions", "received_versions", "set_banned", "trimmed"]
 
 MAX_VERSION: Final = 2**53
-"""Of a number: what every JSON reader keeps."""
+"""Exclusive upper limit of a ban version: every JSON parser reads smaller integers exactly."""
 
 Bans = Mapping[str, int]
-"""In the order of the decisions, as this hub has them."""
+"""The ban version of each NodeId, ordered by when this hub learned of it."""
 
 
 def banned(bans: Bans) -> frozenset[str]:
-    """Those who are banned now."""
-    return frozenset(node_id for node_id, number in bans.items() if number % 2)
+    """Return the NodeIds that are currently banned."""
+    return frozenset(node_id for node_id, version in bans.items() if version % 2)
 
 
 def set_banned(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
-    """After a decision; the same when it says what is so already."""
-    number = bans.get(node_id, 0)
-    if bool(number % 2) == ban:
+    """Return a copy of ``bans`` in which a NodeId is banned or unbanned. Its version rises only if that is a change."""
+    version = bans.get(node_id, 0)
+    if bool(version % 2) == ban:
         return dict(bans)
     rest = {one: known for one, known in bans.items() if one != node_id}
-    return {**rest, node_id: number + 1}
+    return {**rest, node_id: version + 1}
 
 
 def merge(mine: Bans, others: Bans, max_entries: int) -> dict[str, int]:
-    """Of both the higher. ValueError when more than ``most`` are banned then; of those that are not, the oldest go."""
+    """Merge two ban lists by taking the higher version of each NodeId.
+
+    Raises ValueError if more than ``max_entries`` NodeIds are then banned. Lifted bans are trimmed to the same number.
+    """
     found = dict(mine)
-    for node_id, number in others.items():
-        if number > found.get(node_id, 0):
+    for node_id, version in others.items():
+        if version > found.get(node_id, 0):
             found.pop(node_id, None)
-            found[node_id] = number
+            found[node_id] = version
     if len(banned(found)) > max_entries:
         raise ValueError(f"more than {max_entries} NodeIds are banned")
     return trimmed(found, max_entries)
 
 
 def trimmed(bans: Bans, max_entries: int) -> dict[str, int]:
-    """At most ``most`` that are not banned any more, the newest."""
-    back = [node_id for node_id, number in bans.items() if not number % 2]
-    old = set(back[: max(len(back) - max_entries, 0)])
-    return {node_id: number for node_id, number in bans.items() if node_id not in old}
+    """Return a copy of ``bans`` with all current bans and only the newest ``max_entries`` lifted ones."""
+    lifted = [node_id for node_id, version in bans.items() if not version % 2]
+    old = set(lifted[: max(len(lifted) - max_entries, 0)])
+    return {node_id: version for node_id, version in bans.items() if node_id not in old}
 
 
 def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
-    """What a list of banned NodeIds says, if ``known`` are its numbers, and ``bans`` what is known here. ValueError
-    when those are no numbers."""
+    """Return the ban versions in a message from another hub or in a file.
+
+    ``known`` holds the versions that it came with. If that is None, each NodeId in ``names`` gets the lowest version
+    that bans it, starting from its version in ``bans``. Raises ValueError if ``known`` is malformed.
+    """
     if known is None:
         return {one: bans.get(one, 0) + 1 - bans.get(one, 0) % 2 for one in names}
     return parse_versions(known)
 
 
 def parse_versions(known: Any) -> dict[str, int]:
-    """Those of decisions, by NodeId, as another hub or a file says them. ValueError when they are none."""
+    """Validate a mapping from NodeId to version, read from another hub or a file. Raises ValueError if it
+    is malformed."""
     if not isinstance(known, dict) or not all(type(one) is int and 0 < one < MAX_VERSION for one in known.values()):
-        raise ValueError("the numbers of decisions are whole numbers from 1")
+        raise ValueError("the versions of bans and admissions must be whole numbers from 1")
     return dict(known)

@@ -1,14 +1,12 @@
-"""Grants: a hub's signed word that one spoke may call another over a connection of their own.
+"""Grants: statements, signed by a hub, that one spoke may call another over a direct connection.
 
-A grant says who, whom, which operations, with which scopes, and until when. Whoever is shown one needs nothing but the
-public key of the hub (its NodeId), so the hub may be gone by then. It is worth nothing in other hands: the NodeId of
-the connection has to be that of ``caller``.
+A grant names the caller, the callee, the operations, the caller's scopes and an expiry time. Verifying it needs only
+the hub's public key (its NodeId), so it works while the hub is down. A stolen grant is useless, because the
+connection's NodeId must be that of ``caller``.
 
-On the wire it is ``{hub, claims, signature}``: ``claims`` is JSON in a string, signed as it stands (Ed25519, over
-DOMAIN and the string), so that nobody has to agree on how to write JSON. Times are the hub's clock, Unix milliseconds.
-
-Not here: keys and clocks (``sign``, ``verify`` and ``now`` are given), who is worth a grant
-(hub/spokes/introductions.py), and what is done on a connection (spoke/direct/connection.py).
+On the wire a grant is ``{hub, claims, signature}``. ``claims`` is a string of JSON, and the Ed25519 signature covers
+DOMAIN followed by that exact string, so no canonical form of JSON is needed. Times are Unix milliseconds by the hub's
+clock.
 """
 
 from __future__ import annotations
@@ -25,19 +23,23 @@ from broker.protocol.registration import MAX_OPERATION_ID, MAX_OPERATIONS
 __all__ = ["DOMAIN", "MAX_LIFETIME_MS", "BadGrant", "Claims", "check", "make", "read"]
 
 DOMAIN: Final = b"iroh-broker grant v1\0"
-"""Begins what is signed: nothing else that a hub signs begins like it."""
+"""The prefix of the signed bytes of a grant. Nothing else that a hub signs starts with it."""
 MAX_LIFETIME_MS: Final = 3_600_000
-"""Milliseconds. A longer one is refused: a ban that could not be told would not count for so long."""
+"""Maximum lifetime of a grant, in milliseconds. It bounds how long a ban can go unnoticed by a spoke that the hub
+cannot reach."""
 MAX_SCOPES: Final = 1_000
 MAX_CLAIMS_LENGTH: Final = 524_288
-"""Characters: the operations of one spoke, each as long as it may be, and half of a frame."""
+"""Maximum characters in a grant's claims: enough for all operations of one spoke at their longest, and half a frame."""
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _SIGNATURE: Final = re.compile(r"[0-9a-f]{128}")
 
 
 class BadGrant(Exception):
-    """``reason`` is a word for counters: malformed, foreign, forged, other_caller, other_callee, expired, too_long."""
+    """A grant is invalid.
+
+    ``reason`` is a metric label: malformed, foreign, forged, other_caller, other_callee, expired or too_long.
+    """
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -46,25 +48,25 @@ class BadGrant(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claims:
-    """What a hub says. NodeIds are 64 hex digits."""
+    """The signed content of a grant. ``caller`` and ``callee`` are NodeIds; ``issued`` and ``until`` are Unix
+    milliseconds."""
 
     caller: str
     callee: str
     operations: frozenset[str]
     scopes: tuple[str, ...] = ()
-    """The caller's, as the hub stamps them on its calls."""
+    """The caller's scopes, as the hub would attach them to a routed call."""
     issued: int
     until: int
 
     @property
     def lifetime_ms(self) -> int:
-        """Milliseconds."""
         return self.until - self.issued
 
 
 def make(hub: str, claims: Claims, sign: Callable[[bytes], bytes]) -> dict[str, Any]:
-    """A grant as it is on the wire."""
-    said = {
+    """Sign the claims as ``hub``, and return the grant in its wire format."""
+    fields = {
         "caller": claims.caller,
         "callee": claims.callee,
         "operations": sorted(claims.operations),
@@ -72,21 +74,26 @@ def make(hub: str, claims: Claims, sign: Callable[[bytes], bytes]) -> dict[str, 
         "issued": claims.issued,
         "until": claims.until,
     }
-    text = orjson.dumps(said)
+    text = orjson.dumps(fields)
     return {"hub": hub, "claims": text.decode(), "signature": sign(DOMAIN + text).hex()}
 
 
 def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes], bool]) -> Claims:
-    """What a grant says, if one of ``hubs`` has said it. BadGrant. Nothing of it is read before the signature holds."""
+    """Verify that one of ``hubs`` signed a grant, and return its claims. Raises BadGrant otherwise.
+
+    The claims are parsed only after the signature is verified.
+    """
     if not isinstance(value, dict):
-        raise BadGrant("malformed", "a grant is an object")
+        raise BadGrant("malformed", "a grant must be an object")
     hub, text, signature = value.get("hub"), value.get("claims"), value.get("signature")
     if not isinstance(hub, str) or not isinstance(text, str) or not isinstance(signature, str):
-        raise BadGrant("malformed", "a grant has hub, claims and signature, which are strings")
+        raise BadGrant("malformed", "a grant must have the strings hub, claims and signature")
     if len(text) > MAX_CLAIMS_LENGTH or not _SIGNATURE.fullmatch(signature):
-        raise BadGrant("malformed", f"claims have at most {MAX_CLAIMS_LENGTH} characters, a signature 128 hex digits")
+        raise BadGrant(
+            "malformed", f"claims must have at most {MAX_CLAIMS_LENGTH} characters, and a signature 128 hex digits"
+        )
     if hub not in hubs:
-        raise BadGrant("foreign", f"signed by {hub[:10]}, which is no hub of this spoke's realm")
+        raise BadGrant("foreign", f"signed by {hub[:10]}, which is not a hub of this spoke's cluster")
     try:
         signed = DOMAIN + text.encode()
     except UnicodeEncodeError:
@@ -97,23 +104,23 @@ def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes]
 
 
 def check(claims: Claims, *, caller: str, callee: str, now: float) -> None:
-    """Whether it is this caller's, for this callee, now (the hub's milliseconds). BadGrant."""
+    """Raise BadGrant unless the claims are for this caller and callee and are valid at ``now`` (the hub's Unix ms)."""
     if claims.caller != caller:
-        raise BadGrant("other_caller", f"the grant is {claims.caller[:10]}'s, and {caller[:10]} shows it")
+        raise BadGrant("other_caller", f"the grant was issued to {claims.caller[:10]}, not to {caller[:10]}")
     if claims.callee != callee:
         raise BadGrant("other_callee", f"the grant is for calls to {claims.callee[:10]}, and this is {callee[:10]}")
     if claims.lifetime_ms > MAX_LIFETIME_MS:
-        raise BadGrant("too_long", f"a grant is for at most {MAX_LIFETIME_MS / 1000:g} s")
+        raise BadGrant("too_long", f"a grant may be valid for at most {MAX_LIFETIME_MS / 1000:g} s")
     if not now < claims.until:
-        raise BadGrant("expired", f"the grant ended {(now - claims.until) / 1000:.1f} s ago")
+        raise BadGrant("expired", f"the grant expired {(now - claims.until) / 1000:.1f} s ago")
 
 
 def _parse_claims(text: str) -> Claims:
     try:
-        said = orjson.loads(text)
+        fields = orjson.loads(text)
     except orjson.JSONDecodeError:
         raise BadGrant("malformed", "claims are not JSON") from None
-    match said:
+    match fields:
         case {
             "caller": str(caller),
             "callee": str(callee),

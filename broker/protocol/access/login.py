@@ -1,11 +1,13 @@
-"""How a client proves its NodeId where the carrier does not: it signs the hub's challenge, or shows a token.
+"""Authenticates clients on transports that do not prove a NodeId themselves, such as WebSocket.
+
+The client either signs the hub's challenge or presents a token.
 
 Rules:
-1. What is signed names the host that was dialled, so that one hub cannot pass on the challenge of another.
-2. A token is an identity: its SHA-256 is the secret key. The hub keeps no token, only NodeIds.
-3. A NodeId has one spelling, or a ban could be spelt around.
+1. The signed text includes the host that the client dialled, so one hub cannot relay another hub's challenge.
+2. A token is an identity: its SHA-256 is the secret key. The hub stores no tokens, only NodeIds.
+3. Only the lower-case spelling of a NodeId is accepted, so another spelling cannot evade a ban.
 
-Not here: Ed25519 and chance, which are given; whether that NodeId is admitted (policy.py).
+Whether the authenticated NodeId is admitted is decided by policy.py.
 """
 
 from __future__ import annotations
@@ -29,10 +31,20 @@ def to_sign(nonce: str, host: str) -> bytes:
 
 
 def secret_of(token: object) -> bytes:
-    """The secret key that a token stands for. The ValueError never quotes it."""
+    """Derive the secret key of the identity that a token stands for.
+
+    Args:
+        token: ``tok_`` followed by 64 hex digits, as ``broker key token`` prints it.
+
+    Returns:
+        The 32 bytes of the secret key.
+
+    Raises:
+        ValueError: The token is malformed. The message never quotes it.
+    """
     token = token.strip() if isinstance(token, str) else ""
     if not token.startswith(TOKEN_PREFIX) or not is_hex(token.removeprefix(TOKEN_PREFIX)):
-        raise ValueError(f"a token is {TOKEN_PREFIX} and 64 hex digits, as `broker key token` prints it")
+        raise ValueError(f"a token must be {TOKEN_PREFIX} and 64 hex digits, as `broker key token` prints it")
     return sha256(token.encode()).digest()
 
 
@@ -44,16 +56,16 @@ def authenticate(
     verify: Callable[[str, bytes, bytes], bool],
     node_id_of: Callable[[bytes], str],
 ) -> str:
-    """The NodeId of who sent ``login``. ValueError says why it proves none."""
+    """Return the NodeId that a client's ``login`` proves, or raise a ValueError with the reason why it proves none."""
     if not isinstance(login, dict):
-        raise ValueError("the first message is hub.register with a login")
+        raise ValueError("the first message must be hub.register with a login")
     if "token" in login:
         return node_id_of(secret_of(login["token"]))
     node_id, host, signature = login.get("id"), login.get("host"), login.get("signature")
     if not (is_hex(node_id) and is_hex(signature, 128) and isinstance(host, str)):
-        raise ValueError("a login has a token, or id and signature in lower-case hex, and host")
+        raise ValueError("a login must have either a token, or a host with an id and a signature in lower-case hex")
     if host not in hosts:
         raise ValueError(f"the hub's web.origins do not name {host[:80]!r}")
     if not verify(node_id, to_sign(nonce, host), bytes.fromhex(signature)):
-        raise ValueError("the signature is not of this challenge by this NodeId")
+        raise ValueError("the signature does not match this challenge and NodeId")
     return node_id

@@ -1,15 +1,14 @@
-"""Who may do what at a hub. A policy is a value; every question has a yes/no answer.
+"""A hub's access policy as an immutable value: which NodeIds may connect, and what they may do.
 
 Rules:
-1. Identity is the NodeId that the transport proved; nothing a peer writes about itself counts.
-2. Who may connect: ``deny`` wins over everything, then ``admins``, then ``allow``, then ``open``.
-3. What the connected may do: what the scopes of the NodeId allow, by pattern. Those that have none of their own have
-   the default ones. Admins may everything, and so may all where no scope is defined at all.
-4. A subscription is allowed when each topic that it can ever match is.
-5. A reason is for the log and for the refused peer: it never says who else is allowed.
+1. A peer's identity is the NodeId that the transport proved. Nothing that a peer says about itself counts.
+2. Admission checks ``deny`` first, then ``admins``, then ``allow``, then ``open``.
+3. A connected NodeId may do what the patterns of its scopes allow. One without scopes has the default ones.
+   Administrators may do everything, and so may everybody if no scope is defined.
+4. A subscription is allowed only if every topic that it can ever match is allowed.
+5. The reason for a refusal goes to the log and to the refused peer, so it never says who else is allowed.
 
-Not here: limits (hub/access/limits.py), how the lists change while a hub runs (hub/access/admission.py), where they are
-read from.
+Changes to the policy while a hub runs are handled in hub/access/admission.py.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ __all__ = [
 ]
 
 MAX_ENTRIES: Final = 20_000
-"""NodeIds in one list. Each change hands the lists to the extension: 6 us an entry, measured. So a ban takes a quarter
-of a second at worst. More belongs into a directory service."""
+"""Maximum number of NodeIds in one allow, deny or admin list. Each change passes the lists to the extension at a
+measured 6 us per entry, so a ban takes at most a quarter of a second. Longer lists belong in a directory service."""
 MAX_CACHED_DECISIONS: Final = 4_096
-"""Decisions of one kind that a grant remembers; beyond it the memory starts anew."""
+"""Maximum number of decisions that a Permissions object caches for each action. A full cache is cleared."""
 MAX_QUOTED_CHARACTERS: Final = 80
-"""Characters of a peer's own text in a reason."""
+"""Maximum number of characters of a peer's own text that an error message quotes."""
 ADMIN: Final = "admin"
-"""The scope that admins are stamped with, and that no config may define."""
+"""The scope that the hub gives to administrators. A config may not define it."""
 
 Action = Literal["call", "offer", "publish", "subscribe"]
 
@@ -50,16 +49,16 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+|\*")
 
 
 def check_operation_pattern(pattern: str) -> None:
-    """ValueError unless it is tokens as in a topic's pattern. Operations have no reserved names."""
+    """Raise ValueError unless an operation pattern has the syntax of a topic pattern. No names are reserved here."""
     *first, last = pattern.split(".")
     right = all(map(_TOKEN.fullmatch, first)) and (last == ">" or _TOKEN.fullmatch(last))
     if not right or len(pattern) > MAX_TOPIC_BYTES:
-        rule = "tokens joined by dots, '*' for one, a last '>' for the rest"
+        rule = "use tokens joined by dots, '*' for any one token, and a final '>' for the rest"
         raise ValueError(f"{pattern[:MAX_QUOTED_CHARACTERS]!r} is not a pattern: {rule}")
 
 
 class Decision(NamedTuple):
-    """An answer that is true or false in an ``if``, and says why."""
+    """The result of an access check, with its reason. It is true in a condition if access is allowed."""
 
     allowed: bool
     reason: str
@@ -70,7 +69,7 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scope:
-    """Patterns of what those who have it may do."""
+    """A named set of permissions: for each action, the patterns of the operations or topics that it allows."""
 
     call: tuple[str, ...] = ()
     offer: tuple[str, ...] = ()
@@ -79,7 +78,7 @@ class Scope:
 
 
 class Permissions:
-    """What one set of scopes allows. Decisions are remembered, within a bound: on the hot path they are a look-up."""
+    """The combined permissions of a set of scopes. Decisions are cached, so a check on the hot path is one lookup."""
 
     __slots__ = ("_cache", "_patterns", "everything", "scopes")
 
@@ -94,21 +93,22 @@ class Permissions:
         self._cache: dict[Action, dict[str, bool]] = {action: {} for action in actions}
 
     def may(self, action: Action, name: str) -> bool:
-        """``name`` is an operation or topic; for ``subscribe`` it may be a pattern."""
+        """Return whether the action is allowed on an operation or topic. For ``subscribe``, ``name`` may be
+        a pattern."""
         if self.everything:
             return True
         known = self._cache[action]
         found = known.get(name)
         if found is None:
             if len(name) > MAX_TOPIC_BYTES:
-                return False  # no operation and no topic, and nothing to remember
+                return False  # too long for an operation or topic, and not worth caching
             if len(known) >= MAX_CACHED_DECISIONS:
                 known.clear()
             found = known[name] = contains(self._patterns[action], name)
         return found
 
     def denial(self, action: Action, name: str) -> str:
-        """What the peer is told."""
+        """Return the error message for a peer whose action was denied."""
         if not self.scopes:
             return f"this NodeId has no scope, and needs one to {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
         return (
@@ -118,7 +118,10 @@ class Permissions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """``open``: whoever is on no list may connect. The default lets in nobody but those listed."""
+    """The lists and scopes that decide who may connect to a hub and what they may do.
+
+    With ``open``, a NodeId that is on no list may connect; by default only listed ones may.
+    """
 
     open: bool = False
     allow: frozenset[str] = frozenset()
@@ -126,7 +129,7 @@ class Policy:
     admins: frozenset[str] = frozenset()
     scopes: Mapping[str, Scope] = field(default_factory=dict)
     nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Scopes by NodeId. To have scopes is not to be admitted."""
+    """The names of each NodeId's scopes. Having scopes does not admit a NodeId."""
     default: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -134,7 +137,7 @@ class Policy:
             object.__setattr__(self, key, _node_ids(key, getattr(self, key)))
 
     def admitted(self, node_id: str) -> Decision:
-        """Whether this NodeId may hold a connection."""
+        """Decide whether a NodeId may connect."""
         if node_id in self.deny:
             return Decision(False, "this NodeId is denied here")
         if node_id in self.admins:
@@ -146,27 +149,27 @@ class Policy:
         return Decision(False, "this NodeId is not on the hub's allow list")
 
     def is_admin(self, node_id: str) -> bool:
-        """Whether it may change admission."""
+        """Return whether a NodeId is an administrator and is not denied."""
         return node_id in self.admins and node_id not in self.deny
 
     def scopes_of(self, node_id: str) -> tuple[str, ...]:
-        """What the hub stamps as ``identity.scopes``."""
+        """Return the names of a NodeId's scopes, which the hub attaches to its calls as ``identity.scopes``."""
         mine = tuple(self.nodes.get(node_id, ())) or self.default
         return (ADMIN, *mine) if self.is_admin(node_id) else mine
 
     def permissions(self, scopes: tuple[str, ...]) -> Permissions:
-        """What these scopes, together, allow. A name that no scope has allows nothing."""
+        """Return the combined permissions of these scopes. An undefined scope name allows nothing."""
         everything = not self.scopes or ADMIN in scopes
         return Permissions(scopes, [self.scopes[name] for name in scopes if name in self.scopes], everything=everything)
 
 
 def _node_ids(key: str, value: Iterable[Any]) -> frozenset[str]:
     if isinstance(value, str):
-        raise ConfigError("a list of NodeIds, not one string", key=key)
+        raise ConfigError("must be a list of NodeIds, not one string", key=key)
     ids = frozenset(value)
     if len(ids) > MAX_ENTRIES:
-        why = "with those that were invited or banned while hubs ran"
-        raise ConfigError(f"{len(ids)} NodeIds {why}, at most {MAX_ENTRIES} go", key=key)
+        counted = "including those invited or banned at run time"
+        raise ConfigError(f"the list has {len(ids)} NodeIds, {counted}, and the limit is {MAX_ENTRIES}", key=key)
     for node_id in ids:
         if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id):
             raise ConfigError(f"{str(node_id)[:80]!r} is not a NodeId (64 hex digits, lower case)", key=key)
