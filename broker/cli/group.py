@@ -71,7 +71,7 @@ def group(
         input["rewind"] = _parse_when(rewind)
     if len(input) != 1:
         raise UsageError(
-            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss\n`broker ls TICKET groups` lists groups"
+            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss\nsee `broker ls TICKET groups`"
         )
     if which is not None:
         input["name"] = which

@@ -1,4 +1,4 @@
-"""A hub process to talk to, and processes beside it."""
+"""Fixtures that start a hub and other ``broker`` commands as processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Start = Callable[..., Running]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a command that goes on; all are gone after the test."""
+    """Start long-running commands, and kill them after the test."""
     numbers = count()
     with ExitStack() as stack:
 
@@ -30,7 +30,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 @pytest.fixture
 def hub(start: Start) -> Iterator[Running]:
-    """An open hub that has said its ready line: ``hub.ready``."""
+    """An open hub that has printed its ready line, which is in ``hub.ready``."""
     running = start("hub", "--open", "--http", "127.0.0.1:0", "--json")
     running.ready = running.row()
     yield running

@@ -1,6 +1,7 @@
-"""Real processes of the command ``broker``, for tests that look at it from outside.
+"""Runs ``broker`` commands as real processes, for black-box tests.
 
-A test waits for what a process says (its ready line), never for time; every process is ended by its own handle.
+A test waits for a process's output, such as its ready line, and never for a fixed time. Each process is stopped through
+its own handle.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ TIMEOUT = 40.0
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Ours from the source tree, without variables of whoever runs the tests."""
+    """Return an environment that runs the source tree, without the ``BROKER_*`` variables of whoever runs the tests."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("BROKER_")}
     return {**clean, "PYTHONPATH": str(ROOT), "COLUMNS": "200", **more}
 
@@ -47,12 +48,12 @@ def broker(
 
 
 def rows(text: str) -> list[Any]:
-    """Lines of JSON."""
+    """Parse lines of JSON."""
     return [json.loads(line) for line in text.splitlines()]
 
 
 class Running:
-    """A command that goes on. Use as a context manager: it is killed at the end if it still runs."""
+    """A long-running command. As a context manager, it kills the process at the end if it still runs."""
 
     def __init__(
         self,
@@ -102,23 +103,23 @@ class Running:
         return self._errors.read_text()
 
     def row(self) -> Any:
-        """The next line of JSON on stdout."""
+        """Read the next line of JSON from stdout."""
         line = self.stdout.readline()
         assert line, f"ended with {self.process.wait()}: {self.errors}"
         return json.loads(line)
 
     def rest(self) -> list[Any]:
-        """What it writes until it ends."""
+        """Read all remaining lines of JSON, until the process closes stdout."""
         return rows(self.stdout.read().decode())
 
     def end(self, number: signal.Signals | None = None) -> int:
-        """Its exit status, after a signal or by itself."""
+        """Send the signal, if one is given, and wait for the exit status."""
         if number is not None:
             self.process.send_signal(number)
         return self.process.wait(TIMEOUT)
 
 
 def eventually(check: Callable[[], bool]) -> None:
-    """Returns as soon as it is so; the test's own timeout bounds it."""
+    """Poll until ``check`` is true. The test's own timeout bounds the wait."""
     while not check():
         time.sleep(0.01)

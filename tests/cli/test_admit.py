@@ -1,4 +1,4 @@
-"""`broker invite`, `ban`, `unban` and `kick` from outside, and a hub that is killed in between."""
+"""`broker invite`, `ban`, `unban` and `kick` as processes, including across a hub that is killed."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_an_invite_is_spent_once_also_after_the_hub_was_killed(start: Start, tmp
     assert broker("ls", unspent).returncode == 3
 
 
-def test_a_ban_is_told_and_lasts_until_it_is_taken_back(start: Start, tmp_path: Path) -> None:
+def test_a_ban_is_reported_and_persists_until_it_is_lifted(start: Start, tmp_path: Path) -> None:
     data, key = tmp_path / "data", tmp_path / "spoke.key"
     hub, id = a_hub(start, data, "--open"), node_id(key)
     sub = start("sub", hub.ticket, "a.b", "--key", key, "--json")
@@ -78,13 +78,13 @@ def spokes_of(hub: Running, data: Path) -> set[str]:
 
 
 def wait_for(hub: Running, data: Path, true: Any) -> None:
-    """Asks until it is so; the test's own time limit ends it."""
+    """Poll the hub's spokes until the predicate holds. The test's own timeout bounds the wait."""
     while not true(spokes_of(hub, data)):
         pass
 
 
 @pytest.mark.parametrize("command", ["invite", "ban", "unban", "kick"])
-def test_who_may_not_is_told_who_may(start: Start, tmp_path: Path, command: str) -> None:
+def test_a_non_administrator_is_told_who_may_administer(start: Start, tmp_path: Path, command: str) -> None:
     hub = a_hub(start, tmp_path / "data", "--open")
     done = broker(command, hub.ticket, *(() if command == "invite" else ("a" * 64,)))
     assert done.returncode == 1
@@ -95,7 +95,7 @@ def test_who_may_not_is_told_who_may(start: Start, tmp_path: Path, command: str)
     assert not done.stdout
 
 
-def test_a_node_id_that_is_none_is_wrong_usage() -> None:
+def test_a_malformed_node_id_is_a_usage_error() -> None:
     done = broker("ban", "hub1abc", "xyz")
     assert done.returncode == 2
     assert "64 hex digits" in done.stderr

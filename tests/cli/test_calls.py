@@ -33,7 +33,7 @@ def get(address: str, path: str) -> tuple[int, str]:
         return response.status, response.read().decode()
 
 
-def test_a_hub_says_when_it_accepts(start: Start, tmp_path: Path) -> None:
+def test_a_hub_prints_a_ready_line(start: Start, tmp_path: Path) -> None:
     file = tmp_path / "ticket"
     hub = start("hub", "--open", "--http", "127.0.0.1:0", "--ticket-file", file, "--json")
     ready = hub.row()
@@ -54,7 +54,7 @@ def test_a_command_is_called(start: Start, hub: Running) -> None:
     assert broker("call", hub.ticket, "echo.it").stdout == "null\n"
     failed = broker("call", hub.ticket, "fail.it")
     assert (failed.returncode, failed.stdout) == (1, "")
-    assert failed.stderr.startswith("error: EXECUTION_ERROR: fail.it: sh ended with status 3: too bad\nwhoever runs ")
+    assert failed.stderr.startswith("error: EXECUTION_ERROR: fail.it: sh ended with status 3: too bad\nthe log of ")
     unknown = broker("call", hub.ticket, "no.such")
     assert (unknown.returncode, unknown.stdout) == (1, "")
     assert unknown.stderr.startswith("error: OPERATION_NOT_FOUND: ")
@@ -89,7 +89,7 @@ def test_variables_are_named_after_their_flags(start: Start, hub: Running) -> No
     assert rows(broker("call", hub.ticket, "count.it", "1", BROKER_CALL_ALL="1").stdout)[-1]["event"] == "missing"
 
 
-def test_everybody_is_asked(start: Start, hub: Running) -> None:
+def test_call_all_asks_every_provider(start: Start, hub: Running) -> None:
     one = serve(start, hub, "--exec", "who.is='echo' '1'", "--name", "one")
     serve(start, hub, "--exec", "who.is=sleep 30", "--name", "two")
     failing = serve(start, hub, "--exec", "who.is=false", "--name", "three")
@@ -124,7 +124,7 @@ def assert_gone(pid: int) -> None:
         psutil.Process(pid).wait(TIMEOUT)
 
 
-def test_a_spoke_that_ends_finishes_its_calls(start: Start, hub: Running, tmp_path: Path) -> None:
+def test_a_draining_spoke_finishes_its_calls(start: Start, hub: Running, tmp_path: Path) -> None:
     flag, go = tmp_path / "began", tmp_path / "go"
     command = f"sh -c 'touch {flag}; until [ -e {go} ]; do sleep 0.05; done; echo 7'"
     spoke = serve(start, hub, "--exec", f"slow.one={command}")
@@ -140,7 +140,7 @@ def test_a_spoke_that_ends_finishes_its_calls(start: Start, hub: Running, tmp_pa
     assert "nothing was dropped" in spoke.errors
 
 
-def test_a_hub_that_ends_finishes_calls(start: Start, tmp_path: Path) -> None:
+def test_a_draining_hub_finishes_calls(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--open", "--http", "off", "--json")
     hub.ready = hub.row()
     flag, go = tmp_path / "began", tmp_path / "go"
@@ -156,7 +156,7 @@ def test_a_hub_that_ends_finishes_calls(start: Start, tmp_path: Path) -> None:
     assert "drained; nothing was dropped" in hub.errors
 
 
-def test_a_hub_says_what_it_dropped(start: Start, tmp_path: Path) -> None:
+def test_a_hub_reports_what_it_dropped(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--open", "--http", "off", "--json", "--drain-timeout", "0.2")
     hub.ready = hub.row()
     flag = tmp_path / "began"
@@ -166,8 +166,8 @@ def test_a_hub_says_what_it_dropped(start: Start, tmp_path: Path) -> None:
     assert hub.end(signal.SIGTERM) == 0
     assert "dropped: 1 calls" in hub.errors
     assert call.end() == 3
-    assert "EXECUTION_ERROR" not in call.errors, "no spoke has said so"
-    assert "the call may have been done, or not" in call.errors
+    assert "EXECUTION_ERROR" not in call.errors, "the error did not come from a spoke"
+    assert "the operation may or may not have run" in call.errors
 
 
 def test_a_second_signal_ends_a_hub_at_once(start: Start, tmp_path: Path) -> None:
@@ -180,14 +180,14 @@ def test_a_second_signal_ends_a_hub_at_once(start: Start, tmp_path: Path) -> Non
     hub.process.send_signal(signal.SIGTERM)
     while "draining" not in hub.errors:
         time.sleep(0.01)
-    time.sleep(ECHO)  # sooner it would be the same word
+    time.sleep(ECHO)  # an earlier signal would count as a duplicate of the first
     assert hub.end(signal.SIGTERM) == 130
     assert "Traceback" not in hub.errors
 
 
 @pytest.mark.parametrize("between", [0, 0.02])
-def test_the_same_signal_twice_at_once_is_one(hub: Running, between: float) -> None:
-    """As `timeout` sends it: the hub drains, and that is its status, also when it has drained already."""
+def test_a_duplicated_signal_counts_once(hub: Running, between: float) -> None:
+    """`timeout` sends its signal twice. The hub still drains and exits with 0, even if it had already drained."""
     hub.process.send_signal(signal.SIGTERM)
     time.sleep(between)
     assert hub.end(signal.SIGTERM) == 0
@@ -262,14 +262,14 @@ def test_a_spoke_is_dialled(start: Start, tmp_path: Path) -> None:
     listening = spoke.row()
     assert listening["event"] == "listening"
     assert file.read_text().strip() == listening["ticket"]
-    assert file.stat().st_mode & 0o077 == 0, "who has it may be its hub"
+    assert file.stat().st_mode & 0o077 == 0, "the ticket contains a secret"
     hub = start("hub", "--open", "--http", "off", "--json", "--dial", f"@{file}")
     ticket = hub.row()["ticket"]
     assert spoke.row()["event"] == "ready"
     assert broker("call", ticket, "a.b").stdout == "5\n"
 
 
-def test_what_is_there_is_listed(start: Start, hub: Running) -> None:
+def test_ls_lists_spokes_operations_and_topics(start: Start, hub: Running) -> None:
     spoke = serve(start, hub, "--exec", "a.b=echo 5", "--name", "lister")
     sub = start("sub", hub.ticket, "x.*")
     while not (topics := rows(broker("ls", hub.ticket, "topics", "--json").stdout)):
@@ -289,7 +289,7 @@ def test_what_is_there_is_listed(start: Start, hub: Running) -> None:
     sub.end(signal.SIGINT)
 
 
-def test_a_bench_counts(hub: Running) -> None:
+def test_bench_counts_calls_and_deliveries(hub: Running) -> None:
     sizes = ["--calls", 200, "--inflight", 8, "--events", 500, "--subscribers", 3]
     done = broker("bench", hub.ticket, *sizes, "--json")
     result = json.loads(done.stdout)
@@ -303,7 +303,7 @@ def test_a_bench_counts(hub: Running) -> None:
     assert (events["deliveries"], events["native"], events["processes"]) == (1_500, True, 2)
 
 
-def test_a_bench_by_gossip_counts_in_rust_and_knows_that_all_came(hub: Running) -> None:
+def test_bench_over_gossip_is_complete_with_and_without_native(hub: Running) -> None:
     sizes = ["--calls", 0, "--events", 500, "--subscribers", 3, "--carrier", "gossip", "--json"]
     told = [json.loads(broker("bench", hub.ticket, *sizes, *more).stdout)["events"] for more in ((), ("--native",))]
     for events in told:

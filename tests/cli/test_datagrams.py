@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the othe
 FLOOD = 10_000
 
 
-def test_they_come_marked_and_are_counted_apart(start: Start, hub: Running) -> None:
+def test_datagrams_are_marked_and_counted_separately(start: Start, hub: Running) -> None:
     sub = subscribe(start, hub, "a.*", "--count", 3, "--check")
     alone = subscribe(start, hub, "a.b", "--count", 2, "--check", "--carrier", "datagram")
     for number, carrier in ((1, "datagram"), (2, "stream"), (3, "datagram")):
@@ -43,15 +43,15 @@ def test_they_come_marked_and_are_counted_apart(start: Start, hub: Running) -> N
     assert alone.end() == 0
 
 
-def test_one_over_the_limit_names_it(hub: Running) -> None:
+def test_an_oversized_datagram_reports_the_limit(hub: Running) -> None:
     done = broker("pub", hub.ticket, "a.b", json.dumps("x" * 70_000), "--carrier", "datagram")
     assert done.returncode != 0
     assert "above the path's limit of" in done.stderr
     assert "Traceback" not in done.stderr
 
 
-def test_ten_thousand_to_a_process_that_has_stopped(start: Start, tmp_path: Path) -> None:
-    """The hub holds no more for it than QUIC's share, counts the rest, and serves the others."""
+def test_a_flood_to_a_stopped_subscriber_is_dropped_and_counted(start: Start, tmp_path: Path) -> None:
+    """The hub buffers only what QUIC holds, counts the rest as dropped, and keeps serving other subscribers."""
     hub = start("hub", "--open", "--http", "127.0.0.1:0", "--json", BROKER_LIMITS_IDLE_TIMEOUT="15")
     hub.ready = hub.row()
     stopped = subscribe(start, hub, "t", "--carrier", "datagram", output=tmp_path / "stopped")
@@ -78,7 +78,7 @@ def test_ten_thousand_to_a_process_that_has_stopped(start: Start, tmp_path: Path
 
 
 def value(hub: Running, sample: str) -> float:
-    """Of one sample, by the beginning of its line."""
+    """Return the value of the one metric sample whose line starts with ``sample``."""
     with urllib.request.urlopen(f"http://{hub.ready['http']}/metrics", timeout=TIMEOUT) as response:
         (line,) = [line for line in response.read().decode().splitlines() if line.startswith(sample)]
     return float(line.rpartition(" ")[2])

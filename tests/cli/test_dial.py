@@ -1,4 +1,4 @@
-"""The hub pushes, as processes: ``hub --dial``, ``serve --listen``, and what of it outlasts either of them."""
+"""A hub that dials a listening spoke (``hub --dial``, ``serve --listen``), including across restarts of either."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def told(event):
 
 
 def listen(start: Start, where: Path, *args: object) -> Running:
-    """A spoke that listens, with its own identity; ``ready`` is what it says at once."""
+    """Start a listening spoke with a persistent identity. ``ready`` is its first line of output."""
     (where / "listener.py").write_text(APP)
     key = where / "spoke.key"
     keys.load_or_create(key)
@@ -51,7 +51,7 @@ def a_hub(start: Start, *args: object) -> Running:
 
 
 def echo(hub: Running, text: str) -> Any:
-    """Calls until the spoke is there: nobody tells a caller from outside."""
+    """Call ``t.echo``, retrying until the spoke is connected."""
     deadline = time.monotonic() + TIMEOUT
     while True:
         done = broker("call", hub.ticket, "t.echo", json.dumps({"text": text}), "--json")
@@ -64,7 +64,7 @@ def test_a_dialled_spoke_answers_and_events_go_both_ways(start: Start, tmp_path:
     file = tmp_path / "spoke.ticket"
     spoke = listen(start, tmp_path, "--bind", "127.0.0.1:0", "--ticket-file", file)
     assert file.read_text().strip() == spoke.ready["ticket"]
-    assert file.stat().st_mode & 0o077 == 0, "who has it may be its hub"
+    assert file.stat().st_mode & 0o077 == 0, "the ticket contains a secret"
     hub = a_hub(start, "--dial", f"@{file}")
     ready = spoke.row()
     assert (ready["event"], ready["hub"], ready["operations"]) == ("ready", hub.ready["node_id"], ["t.echo"])
@@ -95,7 +95,7 @@ def test_a_spoke_that_is_killed_and_started_again_is_dialled_again(start: Start,
     assert echo(hub, "two") == "two"
 
 
-def test_it_comes_back_at_another_port_and_an_administrator_says_where(start: Start, tmp_path: Path) -> None:
+def test_an_administrator_redials_a_spoke_at_its_new_port(start: Start, tmp_path: Path) -> None:
     data = tmp_path / "hub"
     spoke = listen(start, tmp_path)
     hub = a_hub(start, "--data", data, "--dial", spoke.ready["ticket"])
@@ -116,7 +116,7 @@ def test_it_comes_back_at_another_port_and_an_administrator_says_where(start: St
 
 
 def test_a_restarted_hub_finds_its_spokes_again(start: Start, tmp_path: Path) -> None:
-    """Killed, so it wrote what it knows before; by bare NodeId, and by what an administrator has decided."""
+    """The address book survives a kill. It serves a dial by NodeId, and a dial that an administrator ordered."""
     data = tmp_path / "hub"
     spoke = listen(start, tmp_path)
     node_id = spoke.ready["node_id"]

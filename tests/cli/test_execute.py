@@ -18,6 +18,7 @@ from broker import Spoke
 from broker.cli.execute import MAX_OUTPUT_BYTES, Command, offer_commands
 from broker.errors import ExecutionFailed, UsageError
 from broker.spoke.calls.operations import Call
+from tests.cli.rig import offered_descriptions
 
 CALL = Call("r1", "a.b", {})
 
@@ -63,7 +64,7 @@ async def test_the_command_is_split_and_no_shell_sees_it() -> None:
         ("yes", f"printed more than {MAX_OUTPUT_BYTES} bytes"),
     ],
 )
-async def test_what_goes_wrong_is_told(line: str, says: str) -> None:
+async def test_a_failure_is_explained(line: str, says: str) -> None:
     with pytest.raises(ExecutionFailed) as caught:
         await once(line)
     assert says in str(caught.value)
@@ -109,7 +110,7 @@ async def test_a_call_can_be_cancelled_at_any_moment() -> None:
     assert not [child for child in psutil.Process().children() if child.status() != psutil.STATUS_ZOMBIE]
 
 
-async def test_a_stream_that_is_left_kills_the_whole_group(tmp_path: Path) -> None:
+async def test_an_abandoned_stream_kills_the_process_group(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     stream = command(f"sh -c 'sleep 100 & echo $! > {pid}; yes 1'").handle_stream(None, CALL)
     async with aclosing(cast("Any", stream)) as values:
@@ -129,7 +130,7 @@ def assert_gone(pid: int) -> None:
             time.sleep(0.01)
 
 
-async def test_what_a_command_leaves_behind_does_not_live_on(tmp_path: Path) -> None:
+async def test_background_children_are_killed_after_a_success(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     assert await once(f"sh -c 'sleep 100 >/dev/null 2>&1 & echo $! > {pid}; echo 5'") == 5
     assert_gone(int(pid.read_text()))
@@ -162,9 +163,7 @@ def test_wrong_commands(text: str, says: str) -> None:
     assert says in str(caught.value)
 
 
-def test_others_are_told_the_program_and_not_its_arguments() -> None:
+def test_the_description_has_the_program_but_not_its_arguments() -> None:
     spoke = Spoke()
     offer_commands(spoke, [f"t.once={sys.executable} --password secret"], [f"t.items={sys.executable} secret"])
-    assert [offer.operation.description for offer in spoke._offers.values()] == [
-        f"runs {Path(sys.executable).name}"
-    ] * 2
+    assert offered_descriptions(spoke) == [f"runs {Path(sys.executable).name}"] * 2

@@ -30,7 +30,7 @@ def test_events_go_over_gossip_and_the_verdict_is_complete(start: Start, hub: Ru
     assert (topic["topic"], topic["carrier"]) == ("a.b", "gossip")
 
 
-def test_a_hub_that_keeps_to_streams_says_so(start: Start, tmp_path: Path) -> None:
+def test_a_stream_only_hub_refuses_gossip_with_a_reason(start: Start, tmp_path: Path) -> None:
     config = tmp_path / "hub.toml"
     config.write_text('[topics]\ncarrier = "stream"\n')
     hub = start("hub", "--config", config, "--open", "--http", "off", "--json")

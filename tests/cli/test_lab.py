@@ -1,4 +1,4 @@
-"""The testbed's roles as processes: a node that waits for its ticket, its load, and an observer that says the truth."""
+"""The testbed's roles as processes: a node that waits for its ticket and generates load, and an observer."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def test_an_observer_counts_what_nodes_tell(start: Start, hub: Running) -> None:
+def test_an_observer_counts_what_nodes_publish(start: Start, hub: Running) -> None:
     observer = start("lab", "observer", hub.ticket, "lab.>", "--http", "127.0.0.1:0", "--json")
     address = observer.row()["http"]
     node = start("lab", "node", hub.ticket, "--name", "n.1", "--rate", 20, "--size", 500, "--calls", 10, "--json")
@@ -75,15 +75,15 @@ def test_a_node_waits_for_its_ticket_and_says_so(start: Start, tmp_path: Path, h
     assert node.end(signal.SIGINT) == 130
 
 
-def test_the_log_of_an_observer_ends_on_how_it_is(start: Start, tmp_path: Path, hub: Running) -> None:
+def test_the_last_log_line_of_an_observer_is_its_current_state(start: Start, tmp_path: Path, hub: Running) -> None:
     observer = start("lab", "observer", f"@{tmp_path}/ticket", "lab.>")
     until(lambda: "waiting for a ticket" in observer.errors)
     (tmp_path / "ticket").write_text(hub.ticket)
     until(lambda: observer.errors.splitlines()[-1].endswith(f"connected to the hub {hub.ready['node_id']}"))
 
 
-def test_who_has_a_ticket_file_goes_to_the_hub_that_began_anew(start: Start, tmp_path: Path) -> None:
-    """The volume with the hub's data is gone, that with the tickets is not."""
+def test_a_node_with_a_ticket_file_follows_a_hub_with_a_new_identity(start: Start, tmp_path: Path) -> None:
+    """The volume with the hub's data is lost, but the one with the tickets is not."""
     file = tmp_path / "ticket"
     options = ("hub", "--open", "--json", "--http", "off", "--ticket-file", file)
     first = start(*options, "--data", tmp_path / "old", "--bind", "127.0.0.1:0")
@@ -97,7 +97,7 @@ def test_who_has_a_ticket_file_goes_to_the_hub_that_began_anew(start: Start, tmp
     stale = broker("call", old["ticket"], "hub.spokes")
     assert stale.returncode == 3
     assert f"127.0.0.1:{port} is another NodeId than the ticket's" in stale.stderr
-    assert "take its present ticket" in stale.stderr
+    assert "use the hub's current ticket" in stale.stderr
 
 
 def test_a_node_says_why_it_has_no_hub(start: Start, tmp_path: Path, hub: Running) -> None:

@@ -1,4 +1,4 @@
-"""``broker ls``: reads all pages, whatever a hub lists."""
+"""``broker ls`` reads every page of a long listing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def publish(ticket: str, topics: list[str]) -> None:
         await spoke.flush()
 
 
-def test_lists_that_no_frame_takes_are_read_page_by_page(start: Start) -> None:
+def test_a_list_larger_than_a_frame_is_read_in_pages(start: Start) -> None:
     ticket = start("hub", "--open", "--http", "off", "--json", BROKER_LIMITS_MAX_FRAME_BYTES="8192").row()["ticket"]
     topics = [f"t.{number:04}" for number in range(300)]
     asyncio.run(publish(ticket, topics))

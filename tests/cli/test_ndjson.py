@@ -1,4 +1,4 @@
-"""Files of events as people save them: each value is read as it is, or its line is named and why it cannot be."""
+"""NDJSON input in any common encoding: each value is read unchanged, or its line is reported with the cause."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_any_encoding_and_any_line_ends(
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-async def test_utf_16_without_a_mark(encoding: str, tmp_path: Path) -> None:
+async def test_utf_16_without_a_byte_order_mark(encoding: str, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(TEXT.encode(encoding))
     assert [value for _, value in await read(tmp_path / "f")] == VALUES
 
@@ -67,7 +67,7 @@ async def test_utf_16_without_a_mark(encoding: str, tmp_path: Path) -> None:
     [
         (b'"Zo\xeb"', "the text is not UTF-8"),
         (b'{"a": NaN}', "no NaN"),
-        (b"-Infinity", "no infinity"),
+        (b"-Infinity", "no Infinity"),
         (b'{"a": 18446744073709551616}', "18446744073709551616 is a whole number over 64 bits"),
         (b"[-9223372036854775809]", "-9223372036854775809 is a whole number over 64 bits"),
         (b"[", "the value does not end on its line"),
@@ -75,7 +75,7 @@ async def test_utf_16_without_a_mark(encoding: str, tmp_path: Path) -> None:
         (b'{"a": 1},', "column 9: ','"),
     ],
 )
-async def test_what_is_no_event_is_named_with_its_cause(line: bytes, why: str, tmp_path: Path) -> None:
+async def test_an_invalid_line_is_reported_with_its_cause(line: bytes, why: str, tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b'1\n"1234567890123456789012"\n' + line + b"\n4\n")
     lines = json_lines(str(path), ProgressBar(None))
@@ -86,9 +86,9 @@ async def test_what_is_no_event_is_named_with_its_cause(line: bytes, why: str, t
     assert why in str(raised.value)
 
 
-async def test_utf_16_that_is_cut_off_is_no_event(tmp_path: Path) -> None:
+async def test_truncated_utf_16_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes("12".encode("utf-16")[:-1])
-    with pytest.raises(UsageError, match="begins as UTF-16 and goes on as something else"):
+    with pytest.raises(UsageError, match="starts as UTF-16 but continues in another encoding"):
         await read(tmp_path / "f")
 
 
@@ -103,7 +103,7 @@ async def test_a_line_without_an_end_is_refused_at_the_limit(tmp_path: Path) -> 
     assert progress.bytes < 1.5 * MAX_LINE_CHARACTERS
 
 
-def test_an_event_that_is_nested_too_deeply_is_named_and_the_others_arrive(hub: Running) -> None:
+def test_an_event_nested_too_deeply_is_reported_and_earlier_ones_arrive(hub: Running) -> None:
     deep = MAX_NESTING - 1
     lines = f"1\n{'[' * deep}{']' * deep}\n{'[' * (deep + 1)}{']' * (deep + 1)}\n4\n"
     done = broker("pub", hub.ticket, "a.b", "--json", input=lines)

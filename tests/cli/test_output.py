@@ -1,4 +1,4 @@
-"""How commands read and write without stopping the loop, and what an error looks like."""
+"""Non-blocking input and output of commands, escaping for terminals, and the format of errors and logs."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ from rich.json import JSON
 from rich.text import Text
 
 from broker import Hub, HubConfig
-from broker.cli import hub as hub_command
-from broker.cli import relay as relay_command
 from broker.cli.ndjson import ProgressBar, json_lines
 from broker.cli.output import (
     LineWriter,
@@ -34,6 +32,7 @@ from broker.cli.output import (
 )
 from broker.errors import UsageError
 from broker.relay_server import RelayConfig, RelayServer
+from tests.cli.rig import announce_hub, announce_relay
 
 QUIET = ProgressBar(None)
 
@@ -144,27 +143,27 @@ def test_a_peer_cannot_write_to_the_terminal() -> None:
 
 @pytest.fixture
 def terminal() -> Iterator[tuple[LineWriter, int]]:
-    """One of 80 columns, and where its other end is read."""
+    """A writer to a pseudo-terminal of 80 columns, and the descriptor from which its output is read."""
     there, here = os.openpty()
     yield LineWriter(here), there
     os.close(here)
     os.close(there)
 
 
-STEERS = "a\x1b[2J \x9b2J \u202etxt.exe \x7f"
+CONTROL_CHARACTERS = "a\x1b[2J \x9b2J \u202etxt.exe \x7f"
 PEOPLE = "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645 \U0001f469\u200d\U0001f4bb"
 
 
-async def test_what_others_say_reaches_a_terminal_as_text(terminal: tuple[LineWriter, int]) -> None:
+async def test_control_characters_from_peers_are_escaped_on_a_terminal(terminal: tuple[LineWriter, int]) -> None:
     writer, there = terminal
     assert writer.terminal
-    row = {"name": STEERS, "people": PEOPLE}
+    row = {"name": CONTROL_CHARACTERS, "people": PEOPLE}
     shown: dict[str, Callable[[], Awaitable[None]]] = {
         "json": lambda: writer.json(row),
         "lines": lambda: writer.lines([row]),
         "a table": lambda: writer.text(table("T", {"name": lambda row: row["name"]}, [row])),
         "rich's JSON": lambda: writer.text(JSON.from_data(row)),
-        "a text": lambda: writer.text(Text(STEERS + PEOPLE)),
+        "a text": lambda: writer.text(Text(CONTROL_CHARACTERS + PEOPLE)),
     }
     for what, write in shown.items():
         await write()
@@ -176,13 +175,13 @@ async def test_what_others_say_reaches_a_terminal_as_text(terminal: tuple[LineWr
             assert json.loads(plain) == row
 
 
-async def test_what_is_there_to_be_copied_is_not_folded(terminal: tuple[LineWriter, int]) -> None:
+async def test_text_for_copying_is_not_wrapped(terminal: tuple[LineWriter, int]) -> None:
     writer, there = terminal
     await writer.text("[x]" * 100 + ":smile:", wrap=False)
     assert os.read(there, 10_000).decode().splitlines() == ["[x]" * 100 + ":smile:"]
 
 
-async def test_what_a_hub_and_a_relay_say_of_themselves_is_coloured_and_whole(
+async def test_start_up_output_of_hub_and_relay_is_not_wrapped_or_read_as_markup(
     terminal: tuple[LineWriter, int],
 ) -> None:
     writer, there = terminal
@@ -192,14 +191,14 @@ async def test_what_a_hub_and_a_relay_say_of_themselves_is_coloured_and_whole(
 
     name = "[red] hub :smile:"
     async with Hub(HubConfig(open=True, http="", name=name)) as hub:
-        await hub_command._announce(hub, writer, False)
+        await announce_hub(hub, writer)
         text = await said()
         assert text.startswith("The hub accepts connections.\n\n")
         assert f"\nname     {name}\nhub      {hub.node_id}\nticket   {hub.ticket}\nmetrics  off\n" in text
     async with RelayServer(RelayConfig(bind="127.0.0.1:0", http="", open=True, name="[fd00::1]")) as relay:
-        await relay_command._announce(relay, writer, False)
+        await announce_relay(relay, writer)
         text = await said()
-        assert text.startswith("The relay serves.\n\n")
+        assert text.startswith("The relay accepts connections.\n\n")
         assert f"\nrelay    {relay.url}\n" in text
         assert "http://[fd00::1]:" in text
 

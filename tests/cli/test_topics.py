@@ -21,7 +21,7 @@ LINES = 20_000
 
 
 def subscribe(start: Start, hub: Running, *args: object, output: Path | None = None) -> Running:
-    """A subscriber that has told the hub so. It sends in order, so it gets what is published from now on."""
+    """Start `broker sub` and wait until it has subscribed, so that it gets everything published from now on."""
     running = start("sub", hub.ticket, *args, "--log-level", "info", output=output)
     while "subscribed to" not in running.errors:
         assert running.process.poll() is None, running.errors
@@ -95,14 +95,14 @@ def test_events_from_stdin_as_they_come(start: Start, hub: Running) -> None:
     pub.process.stdin.write(b"1\n")
     pub.process.stdin.flush()
     assert sub.row()["detail"] == 1  # while pub still waits for more
-    pub.process.stdin.write(b"\n2")  # an empty line is none; the last one needs no end
+    pub.process.stdin.write(b"\n2")  # a blank line is skipped; the last line needs no newline
     pub.process.stdin.close()
     assert sub.row()["detail"] == 2
     assert pub.row()["count"] == 2
     assert pub.end() == 0
 
 
-def test_a_bad_line_is_named_and_the_rest_told(hub: Running, tmp_path: Path) -> None:
+def test_a_bad_line_is_reported_with_a_summary_of_earlier_ones(hub: Running, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text('1\n2\n\n{"a": \n5\n')
     done = broker("pub", hub.ticket, "a.b", "--file", file, "--json")
@@ -112,24 +112,24 @@ def test_a_bad_line_is_named_and_the_rest_told(hub: Running, tmp_path: Path) -> 
     assert json.loads(done.stdout)["count"] == 2
 
 
-def test_what_is_lost_is_not_waited_for(start: Start, tmp_path: Path) -> None:
+def test_count_does_not_wait_for_lost_events(start: Start, tmp_path: Path) -> None:
     ticket = start("hub", "--open", "--http", "off", "--json", BROKER_TOPICS_RING_EVENTS="16").row()["ticket"]
     file = tmp_path / "e.ndjson"
     file.write_text("".join(f"{n}\n" for n in range(1, 101)))
     assert broker("pub", ticket, "a.b", "--file", file).returncode == 0
     done = broker("sub", ticket, "a.b", "--since", "start", "--count", 100)
     assert [row["detail"] for row in rows(done.stdout)] == list(range(85, 101))
-    assert (done.returncode, "16 of 100 events came" in done.stderr) == (1, True)
+    assert (done.returncode, "16 of 100 events arrived" in done.stderr) == (1, True)
     fewer = broker("sub", ticket, "a.b", "--since", "start", "--count", 90, "--check")
     assert [row.get("detail") for row in rows(fewer.stdout)] == [*range(85, 101), None]
     assert (fewer.returncode, rows(fewer.stdout)[-1]["lost"]) == (1, [[1, 84]])
     enough = broker("sub", ticket, "a.b", "--since", "start", "--count", 16)
     assert [row["detail"] for row in rows(enough.stdout)] == list(range(85, 101))
     assert enough.returncode == 0
-    assert "84 events of a.b are lost: the hub has them no more" in enough.stderr
+    assert "84 events of a.b are lost: the hub no longer has them" in enough.stderr
 
 
-def test_past_events(hub: Running, tmp_path: Path) -> None:
+def test_since_replays_past_events(hub: Running, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text("".join(f"{n}\n" for n in range(1, 11)))
     broker("pub", hub.ticket, "past.one", "--file", file)
@@ -142,7 +142,7 @@ def test_past_events(hub: Running, tmp_path: Path) -> None:
     assert (none.returncode, none.stdout) == (0, "")
 
 
-def test_an_interrupted_subscriber_tells_its_verdict(start: Start, hub: Running) -> None:
+def test_an_interrupted_subscriber_prints_its_verdict(start: Start, hub: Running) -> None:
     sub = subscribe(start, hub, "a.b", "--check")
     broker("pub", hub.ticket, "a.b", "1")
     assert sub.row()["detail"] == 1
@@ -152,7 +152,7 @@ def test_an_interrupted_subscriber_tells_its_verdict(start: Start, hub: Running)
     assert "Traceback" not in sub.errors
 
 
-def test_an_interrupted_publisher_tells_what_it_published(start: Start, hub: Running) -> None:
+def test_an_interrupted_publisher_prints_its_summary(start: Start, hub: Running) -> None:
     sub = subscribe(start, hub, "a.b", "--count", 1)
     pub = start("pub", hub.ticket, "a.b", "--file", "-")
     assert pub.process.stdin is not None
@@ -164,7 +164,7 @@ def test_an_interrupted_publisher_tells_what_it_published(start: Start, hub: Run
     assert pub.end() == 130
 
 
-def test_a_rate_is_kept(hub: Running, tmp_path: Path) -> None:
+def test_rate_limits_publishing(hub: Running, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text("1\n" * 50)
     broker("pub", hub.ticket, "slow.one", "--file", file, "--rate", 100)
@@ -174,7 +174,7 @@ def test_a_rate_is_kept(hub: Running, tmp_path: Path) -> None:
     assert 400 <= stamps[-1] - stamps[0] < 5_000
 
 
-def test_nobody_reads_the_output_any_more(hub: Running, tmp_path: Path, events: Path) -> None:
+def test_a_closed_stdout_ends_a_busy_subscriber(hub: Running, tmp_path: Path, events: Path) -> None:
     broker("pub", hub.ticket, "orders.x", "--file", events)
     errors = tmp_path / "errors"
     with (
@@ -193,7 +193,7 @@ def test_nobody_reads_the_output_any_more(hub: Running, tmp_path: Path, events: 
     assert errors.read_text() == ""
 
 
-def test_nobody_reads_the_output_and_nothing_comes(start: Start, hub: Running) -> None:
+def test_a_closed_stdout_ends_an_idle_command(start: Start, hub: Running) -> None:
     serve = start("serve", hub.ticket, "--exec-stream", "one.item=sh -c 'echo 1; sleep 1000'", "--json")
     assert serve.row()["event"] == "ready"
     sub = subscribe(start, hub, "a.b")
@@ -204,11 +204,11 @@ def test_nobody_reads_the_output_and_nothing_comes(start: Start, hub: Running) -
         assert (reading.process.wait(TIMEOUT), "error" in reading.errors) == (0, False)
 
 
-def test_a_reader_that_pauses_gets_everything(start: Start, hub: Running, events: Path) -> None:
+def test_a_subscriber_that_pauses_gets_everything(start: Start, hub: Running, events: Path) -> None:
     """A full pipe stops the subscriber, not its connection: the hub keeps what it will ask for."""
-    sub = subscribe(start, hub, "orders.*", "--count", LINES, "--check", "--patience", "60")
+    sub = subscribe(start, hub, "orders.*", "--count", LINES, "--check", "--max-block", "60")
     pub = start("pub", hub.ticket, "orders.y", "--file", events)
-    first = sub.row()  # and then nothing is read while the publisher works as far as it is let
+    first = sub.row()  # then nothing is read until backpressure stops the publisher
     assert first["detail"]["id"] == 0
     received = sub.rest()
     assert len(received) == LINES
@@ -266,7 +266,7 @@ def test_lines_of_a_pipe_need_no_flag(start: Start, hub: Running, tmp_path: Path
     assert [row["detail"] for row in sub.rest()] == [1, 2, 3, None]
 
 
-def test_a_line_that_is_too_large_is_named_and_the_rest_told(hub: Running) -> None:
+def test_an_oversized_line_is_reported_with_a_summary_of_earlier_ones(hub: Running) -> None:
     done = broker("pub", hub.ticket, "a.b", "--json", input=f'1\n\n2\n"{"x" * 2_000_000}"\n5\n')
     assert done.returncode == 1
     assert done.stderr.startswith("error: <stdin>:4: ")
@@ -275,8 +275,8 @@ def test_a_line_that_is_too_large_is_named_and_the_rest_told(hub: Running) -> No
 
 
 @pytest.mark.parametrize("signals", [0, 1, 2])
-def test_a_publisher_waits_for_a_silent_hub_as_long_as_it_was_told(start: Start, hub: Running, signals: int) -> None:
-    """For --timeout; after a signal for --drain-timeout, and after a second one not at all."""
+def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(start: Start, hub: Running, signals: int) -> None:
+    """The wait is --timeout without a signal, --drain-timeout after one, and zero after a second one."""
     times = ("--timeout", 0.5 if signals == 0 else 60, "--drain-timeout", 0.5 if signals == 1 else 60)
     pub = start("pub", hub.ticket, "a.b", "--file", "-", *times)
     assert pub.process.stdin is not None
@@ -301,7 +301,7 @@ def test_a_publisher_waits_for_a_silent_hub_as_long_as_it_was_told(start: Start,
     assert "Traceback" not in pub.errors
 
 
-def test_a_publisher_without_its_hub_tells_what_may_be_lost(start: Start, tmp_path: Path) -> None:
+def test_a_disconnected_publisher_reports_what_may_be_lost(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--open", "--http", "off", "--json")
     hub.ready = hub.row()
     sub = subscribe(start, hub, "a.b", "--count", 1)

@@ -1,4 +1,4 @@
-"""Wrong usage, wrong files, no hub: the exit code, and three lines at most that say what to do."""
+"""Wrong usage, wrong files and an unreachable hub: the exit status, and at most three lines that say what to do."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from broker.protocol.ticket import Ticket
 from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
 
-COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "bench", "check", "key", "key new", "key show")
+COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "group", "bench", "check", "key", "key new", "key show")
 NOBODY = Ticket(node_id=ext.node_id(bytes(range(32))), addrs=("127.0.0.1:9",)).encode()
 
 
@@ -32,7 +32,7 @@ def _no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Outcome:
-    """What a command line in this process came to."""
+    """The exit status and output of a command line that runs in this process."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str], *args: object) -> None:
         self.status = main([str(arg) for arg in args])
@@ -53,8 +53,8 @@ def test_an_input_that_would_be_changed_is_not_sent(capfd: pytest.CaptureFixture
         assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a text" in done.err
 
 
-def test_who_has_an_invite_is_asked_for_an_identity_to_keep() -> None:
-    """Where somebody sits there. Who left it to a program is told, and served (test_admit.py)."""
+def test_an_invite_without_a_key_is_refused_on_a_terminal() -> None:
+    """Without a terminal the command only warns, and continues (test_admit.py)."""
     ticket = Ticket(ext.node_id(bytes(range(32))), ("127.0.0.1:9",), (), "secret").encode()
     there, here = os.openpty()
     try:
@@ -106,13 +106,13 @@ def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
         ("sub x a.* --carrier gossip", "not the pattern a.*"),
         ("pub x topic 1 --carrier pigeon", "Invalid value for '--carrier'"),
         ("sub x", "Missing argument 'TOPIC...'"),
-        ("sub x t --since yesterday", "--since yesterday: give a seq from 1, or start"),
+        ("sub x t --since yesterday", "--since yesterday: give a sequence number from 1, start"),
         ("sub x t --since 0", "--since 0"),
         ("sub x t --count 0", "Invalid value for '--count'"),
         ("ls x everything", "Invalid value for '[spokes|operations|topics|groups]'"),
-        ("serve", "which hub?"),
+        ("serve", "no hub is given"),
         ("serve x", "nothing to offer"),
-        ("serve shop:app", "Give its TICKET before MODULE:APP"),
+        ("serve shop:app", "put its TICKET before MODULE:APP"),
         ("serve x --exec date", "give it as NAME=COMMAND"),
         ("serve x --exec a.b=no-such-program", "there is no program 'no-such-program'"),
         ("serve x --exec a.b=", "the command is empty"),
@@ -129,7 +129,7 @@ def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
         ("hub --http off --dial hub1x", "ticket"),
         ("hub --http off --key nowhere", "no identity file at nowhere"),
         ("ls x --key nowhere", "no identity file at nowhere"),
-        ("check", "which file?"),
+        ("check", "no FILE is given"),
         ("key show nowhere", "broker key new nowhere"),
     ],
 )
@@ -144,7 +144,7 @@ def test_wrong_usage(
     assert len(done.err.splitlines()) <= 3
 
 
-def test_a_topic_against_the_rules(hub: Running) -> None:
+def test_an_invalid_topic_is_a_usage_error(hub: Running) -> None:
     for line in (("pub", hub.ticket, "a b", "1"), ("pub", hub.ticket, "hub.x", "1"), ("sub", hub.ticket, "a..b")):
         done = broker(*line)
         assert (done.returncode, done.stdout) == (2, "")
@@ -165,7 +165,7 @@ def test_a_ticket_file(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> Non
     assert "too long" in Outcome(capfd, "ls", f"@{file}").err
 
 
-def test_nobody_answers() -> None:
+def test_an_unreachable_hub_gives_status_3() -> None:
     done = broker("call", NOBODY, "a.b", "--connect-timeout", "0.5")
     assert (done.returncode, done.stdout) == (3, "")
     assert done.stderr.startswith("error: the hub did not answer")
@@ -173,7 +173,7 @@ def test_nobody_answers() -> None:
     assert len(done.stderr.splitlines()) <= 3
 
 
-def test_a_spoke_without_its_hub_says_why_and_tries_on(start: Start, tmp_path: Path) -> None:
+def test_a_spoke_without_its_hub_logs_why_and_retries(start: Start, tmp_path: Path) -> None:
     line = ("hub", "--open", "--http", "off", "--data", tmp_path, "--json")
     hub = start(*line)
     ticket = hub.row()["ticket"]
@@ -184,7 +184,7 @@ def test_a_spoke_without_its_hub_says_why_and_tries_on(start: Start, tmp_path: P
     assert spoke.row()["event"] == "ready"
 
 
-def test_a_spoke_says_when_it_loses_its_hub_and_has_it_back(start: Start, tmp_path: Path) -> None:
+def test_a_spoke_logs_a_disconnect_and_the_reconnect(start: Start, tmp_path: Path) -> None:
     line = ("hub", "--open", "--http", "off", "--data", tmp_path, "--json", "--log-format", "json")
     hub = start(*line)
     spoke = start("serve", hub.row()["ticket"], "--exec", "a.b=cat", "--json", "--log-format", "json")
@@ -216,7 +216,7 @@ def test_a_hub_that_is_not_open(start: Start, tmp_path: Path) -> None:
     assert broker("ls", ticket).returncode == 3
 
 
-def test_a_spoke_that_is_refused_goes_on_until_it_is_let_in(start: Start, tmp_path: Path) -> None:
+def test_a_refused_spoke_retries_until_it_is_admitted(start: Start, tmp_path: Path) -> None:
     boss, key = tmp_path / "boss", tmp_path / "key"
     admin, node_id = (broker("key", "new", file).stdout.strip() for file in (boss, key))
     (tmp_path / "hub.toml").write_text(f'open = true\n[admission]\nadmins = ["{admin}"]\n')

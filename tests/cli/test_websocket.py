@@ -8,7 +8,7 @@ from tests.cli.processes import broker
 
 
 @pytest.mark.timeout(120)
-def test_a_token_comes_in_by_a_link(start, tmp_path):
+def test_a_token_is_admitted_by_an_invite_link(start, tmp_path):
     ready = start("hub", "--http", "127.0.0.1:0", "--data", tmp_path / "data", "--json").row()
     url, page, key = ready["url"], f"http://{ready['http']}", tmp_path / "token"
     token, node_id = broker("key", "token").stdout.split()

@@ -1,4 +1,4 @@
-"""Workers as real processes: jobs that exit, and ``broker sub --name`` with a command or a pipe."""
+"""Workers as real processes: jobs that exit, and ``broker sub --group`` with a command or a pipe."""
 
 import asyncio
 import os
@@ -33,11 +33,11 @@ async def process(event):
     raise KeyboardInterrupt if event.detail == "interrupt" else SystemExit(3)
 
 async def loop():
-    async with connect(ticket) as spoke, spoke.subscribe("jobs", name="w", since="start") as events:
+    async with connect(ticket) as spoke, spoke.subscribe("jobs", group="w", since="start") as events:
         async for event in events:
             await work(event)
 
-app.on("jobs", name="w", since="start", at_once=8)(work)
+app.on("jobs", group="w", since="start", concurrency=8)(work)
 run(loop() if style == "loop" else app.run(ticket))
 """
 
@@ -67,7 +67,7 @@ async def test_a_keyboard_interrupt_counts_no_attempt():
 
 
 def member(hub):
-    return "sub", hub.ticket, "jobs", "--name", "w", "--since", "start"
+    return "sub", hub.ticket, "jobs", "--group", "w", "--since", "start"
 
 
 def has_ended(process):

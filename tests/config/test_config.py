@@ -1,4 +1,4 @@
-"""A hub's config: layers, and mistakes that are named with their key and line."""
+"""A hub's config: the precedence of file, variables and flags, and errors that name their key and line."""
 
 from __future__ import annotations
 
@@ -12,9 +12,19 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from broker import _gossip_ext as ext
-from broker.config import HubConfig, describe_keys, key_lines, load_config, split_address
+from broker.config import (
+    HubConfig,
+    RetentionConfig,
+    ScopeConfig,
+    Table,
+    describe_keys,
+    key_lines,
+    load_config,
+    split_address,
+)
 from broker.errors import ConfigError
 from broker.protocol.access.policy import MAX_ENTRIES
+from broker.relay_server import RelayConfig
 
 NODE_ID = ext.node_id(b"k" * 32)
 
@@ -118,7 +128,7 @@ def test_a_mistake_is_named_with_its_key_and_line(tmp_path: Path, text: str, key
     assert error.exit_status == 2
 
 
-def test_a_list_that_no_hub_takes_is_named_with_its_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_list_is_reported_with_its_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.config.values.MAX_ENTRIES", 1)
     same, other = [NODE_ID] * 2, [NODE_ID, ext.node_id(b"l" * 32)]
     assert load_config(write(tmp_path, f"[admission]\nallow = {same}"), {}).admission.allow == (NODE_ID,) * 2
@@ -138,7 +148,7 @@ def test_several_mistakes_are_counted(tmp_path: Path) -> None:
     assert "(and 2 more)" in str(mistake(tmp_path, "bnd = 1\nopem = 1\nhtp = 1"))
 
 
-def test_where_a_mistake_came_from(tmp_path: Path) -> None:
+def test_an_error_names_its_variable_or_flag(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"bind: .* \(from BROKER_BIND\)"):
         load_config(None, {"BROKER_BIND": "x"})
     with pytest.raises(ConfigError, match=r"topics.ring_events: 'x' is not a whole number \(from BROKER_TOPICS_RING_"):
@@ -160,7 +170,7 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
         load_config(path, {})
 
 
-def test_a_config_does_not_change() -> None:
+def test_a_config_is_immutable() -> None:
     with pytest.raises(ValidationError):
         HubConfig().open = True
 
@@ -176,7 +186,12 @@ def test_split_address() -> None:
     assert split_address("localhost:0") == ("localhost", 0)
 
 
-def test_every_key_is_described() -> None:
+@pytest.mark.parametrize("model", [HubConfig, RelayConfig, ScopeConfig, RetentionConfig])
+def test_every_key_has_a_description(model: type[Table]) -> None:
+    assert [row.key for row in describe_keys(model) if not row.description] == []
+
+
+def test_keys_are_listed_with_their_variables_and_defaults() -> None:
     rows = {row.key: row for row in describe_keys()}
     assert rows["topics.ring_events"].variable == "BROKER_TOPICS_RING_EVENTS"
     assert rows["topics.ring_events"].default == 65_536
@@ -301,8 +316,8 @@ def test_carriers_are_read(tmp_path: Path) -> None:
         ("https://b\u00fccher.example", "https://xn--bcher-kva.example"),
     ],
 )
-def test_one_relay_has_one_url(written: str, url: str) -> None:
-    """The extension spells it so, and metrics and /readyz compare."""
+def test_relay_urls_are_normalised(written: str, url: str) -> None:
+    """The extension uses this spelling, and metrics and /readyz compare URLs with it."""
     assert load_config(None, {}, {"relays": [written]}).relays == (url,)
 
 

@@ -1,4 +1,4 @@
-"""A hub with a data directory, its administrator, and strangers. Not here: any expectation."""
+"""Helpers for access control tests: a closed hub, its administrator, new identities, and access to internals."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any
 from broker import Hub, HubConfig, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.keys import admin_key_path, load
-from tests.rig import FAST, PATIENCE, a_hub
+from tests.rig import FAST, PATIENCE, Peer, a_hub
 
 
 def identity() -> tuple[bytes, str]:
-    """A secret and its NodeId."""
+    """Return a new secret key and its NodeId."""
     secret = ext.generate_secret()
     return secret, ext.node_id(secret)
 
 
 @asynccontextmanager
 async def closed_hub(data: Path, **config: Any) -> AsyncIterator[Hub]:
-    """Admits its administrator and nobody else, and remembers."""
+    """Run a hub with a data directory that admits only its administrator."""
     async with a_hub(**({"open": False, "data": data} | config)) as hub:
         yield hub
 
@@ -39,3 +39,58 @@ def config_with(scopes: dict[str, Any], nodes: dict[str, list[str]], default: li
     return HubConfig.model_validate(
         {"open": True, "http": "", "access": {"scopes": scopes, "nodes": nodes, "default": default or []}}
     )
+
+
+def token_buckets(hub: Hub) -> dict[str, Any]:
+    """Return the hub's publish rate limiters by NodeId."""
+    return hub.router.limits._buckets
+
+
+def held_acks(hub: Hub) -> dict[str, Any]:
+    """Return the acknowledgements that the hub delays for NodeIds above their publish rate."""
+    return hub.router.limits._held_acks
+
+
+def crash_before_applying(admission: Any) -> None:
+    """Make the next change raise KeyboardInterrupt after it is saved and before it takes effect."""
+
+    def crash() -> None:
+        raise KeyboardInterrupt
+
+    admission._apply = crash
+
+
+def issued_grants(hub: Hub) -> dict[tuple[str, str], Any]:
+    """Return the hub's live table of grants by caller and callee."""
+    return hub.router.introductions._grants
+
+
+def sign_as(hub: Hub, message: bytes) -> bytes:
+    """Sign a message with the key that signs the hub's grants."""
+    return hub.router.introductions._sign(message)
+
+
+def introduced_peers(spoke: Spoke) -> dict[str, Any]:
+    """Return a spoke's live table of the peers that it was introduced to."""
+    return spoke._directs.peers.by_id
+
+
+def pending_connections(spoke: Spoke) -> dict[int, Any]:
+    """Return a spoke's incoming direct connections that have not presented a grant yet."""
+    return spoke._directs.connections.incoming._pending
+
+
+def advance_hub_time(spoke: Spoke, milliseconds: int) -> None:
+    """Move forward a spoke's estimate of the hub's clock."""
+    spoke._directs.peers._hub_time += milliseconds
+
+
+def respond_on_another_connection(spoke: Spoke, detail: dict[str, Any]) -> None:
+    """Deliver a response to a spoke as if it came over a direct connection that carried no call."""
+    other = type("OtherConnection", (), {"asked": {}})()
+    spoke._calls.on_direct_response(other, "call.responded", detail)
+
+
+async def wait_for_dial(peer: Peer) -> None:
+    """Wait until a raw peer's dial has succeeded or failed."""
+    await peer._until(lambda: peer.conn is not None or peer.failure is not None)

@@ -1,4 +1,4 @@
-"""Bans and kicks, live and lasting, and who may order them."""
+"""Bans and kicks: their effect on live connections, their persistence, and who may order them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.rig import FAST, NO_KEY, PATIENCE, Numbers, a_hub, a_peer, spokes, un
 
 
 async def refusal(ticket: str, secret: bytes) -> int | None:
-    """The close code with which a hub turns an identity away."""
+    """Return the close code with which the hub refuses an identity."""
     with pytest.raises(Refused) as caught:
         async with connect(ticket, secret=secret, options=FAST, timeout=PATIENCE):
             pass
@@ -56,7 +56,7 @@ async def test_a_ban_ends_a_live_spoke_in_under_a_second_and_no_other(tmp_path: 
                 assert answer == {"node_id": node_id, "changed": True, "connections": 1, "durable": True}
                 await a.publish("t", turn)
                 assert (await anext(events)).detail == turn
-        assert median(took) < 1, "the issue's own bound; it takes a few ms, and a busy machine delays one"
+        assert median(took) < 1, "the documented bound; it takes a few ms, and a busy machine delays one"
         batches = Numbers(hub)("border_batch_items_sum")
         for _ in range(3):
             assert await refusal(hub.ticket, secret) == CloseCode.BANNED
@@ -65,7 +65,7 @@ async def test_a_ban_ends_a_live_spoke_in_under_a_second_and_no_other(tmp_path: 
         assert (a.counts()["connects"], b.counts()["connects"]) == (1, 1)
 
 
-async def test_what_a_banned_spoke_had_sent_is_not_read_any_more(tmp_path: Path) -> None:
+async def test_frames_already_sent_by_a_banned_spoke_are_ignored(tmp_path: Path) -> None:
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, a_peer(hub.ticket, secret=secret) as bad:
         assert bad.conn is not None
@@ -75,7 +75,7 @@ async def test_what_a_banned_spoke_had_sent_is_not_read_any_more(tmp_path: Path)
         assert "late" not in hub.router.topics.by_name
 
 
-async def test_a_ban_survives_a_restart_and_an_unban_takes_it_back(tmp_path: Path) -> None:
+async def test_a_ban_survives_a_restart_and_unban_lifts_it(tmp_path: Path) -> None:
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
         await admin.call("hub.ban", {"node_id": node_id.upper()})
@@ -89,7 +89,7 @@ async def test_a_ban_survives_a_restart_and_an_unban_takes_it_back(tmp_path: Pat
         assert (await admin.call("hub.unban", {"node_id": node_id}))["changed"] is False
 
 
-async def test_a_kick_ends_the_connections_and_no_more(tmp_path: Path) -> None:
+async def test_a_kick_only_closes_the_connections(tmp_path: Path) -> None:
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
         async with a_peer(hub.ticket, secret=secret) as one, a_peer(hub.ticket, secret=secret) as two:
@@ -106,7 +106,7 @@ async def test_a_kicked_spoke_comes_back(tmp_path: Path) -> None:
         await until(lambda: one.counts()["connects"] == 2)
 
 
-async def test_more_admissions_than_a_frame_takes_come_by_pages(tmp_path: Path) -> None:
+async def test_admissions_larger_than_a_frame_are_paged(tmp_path: Path) -> None:
     admitted, banned = [sorted(identity()[1] for _ in range(60)) for _ in range(2)]
     lists = {"allow": admitted, "deny": banned}
     async with (
@@ -149,13 +149,13 @@ async def test_the_configs_admins_administer_too_and_a_forged_identity_does_not(
         assert (await liar.hears("call.error", requestId="1"))["code"] == "ACCESS_DENIED"
         async with connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin:
             assert (await admin.call("hub.admissions"))["durable"] is False
-            with pytest.raises(ValidationFailed, match="nobody could take that back"):
+            with pytest.raises(ValidationFailed, match="cannot ban yourself or the hub"):
                 await admin.call("hub.ban", {"node_id": node_id})
             with pytest.raises(ValidationFailed, match="64 hex digits"):
                 await admin.call("hub.ban", {"node_id": "abc"})
 
 
-async def test_a_ban_in_the_config_is_not_the_commands_to_lift() -> None:
+async def test_unban_cannot_lift_a_denial_in_the_config() -> None:
     (secret, node_id), (_, banned) = identity(), identity()
     async with (
         a_hub(admission={"admins": (node_id,), "deny": (banned,)}) as hub,
@@ -180,7 +180,7 @@ async def test_a_hub_does_not_start_on_admissions_that_it_cannot_read(tmp_path: 
                 pass
 
 
-async def test_a_ban_that_cannot_be_written_counts_and_says_so(tmp_path: Path) -> None:
+async def test_a_ban_that_cannot_be_saved_takes_effect_and_raises(tmp_path: Path) -> None:
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, a_peer(hub.ticket, secret=secret) as bad:
         (tmp_path / "admissions.json").mkdir()  # nothing can be renamed over it
@@ -189,10 +189,10 @@ async def test_a_ban_that_cannot_be_written_counts_and_says_so(tmp_path: Path) -
         assert (await bad.end())[0] == CloseCode.BANNED
 
 
-async def test_digits_that_no_key_has_are_refused_and_change_nothing(tmp_path: Path) -> None:
+async def test_an_invalid_public_key_is_refused_and_changes_nothing(tmp_path: Path) -> None:
     _, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub:
-        with pytest.raises(ValidationFailed, match="no key has them"):
+        with pytest.raises(ValidationFailed, match="not a valid public key"):
             hub.router.admission.ban(NO_KEY)
         assert NO_KEY not in hub.router.admission.policy.deny
         assert hub.router.admission.ban(node_id), "later changes count"
@@ -203,7 +203,7 @@ async def test_draining_keeps_bans() -> None:
     async with a_hub(admission={"deny": (node_id,)}) as hub, spokes(hub.ticket, "one") as (one,):
         await hub.drain(0)
         assert await refusal(hub.ticket, secret) == CloseCode.BANNED
-        with pytest.raises((ConnectionLost, Unreachable), match="going away"):  # which is no refusal: it may come again
+        with pytest.raises((ConnectionLost, Unreachable), match="going away"):  # not a refusal, so it may retry
             async with connect(hub.ticket, timeout=1):
                 pass
         assert one.connected

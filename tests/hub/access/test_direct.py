@@ -1,4 +1,4 @@
-"""Spoke to spoke, and somebody who should not: other people's grants, bans, and what a grant does not cover."""
+"""Access control on direct connections: invalid and stolen grants, bans, and calls that a grant does not cover."""
 
 from __future__ import annotations
 
@@ -16,16 +16,28 @@ from broker import Hub, Spoke, SpokeOptions
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ExecutionFailed
 from broker.protocol.wire import CloseCode
-from tests.hub.access.rig import admin_of, closed_hub, config_with, identity
+from tests.hub.access.rig import (
+    admin_of,
+    advance_hub_time,
+    closed_hub,
+    config_with,
+    identity,
+    introduced_peers,
+    issued_grants,
+    pending_connections,
+    respond_on_another_connection,
+    sign_as,
+    wait_for_dial,
+)
 from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, serving, until
 from tests.spoke.direct.rig import Shop, link, links
 
 QUIET = SpokeOptions(gossip=False, direct=True, backoff_first=0.01, backoff_most=0.05)
-"""Nobody tells such a spoke of the peers of swarms."""
+"""Options without gossip, so that the spoke knows only the peers that it is introduced to."""
 
 
 async def grant_of(hub: Hub, secret: bytes, spoke: str) -> dict[str, Any]:
-    """What a NodeId is told when it asks for an introduction."""
+    """Request an introduction to ``spoke`` as the identity ``secret``, and return the hub's answer."""
     async with a_peer(hub.ticket, secret=secret) as asks:
         asks.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": spoke}})
         answer: dict[str, Any] = (await asks.hears("call.responded"))["output"]
@@ -34,12 +46,12 @@ async def grant_of(hub: Hub, secret: bytes, spoke: str) -> dict[str, Any]:
 
 @asynccontextmanager
 async def dialled(spoke: Spoke, secret: bytes) -> AsyncIterator[Peer]:
-    """A connection to a spoke that says what it is told."""
+    """Connect a raw peer directly to a spoke."""
     peer = Peer(secret=secret)
     try:
         assert spoke.endpoint is not None
         peer.endpoint.dial(1, spoke.node_id, spoke.endpoint.addrs())
-        await peer._until(lambda: peer.conn is not None or peer.failure is not None)
+        await wait_for_dial(peer)
         yield peer
     finally:
         peer.close()
@@ -49,7 +61,7 @@ def hello(peer: Peer, grant: Any) -> None:
     peer.say("hub.register", {"operations": [], "connection": "raw", "grant": grant})
 
 
-async def test_only_who_was_introduced_gets_as_far_as_saying_something() -> None:
+async def test_a_peer_that_was_not_introduced_is_refused() -> None:
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get) as sells:
         async with dialled(sells, identity()[0]) as stranger:
             if stranger.failure is None:
@@ -57,13 +69,13 @@ async def test_only_who_was_introduced_gets_as_far_as_saying_something() -> None
                 assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
             else:
                 assert stranger.failure[1] == CloseCode.NOT_ADMITTED
-        assert sells._directs.connections.incoming._pending == {}
+        assert pending_connections(sells) == {}
 
 
 @pytest.mark.parametrize(
     "wrong", ["other_caller", "forged", "foreign", "other_callee", "expired", "malformed", "too_long"]
 )
-async def test_a_grant_that_does_not_count_ends_the_connection(wrong: str) -> None:
+async def test_an_invalid_grant_closes_the_connection(wrong: str) -> None:
     (ann, _), (eve, _) = identity(), identity()
     shop = Shop()
     async with (
@@ -73,7 +85,7 @@ async def test_a_grant_that_does_not_count_ends_the_connection(wrong: str) -> No
         serving(hub.ticket, "another", shop__get=shop.get),
         serving(elsewhere.ticket, "sells", shop__get=shop.get),
     ):
-        own = (await grant_of(hub, eve, "sells"))["grant"]  # so that the door is open to her
+        own = (await grant_of(hub, eve, "sells"))["grant"]  # so that the callee accepts her connection
         match wrong:
             case "other_caller":
                 grant = (await grant_of(hub, ann, "sells"))["grant"]
@@ -84,12 +96,12 @@ async def test_a_grant_that_does_not_count_ends_the_connection(wrong: str) -> No
             case "other_callee":
                 grant = (await grant_of(hub, eve, "another"))["grant"]
             case "expired":
-                grant, sells._directs.peers._hub_time = own, sells._directs.peers._hub_time + 121_000
+                grant = own
+                advance_hub_time(sells, 121_000)
             case "too_long":
-                monkey = own["claims"].replace('"issued":', '"issued":1,"was":')
-                sign = hub.router.introductions._sign
-                signature = sign(b"iroh-broker grant v1\0" + monkey.encode()).hex()
-                grant = {**own, "claims": monkey, "signature": signature}
+                altered = own["claims"].replace('"issued":', '"issued":1,"was":')
+                signature = sign_as(hub, b"iroh-broker grant v1\0" + altered.encode()).hex()
+                grant = {**own, "claims": altered, "signature": signature}
             case _:
                 grant = 7
         async with dialled(sells, eve) as peer:
@@ -130,7 +142,7 @@ async def test_calls_beyond_the_grant_are_denied_and_a_false_identity_is_overwri
         assert sells.direct_counts()["denied"] == 4
 
 
-async def test_who_may_call_nothing_there_is_not_introduced() -> None:
+async def test_a_caller_without_any_permitted_operation_is_not_introduced() -> None:
     secret, node_id = identity()
     scopes = {"user": {"call": ["hub.*", "other.*"]}, "all": {"offer": [">"]}}
     async with (
@@ -140,7 +152,7 @@ async def test_who_may_call_nothing_there_is_not_introduced() -> None:
     ):
         with pytest.raises(AccessDenied, match="nothing that this NodeId may call"):
             await asks.direct("sells")
-        assert (Numbers(hub)("grants_refused_total", reason="access"), sells._directs.peers.by_id) == (1, {})
+        assert (Numbers(hub)("grants_refused_total", reason="access"), introduced_peers(sells)) == (1, {})
 
 
 async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
@@ -158,14 +170,13 @@ async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
         bad.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": "asks"}})
         await bad.hears("call.error")  # "asks" offers nothing; the other way round it may be introduced
         forged = {"requestId": request_id, "output": "forged"}
-        other = type("Way", (), {"asked": {}})()
-        asks._calls.on_direct_response(other, "call.responded", forged)
+        respond_on_another_connection(asks, forged)
         bad.say("call.responded", forged)
         shop.gate.set()
         assert await call == "A"
 
 
-async def test_nobody_goes_on_with_the_stream_of_another_nor_under_another_name() -> None:
+async def test_a_stream_cannot_be_resumed_by_another_caller_or_as_another_operation() -> None:
     shop, ann = Shop(), identity()[0]
     async with (
         a_hub() as hub,
@@ -193,7 +204,7 @@ async def test_nobody_goes_on_with_the_stream_of_another_nor_under_another_name(
         eve.say("call.requested", {"requestId": "1", **asked})
         error = await eve.hears("call.error", requestId="1")
         assert (error["code"], error["details"]) == ("EXECUTION_ERROR", {"retryable": True})
-        assert not there.ended, "another's word does not even end the connection"
+        assert not there.ended, "another spoke's request does not end the connection"
         herself.say("call.requested", {"requestId": "1", **asked, "operationId": "shop.get"})
         herself.say("call.requested", {"requestId": "2", **asked, "again": {**again, "heard": 10**9}})
         for request_id in ("1", "2"):
@@ -232,17 +243,17 @@ async def test_a_ban_and_a_kick_end_direct_connections_within_a_second(tmp_path:
                 assert isinstance(outcomes[0], ExecutionFailed) or (how, outcomes[0]) == ("hub.kick", "A")
                 assert shop.ran["a"] == 1
                 if how == "hub.ban":
-                    await until(lambda a=asks, s=sells: not a._directs.peers.by_id and not s._directs.peers.by_id)  # type: ignore[misc]
-        assert min(took) < 1, "the bound of the issue; a busy machine delays some"
+                    await until(lambda a=asks, s=sells: not introduced_peers(a) and not introduced_peers(s))  # type: ignore[misc]
+        assert min(took) < 1, "the documented bound; a busy machine delays some"
         assert Numbers(hub)("grants_withdrawn_total") == 3
 
 
-async def test_a_grant_that_was_taken_back_opens_no_door_also_where_everybody_may_knock() -> None:
+async def test_a_revoked_grant_is_refused_even_by_a_listening_spoke() -> None:
     secret, node_id = identity()
     listens = SpokeOptions(accept=True, backoff_first=0.01, backoff_most=0.05)
     async with a_hub() as hub, serving(hub.ticket, "sells", options=listens, shop__get=Shop().get) as sells:
         grant = (await grant_of(hub, secret, "sells"))["grant"]
-        sells._directs.peers.by_id.clear()  # as after a restart: it knows of nothing
+        introduced_peers(sells).clear()  # as after a restart
         async with dialled(sells, secret) as peer:
             hello(peer, grant)
             await peer.hears("hub.register", granted=True)
@@ -254,7 +265,7 @@ async def test_a_grant_that_was_taken_back_opens_no_door_also_where_everybody_ma
             assert (await peer.end())[0] == CloseCode.NOT_ADMITTED
 
 
-async def test_a_ban_that_was_made_while_the_hub_was_away_counts_when_it_is_back(tmp_path: Path) -> None:
+async def test_a_ban_made_while_the_hub_was_down_applies_when_it_is_back(tmp_path: Path) -> None:
     shop = Shop()
     async with closed_hub(tmp_path, open=True) as hub:
         ticket = hub.ticket
@@ -277,11 +288,11 @@ async def test_a_ban_that_was_made_while_the_hub_was_away_counts_when_it_is_back
         await sells.close()
 
 
-async def test_whom_a_spoke_names_takes_no_room_from_grants_and_is_told_of_while_it_is_here(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_reported_peers_do_not_use_up_grants_and_their_bans_are_announced(
+    alteredpatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_GRANTS", 2)
-    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
+    alteredpatch.setattr("broker.hub.spokes.introductions.MAX_GRANTS", 2)
+    alteredpatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
     names = [identity()[1] for _ in range(5)]
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get), a_peer(hub.ticket) as names_many:
         names_many.say("hub.introduced", {"with": names})
@@ -298,7 +309,7 @@ async def test_whom_a_spoke_names_takes_no_room_from_grants_and_is_told_of_while
         assert told == names[:2], "each once, and those alone"
 
 
-async def test_a_ban_ends_what_counts_also_beside_grants_that_have_run_out() -> None:
+async def test_a_ban_revokes_valid_grants_when_others_have_expired() -> None:
     secret, node_id = identity()
     async with (
         a_hub() as hub,
@@ -307,13 +318,13 @@ async def test_a_ban_ends_what_counts_also_beside_grants_that_have_run_out() -> 
     ):
         await grant_of(hub, secret, "sells")
         await grant_of(hub, secret, "another")
-        pairs = hub.router.introductions._grants
+        pairs = issued_grants(hub)
         pairs[node_id, another.node_id] = replace(pairs[node_id, another.node_id], expires_at=0.0)
         assert hub.router.admission.ban(node_id)
         assert pairs == {}
 
 
-async def test_scopes_that_are_others_end_what_was_granted_by_them(tmp_path: Path) -> None:
+async def test_a_change_of_scopes_revokes_grants(tmp_path: Path) -> None:
     secret, node_id = identity()
     scopes = {"more": {"call": ["shop.*", "hub.*"], "offer": [">"]}, "less": {"call": ["shop.get", "hub.*"]}}
     config = {"open": True, "access": {"scopes": scopes, "default": ["more"]}}
@@ -330,9 +341,9 @@ async def test_scopes_that_are_others_end_what_was_granted_by_them(tmp_path: Pat
         assert (await asks.direct("sells")).operations == ("shop.get",)
 
 
-async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
-    monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)
+async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(alteredpatch: pytest.MonkeyPatch) -> None:
+    alteredpatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
+    alteredpatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)
     async with (
         a_hub() as hub,
         serving(hub.ticket, "sells", options=QUIET, shop__get=Shop().get) as sells,
@@ -352,10 +363,10 @@ async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monke
             await asks.call("shop.get", {"sku": "b"})
 
 
-async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_asking(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
+    alteredpatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", 0.05)
+    alteredpatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", 0.05)
     async with a_hub() as hub, serving(hub.ticket, "asks", options=FAST) as asks:
         async with a_peer(hub.ticket, hello=False) as mute:
             rows = [{"id": "mute.get", "kind": "query"}]
@@ -366,7 +377,7 @@ async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_a
             assert error.value.retryable
             told = await mute.hears("hub.introduce")
             mute.say("hub.introduced", {"ref": told["ref"]})  # too late
-            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
+            alteredpatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
             asked = asyncio.create_task(asks.direct("mute"))
             told = await mute.hears("hub.introduce")
             async with a_peer(hub.ticket) as other:
@@ -374,7 +385,7 @@ async def test_a_spoke_that_does_not_say_whether_it_will_or_goes_away_ends_the_a
                 other.say("hub.introduced", {"ref": 7})
                 other.say("hub.introduced", {"with": ["x", 7, "f" * 64]})
                 await asks.call("hub.spokes")
-            assert not asked.done(), "another spoke's word is nothing"
+            assert not asked.done(), "another spoke's answer is ignored"
         with pytest.raises(ExecutionFailed, match="went away"):
             await asked
         assert Numbers(hub)("grants_refused_total") == 2

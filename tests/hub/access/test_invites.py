@@ -1,4 +1,4 @@
-"""Invites: single use, expiring, durable; and the strangers that an open door brings."""
+"""Invites: single use, expiry and persistence, and the limits on guests while invites are unspent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import ALPN, CloseCode
 from tests.clock import ManualClock
 from tests.ext import raw
-from tests.hub.access.rig import admin_of, closed_hub, identity
+from tests.hub.access.rig import admin_of, closed_hub, crash_before_applying, identity
 from tests.rig import FAST, PATIENCE, Numbers, a_peer, until
 
 SCOPES: dict[str, Any] = {"scopes": {"reader": {"subscribe": ["a.>"], "call": ["who"]}, "writer": {"publish": [">"]}}}
@@ -38,7 +38,7 @@ async def join(ticket: str, secret: bytes | None = None) -> None:
         pass
 
 
-async def turned_away(ticket: str, secret: bytes | None = None) -> int:
+async def refusal_code(ticket: str, secret: bytes | None = None) -> int:
     with pytest.raises(Refused) as caught:
         await join(ticket, secret)
     return caught.value.close_code
@@ -49,13 +49,13 @@ async def test_an_invite_admits_one_node_id_once_and_for_good(tmp_path: Path) ->
     async with closed_hub(tmp_path) as hub:
         ticket = await invited(hub)
         await join(ticket, secret)
-        assert await turned_away(ticket) == CloseCode.NOT_ADMITTED
+        assert await refusal_code(ticket) == CloseCode.NOT_ADMITTED
         await join(ticket, secret)  # its own reconnects bring the spent secret along
         await join(hub.ticket, secret)
         assert hub.router.admission.policy.allow == {node_id}
     async with closed_hub(tmp_path) as hub:
         await join(hub.ticket, secret)
-        assert await turned_away(Ticket.decode(ticket).encode()) == CloseCode.NOT_ADMITTED
+        assert await refusal_code(Ticket.decode(ticket).encode()) == CloseCode.NOT_ADMITTED
 
 
 async def test_the_file_holds_no_secret(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ async def test_the_file_holds_no_secret(tmp_path: Path) -> None:
         assert (tmp_path / "admissions.json").stat().st_mode & 0o777 == 0o600
 
 
-async def test_identity_carries_the_invites_scopes_and_they_bind(tmp_path: Path) -> None:
+async def test_an_invites_scopes_are_in_the_identity_and_are_enforced(tmp_path: Path) -> None:
     async with closed_hub(tmp_path, access=SCOPES) as hub, admin_of(hub) as admin:
         admin.offer("who", lambda input, call: asyncio.sleep(0, call.identity))
         ticket = await invited(hub, scopes=["reader"])
@@ -95,7 +95,7 @@ async def test_a_new_invite_changes_the_scopes_of_a_live_spoke(tmp_path: Path) -
             await until(lambda: len(hub.router.sessions.by_node[node_id]) == 1)  # not the one that brought it
             (session,) = hub.router.sessions.by_node[node_id].values()
             assert (session.identity["scopes"], session.grant.scopes) == (["writer"], ("writer",))
-            # The subscription that it held goes with the scope that allowed it.
+            # The subscription that it held ends with the scope that allowed it.
             assert (await peer.hears("hub.error", about="a.b"))["action"] == "subscribe"
             peer.say("a.b", 2)
             await until(lambda: "a.b" in hub.router.topics.by_name)
@@ -111,14 +111,14 @@ async def test_scopes_are_labels_where_none_is_defined(tmp_path: Path) -> None:
             assert (await spoke.call("who"))["scopes"] == ["blue", "green"]
 
 
-def lists(data: Path, clock: ManualClock) -> tuple[Admission, ext.Endpoint]:
+def make_admission(data: Path, clock: ManualClock) -> tuple[Admission, ext.Endpoint]:
     endpoint = ext.Endpoint.bind(ext.generate_secret(), accept=True)
     return Admission(HubConfig(), endpoint, clock, SystemRandom(), data=data), endpoint
 
 
 async def test_an_expired_invite_admits_nobody(tmp_path: Path) -> None:
     clock = ManualClock()
-    admission, endpoint = lists(tmp_path, clock)
+    admission, endpoint = make_admission(tmp_path, clock)
     secret, expires = admission.create_invite((), 60)
     assert (expires, admission.has_usable_invites) == (clock.time() + 60, True)
     clock.now += 61
@@ -128,7 +128,7 @@ async def test_an_expired_invite_admits_nobody(tmp_path: Path) -> None:
     endpoint.close()
 
 
-async def test_the_door_closes_when_the_last_invite_expires(tmp_path: Path) -> None:
+async def test_guests_are_refused_after_the_last_invite_expires(tmp_path: Path) -> None:
     async with closed_hub(tmp_path) as hub:
         ticket = await invited(hub, ttl=0.3)
         async with a_peer(ticket, hello=False) as guest:
@@ -136,26 +136,22 @@ async def test_the_door_closes_when_the_last_invite_expires(tmp_path: Path) -> N
             assert (await guest.end())[0] in (CloseCode.BAD_JSON, CloseCode.NOT_ADMITTED)
         refused = hub.router.endpoint.counters()["refused_not_admitted"]
         await until(lambda: not hub.router.admission.has_usable_invites)
-        assert await turned_away(ticket) == CloseCode.NOT_ADMITTED
+        assert await refusal_code(ticket) == CloseCode.NOT_ADMITTED
         await until(lambda: hub.router.endpoint.counters()["refused_not_admitted"] > refused)
 
 
 async def test_an_invite_that_was_spent_stays_spent_when_the_hub_dies_before_it_is_used(tmp_path: Path) -> None:
     """Spending is durable before anything follows from it: here the hub dies in between."""
-    admission, endpoint = lists(tmp_path, ManualClock())
+    admission, endpoint = make_admission(tmp_path, ManualClock())
     secret, _ = admission.create_invite((), 60)
-
-    def dies() -> None:
-        raise KeyboardInterrupt
-
-    admission._apply = dies  # type: ignore[method-assign]
+    crash_before_applying(admission)
     _, node_id = identity()
     with pytest.raises(KeyboardInterrupt):
         admission.redeem(node_id, secret)
     admission.stop()
     state = read_admissions(tmp_path / "admissions.json")
     assert (list(state.admitted), state.invites) == ([node_id], ())
-    again, other = lists(tmp_path, ManualClock())
+    again, other = make_admission(tmp_path, ManualClock())
     assert not again.redeem(identity()[1], secret)
     for one in (endpoint, other):
         one.close()
@@ -166,7 +162,7 @@ async def test_an_invite_that_cannot_be_spent_durably_admits_nobody(tmp_path: Pa
         ticket = await invited(hub)
         (tmp_path / "admissions.json").unlink()
         (tmp_path / "admissions.json").mkdir()
-        assert await turned_away(ticket) == CloseCode.NOT_ADMITTED
+        assert await refusal_code(ticket) == CloseCode.NOT_ADMITTED
         assert hub.router.admission.policy.allow == frozenset()
 
 
@@ -175,11 +171,11 @@ async def test_a_banned_node_id_cannot_come_back_by_invite(tmp_path: Path) -> No
     async with closed_hub(tmp_path) as hub, admin_of(hub) as admin:
         await admin.call("hub.ban", {"node_id": node_id})
         ticket = await invited(hub)
-        assert await turned_away(ticket, secret) == CloseCode.BANNED
+        assert await refusal_code(ticket, secret) == CloseCode.BANNED
         await join(ticket)  # it is still unspent
 
 
-FIRST_WORDS: dict[str, tuple[str, Any]] = {
+FIRST_MESSAGES: dict[str, tuple[str, Any]] = {
     "an event": ("a.b", 1),
     "a call": ("call.requested", {"requestId": "1", "operationId": "hub.spokes", "input": None}),
     "a subscription": ("__subscribe", {"topics": [">"]}),
@@ -192,19 +188,17 @@ FIRST_WORDS: dict[str, tuple[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("what", FIRST_WORDS)
-async def test_a_guest_that_begins_otherwise_is_ended_at_once_and_nothing_of_it_counts(
-    tmp_path: Path, what: str
-) -> None:
+@pytest.mark.parametrize("what", FIRST_MESSAGES)
+async def test_a_guest_with_another_first_message_is_closed_and_ignored(tmp_path: Path, what: str) -> None:
     async with closed_hub(tmp_path) as hub:
         secret = Ticket.decode(await invited(hub)).secret
         await until(lambda: not hub.router.sessions)
         async with a_peer(hub.ticket, hello=False) as guest:
-            type, detail = FIRST_WORDS[what]
+            type, detail = FIRST_MESSAGES[what]
             if isinstance(detail, dict) and detail.get("invite") == "RIGHT":
                 detail = {"invite": secret}
             late = orjson.dumps({"type": "hub.register", "detail": {"operations": [], "invite": secret}})
-            # What follows in the same breath comes too late.
+            # A valid invite in a later frame is too late.
             guest.raw(orjson.dumps({"type": type, "detail": detail}), late, b'{"type":"a.b","detail":2}')
             assert (await guest.end())[0] == CloseCode.NOT_ADMITTED
             assert not guest.received, "a stranger is told nothing"
@@ -221,7 +215,7 @@ async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatc
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         await join(await invited(hub), secret)
         await invited(hub)
-        flood = [await begun(strangers, hub) for _ in range(10)]
+        flood = [await start_incomplete_frame(strangers, hub) for _ in range(10)]
         await until(lambda: Numbers(hub)("limited_total", limit="guests") == 7)
         assert len(hub.router.gate.guests) == 3
         await join(hub.ticket, secret)  # the admitted do not notice
@@ -231,19 +225,17 @@ async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatc
     await asyncio.gather(*ends)
 
 
-async def test_a_guest_that_does_not_say_enough_is_ended_in_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_guest_with_an_incomplete_frame_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "GUEST_TIMEOUT", 0.2)
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         ticket = await invited(hub)
-        connection, _stream = await begun(strangers, hub)
+        connection, _stream = await start_incomplete_frame(strangers, hub)
         assert "no hub.register within 0.2 s" in await raw.closed(connection)
         assert len(hub.router.gate.guests) == 0
         await join(ticket)
 
 
-async def begun(strangers: iroh.Endpoint, hub: Hub) -> tuple[iroh.Connection, iroh.BiStream]:
+async def start_incomplete_frame(strangers: iroh.Endpoint, hub: Hub) -> tuple[iroh.Connection, iroh.BiStream]:
     """A stranger whose first frame begins and does not end. Its stream lives as long as what this returns."""
     address = iroh.EndpointAddr(iroh.EndpointId.from_string(hub.node_id), None, hub.router.endpoint.addrs())
     connection = await strangers.connect(address, ALPN.encode())
@@ -252,7 +244,7 @@ async def begun(strangers: iroh.Endpoint, hub: Hub) -> tuple[iroh.Connection, ir
     return connection, stream
 
 
-async def test_an_invite_costs_nothing_for_those_who_are_admitted() -> None:
+async def test_creating_invites_does_not_rebuild_the_policy() -> None:
     class Endpoint:
         """Counts how often it is given the lists."""
 
@@ -267,7 +259,7 @@ async def test_an_invite_costs_nothing_for_those_who_are_admitted() -> None:
     try:
         policy = admission.policy
         secrets = [admission.create_invite((), 10.0)[0] for _ in range(10)]
-        assert endpoint.given == 2, "at first, and when the first invite opened the door"
+        assert endpoint.given == 2, "at first, and when the first invite let guests in"
         assert admission.policy is policy
         assert admission.redeem(identity()[1], secrets[0])
         assert endpoint.given == 3

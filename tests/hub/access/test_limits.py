@@ -1,4 +1,4 @@
-"""The limits of a NodeId: each is met over several connections, has its own error and count, and harms nobody else."""
+"""The limits of a NodeId: each applies across its connections, has its own error and metric, and spares others."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.hub.access import limits
 from broker.hub.access.limits import TokenBucket
 from broker.protocol.wire import CloseCode
 from broker.spoke.topics.subscription import Subscription
-from tests.hub.access.rig import identity
+from tests.hub.access.rig import held_acks, identity, token_buckets
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
 
 
@@ -127,7 +127,7 @@ async def test_subscriptions() -> None:
         two.say("__subscribe", {"topics": ["c", "d"]})
         complaint = await two.hears("hub.error", code="LIMIT", about="d")
         assert (complaint["action"], "limits.subscriptions_per_node" in complaint["message"]) == ("subscribe", True)
-        one.say("__subscribe", {"topics": ["a", "b"]})  # what it has already takes no room
+        one.say("__subscribe", {"topics": ["a", "b"]})  # what it has already does not count again
         one.say("__unsubscribe", {"topics": ["a"]})
         two.say("__subscribe", {"topics": ["d"]})
         await until(lambda: hub.router.topics.subscriptions.rows() == [("b", 1), ("c", 1), ("d", 1)])
@@ -136,32 +136,32 @@ async def test_subscriptions() -> None:
             await until(lambda: len(hub.router.topics.subscriptions) == 6)
 
 
-async def test_over_the_publish_rate_an_author_is_slowed_and_nothing_is_lost() -> None:
+async def test_over_the_publish_rate_a_publisher_is_slowed_and_nothing_is_lost() -> None:
     count, rate = 6_000, 2_000.0  # more than may wait unacknowledged, and reached by a busy machine too
     async with (
         a_hub(limits={"publish_rate_per_node": rate}) as hub,
-        spokes(hub.ticket, "author", "reader") as (author, reader),
-        reader.subscribe("t") as events,
+        spokes(hub.ticket, "author", "reader") as (publisher, subscriber),
+        subscriber.subscribe("t") as events,
     ):
         await until(lambda: len(hub.router.topics.subscriptions))
         reading = asyncio.create_task(read(events, count))
         began = time.monotonic()
         for number in range(count):
-            await author.publish("t", number)
-        await author.flush(PATIENCE)
+            await publisher.publish("t", number)
+        await publisher.flush(PATIENCE)
         # The first second's worth is free. Slower is possible, faster is not.
         assert time.monotonic() - began >= (count - rate) / rate
         assert [event.detail for event in await reading] == list(range(count))
         assert events.verdict == "complete"
         assert Numbers(hub)("limited_total", limit="publish_rate") >= 1
-        assert author.counts()["connects"] == 1
+        assert publisher.counts()["connects"] == 1
 
 
 async def read(events: Subscription, count: int) -> list[Event]:
     return [await anext(events) for _ in range(count)]
 
 
-async def test_an_author_that_does_not_heed_is_disconnected_and_loses_nothing(
+async def test_a_publisher_far_over_its_rate_is_disconnected_and_loses_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A spoke on many topics is far ahead of its rate before the first acknowledgement is due."""
@@ -169,25 +169,25 @@ async def test_an_author_that_does_not_heed_is_disconnected_and_loses_nothing(
     count, topics = 500, [f"t.{number}" for number in range(8)]
     async with (
         a_hub(limits={"publish_rate_per_node": 1_500.0}) as hub,
-        spokes(hub.ticket, "author", "reader") as (author, reader),
-        reader.subscribe("t.*") as events,
+        spokes(hub.ticket, "author", "reader") as (publisher, subscriber),
+        subscriber.subscribe("t.*") as events,
     ):
         await until(lambda: len(hub.router.topics.subscriptions))
         reading = asyncio.create_task(read(events, count * len(topics)))
         for number in range(count):
             for topic in topics:
-                await author.publish(topic, number)
-        await author.flush(PATIENCE)
+                await publisher.publish(topic, number)
+        await publisher.flush(PATIENCE)
         seen: dict[str, list[int]] = {topic: [] for topic in topics}
         for event in await reading:
             seen[event.type].append(event.detail)
         assert all(numbers == list(range(count)) for numbers in seen.values())
         assert not events.verdict.startswith("lost")
-        assert author.counts()["connects"] > 1, "it was cut off, and came back"
+        assert publisher.counts()["connects"] > 1, "it was cut off, and came back"
         assert Numbers(hub)("disconnects_total", reason="limit") >= 1
 
 
-async def test_an_author_without_meta_is_told() -> None:
+async def test_a_publisher_without_sequence_numbers_gets_an_error() -> None:
     async with a_hub(limits={"publish_rate_per_node": 10.0}) as hub, a_peer(hub.ticket) as peer:
         for number in range(30):
             peer.say("a.b", number)
@@ -205,7 +205,7 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
         a_hub(limits={"queued_bytes_per_node": 500_000, "topics_queue_bytes": 400_000}) as hub,
         a_peer(hub.ticket, secret=secret, inbox_bytes=65_536) as one,
         a_peer(hub.ticket, secret=secret, inbox_bytes=65_536) as two,
-        connect(hub.ticket, options=FAST, timeout=PATIENCE) as author,
+        connect(hub.ticket, options=FAST, timeout=PATIENCE) as publisher,
     ):
         for peer in (one, two):
             peer.say("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
@@ -213,8 +213,8 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
         for peer in (one, two):
             peer.stop_reading()
         while not Numbers(hub)("limited_total", limit="queued_bytes"):
-            await author.publish("t", "x" * 50_000)
-            await author.flush()
+            await publisher.publish("t", "x" * 50_000)
+            await publisher.flush()
         await until(lambda: len(hub.router.sessions) == 2)
         assert Numbers(hub)("disconnects_total", reason="limit") == 1
         for peer in (one, two):
@@ -224,15 +224,15 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
         assert (code, "limits.queued_bytes_per_node" in reason) == (CloseCode.LIMIT, True)
 
 
-async def test_buckets_of_those_who_have_gone_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_buckets_of_disconnected_node_ids_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "QUEUE_CHECK_INTERVAL", 0.02)
     async with a_hub(limits={"publish_rate_per_node": 20.0}) as hub:
         async with a_peer(hub.ticket) as peer:
             for number in range(25):
                 peer.say("a.b", number)
-            await until(lambda: hub.router.limits._buckets)
-        await until(lambda: not hub.router.limits._buckets)
-        assert not hub.router.limits._held_acks
+            await until(lambda: token_buckets(hub))
+        await until(lambda: not token_buckets(hub))
+        assert not held_acks(hub)
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.integers(0, 50)), max_size=40), st.floats(1, 100))

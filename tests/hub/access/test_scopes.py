@@ -1,4 +1,4 @@
-"""What scopes allow, and nothing else, at a real hub: calls, offers, publishing, subscribing."""
+"""Scopes at a real hub: they allow exactly the calls, offers, publications and subscriptions that they list."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_denied_call_under_the_id_of_a_live_one_does_not_end_that() -> N
         assert (await peer.hears("call.responded", requestId="1"))["output"] == 7
 
 
-async def test_operations_beyond_the_scopes_are_left_out_and_complained_about() -> None:
+async def test_operations_beyond_the_scopes_are_rejected_with_an_error() -> None:
     secret, node_id = identity()
     async with (
         Hub(config_with(SCOPES, {node_id: ["shop"]}, ["user"])) as hub,
@@ -94,22 +94,22 @@ async def test_publishing_beyond_the_scopes_raises_and_reaches_nobody() -> None:
     async with (
         Hub(config_with(scopes, {node_id: ["shop"]}, ["all"])) as hub,
         spokes(hub.ticket, "watch") as (watch,),
-        connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as author,
+        connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as publisher,
         watch.subscribe(">") as events,
     ):
         await until(lambda: len(hub.router.topics.subscriptions))
-        await author.publish("carts.new", 1)
+        await publisher.publish("carts.new", 1)
         with pytest.raises(AccessDenied, match="do not let it publish"):
-            await author.flush()
+            await publisher.flush()
         with pytest.raises(AccessDenied, match="do not let it publish"):
-            await author.publish("carts.new", 2)
-        await author.publish("orders.new", 3)
+            await publisher.publish("carts.new", 2)
+        await publisher.publish("orders.new", 3)
         event = await anext(events)
         assert (event.type, event.detail) == ("orders.new", 3)
         assert "carts.new" not in hub.router.topics.by_name
 
 
-async def test_an_author_without_the_scope_cannot_announce_a_topic_either() -> None:
+async def test_a_publisher_without_the_scope_cannot_announce_a_topic_either() -> None:
     async with Hub(config_with(SCOPES, {}, ["user"])) as hub, a_peer(hub.ticket) as peer:
         peer.say("topic.head", {"topic": "orders.new", "epoch": "0" * 16, "seq": 9, "first": 1, "acked": 0})
         assert (await peer.hears("hub.error", code="ACCESS_DENIED", about="orders.new"))["action"] == "publish"
@@ -142,7 +142,7 @@ async def test_a_repair_is_no_way_around_a_subscription() -> None:
             assert "orders.new" not in {message["type"] for message in peer.received}
 
 
-async def test_a_topic_and_an_operation_of_one_name_are_denied_apart() -> None:
+async def test_a_topic_and_an_operation_with_one_name_are_checked_separately() -> None:
     secret, node_id = identity()
     scopes = {"reader": {"subscribe": ["a.b"]}, "writer": {"publish": ["a.b"]}}
     async with (
@@ -160,7 +160,7 @@ async def test_a_topic_and_an_operation_of_one_name_are_denied_apart() -> None:
         assert (await anext(events)).detail == 2
 
 
-async def test_without_scopes_the_admitted_may_everything() -> None:
+async def test_without_scopes_everything_is_allowed() -> None:
     async with Hub(config_with({}, {})) as hub, spokes(hub.ticket, "a", "b") as (a, b):
         a.offer("any.thing", lambda input, call: get())
         async with b.subscribe(">") as events:

@@ -1,4 +1,4 @@
-"""Bans that hubs agree on: a merge is one in whatever order, by whatever way and however often it comes."""
+"""The replicated ban list: merging gives the same result in any order, by any route and with any repetition."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ MANY = 1_000
 
 
 @given(BANS, BANS, BANS)
-def test_a_merge_knows_no_order_and_no_number_of_times(a: dict[str, int], b: dict[str, int], c: dict[str, int]) -> None:
+def test_merge_is_commutative_associative_and_idempotent(
+    a: dict[str, int], b: dict[str, int], c: dict[str, int]
+) -> None:
     assert merge(a, b, MANY) == merge(b, a, MANY)
     assert merge(merge(a, b, MANY), c, MANY) == merge(a, merge(b, c, MANY), MANY)
     assert merge(a, a, MANY) == a
 
 
 @given(BANS, IDS, st.booleans())
-def test_a_decision_is_what_it_says_and_is_above_what_it_knew(bans: dict[str, int], one: str, ban: bool) -> None:
+def test_set_banned_takes_effect_and_wins_over_the_previous_state(bans: dict[str, int], one: str, ban: bool) -> None:
     after = set_banned(bans, one, ban)
     assert (one in banned(after)) is ban
     assert merge(bans, after, MANY) == after
@@ -30,7 +32,7 @@ def test_a_decision_is_what_it_says_and_is_above_what_it_knew(bans: dict[str, in
 
 
 @given(DECISIONS)
-def test_hubs_that_tell_each_other_each_decision_have_the_last_one(
+def test_hubs_that_share_every_change_agree_on_the_last_one(
     decisions: list[tuple[int, str, bool]],
 ) -> None:
     hubs: list[dict[str, int]] = [{}, {}, {}]
@@ -42,14 +44,14 @@ def test_hubs_that_tell_each_other_each_decision_have_the_last_one(
     assert all(banned(known) == {one for one, ban in last.items() if ban} for known in hubs)
 
 
-def test_what_was_taken_back_is_not_banned_again_by_who_did_not_hear() -> None:
+def test_a_stale_hub_does_not_restore_a_lifted_ban() -> None:
     heard_both, heard_one = set_banned(set_banned({}, "a", True), "a", False), set_banned({}, "a", True)
     assert not banned(merge(heard_both, heard_one, MANY))
     assert not banned(merge(heard_one, heard_both, MANY))
 
 
 @given(BANS)
-def test_a_hub_that_knows_no_numbers_bans(bans: dict[str, int]) -> None:
+def test_a_ban_without_a_version_counts_as_new(bans: dict[str, int]) -> None:
     told = received_versions(bans, ["a"], None)
     assert "a" in banned(merge(bans, told, MANY))
     assert merge(merge(bans, told, MANY), told, MANY) == merge(bans, told, MANY)
@@ -57,12 +59,12 @@ def test_a_hub_that_knows_no_numbers_bans(bans: dict[str, int]) -> None:
 
 
 @pytest.mark.parametrize("known", [[], {"a": 0}, {"a": "1"}, {"a": True}, {"a": MAX_VERSION}])
-def test_what_are_no_numbers_is_refused(known: object) -> None:
+def test_malformed_versions_are_refused(known: object) -> None:
     with pytest.raises(ValueError, match="whole numbers"):
         received_versions({}, [], known)
 
 
-def test_it_is_bounded() -> None:
+def test_the_ban_list_is_bounded() -> None:
     with pytest.raises(ValueError, match="more than 2"):
         merge({"a": 1, "b": 1}, {"c": 1}, 2)
     assert trimmed({"a": 2, "b": 1, "c": 4, "d": 2}, 2) == {"b": 1, "c": 4, "d": 2}

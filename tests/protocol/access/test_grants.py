@@ -1,4 +1,4 @@
-"""Grants: what a hub signed, and everything that is not it."""
+"""Signing and verifying grants, and rejecting forged, foreign, expired and malformed ones."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ claims = st.builds(
 SOME = Claims(caller=ANN, callee=BOB, operations=frozenset({"get"}), issued=NOW, until=NOW + 1_000)
 
 
-def signed(said: Claims, key: bytes = KEY) -> dict[str, Any]:
-    return make(ext.node_id(key), said, lambda message: ext.sign(key, message))
+def signed(content: Claims, key: bytes = KEY) -> dict[str, Any]:
+    return make(ext.node_id(key), content, lambda message: ext.sign(key, message))
 
 
 def refused(grant: Any, hubs: tuple[str, ...] = (HUB,)) -> str:
@@ -41,30 +41,30 @@ def refused(grant: Any, hubs: tuple[str, ...] = (HUB,)) -> str:
     return error.value.reason
 
 
-def unfit(said: Claims, **asked: Any) -> str:
+def unfit(content: Claims, **asked: Any) -> str:
     with pytest.raises(BadGrant) as error:
-        check(said, **{"caller": ANN, "callee": BOB, "now": NOW, **asked})
+        check(content, **{"caller": ANN, "callee": BOB, "now": NOW, **asked})
     return error.value.reason
 
 
 @given(claims)
-def test_what_the_hub_signed_is_read_as_it_was(said: Claims) -> None:
-    grant = orjson.loads(orjson.dumps(signed(said)))
-    assert read(grant, (OTHER_HUB, HUB), ext.verify) == said
-    check(said, caller=ANN, callee=BOB, now=said.until - 1)
+def test_what_the_hub_signed_is_read_as_it_was(content: Claims) -> None:
+    grant = orjson.loads(orjson.dumps(signed(content)))
+    assert read(grant, (OTHER_HUB, HUB), ext.verify) == content
+    check(content, caller=ANN, callee=BOB, now=content.until - 1)
 
 
 @given(claims, st.data())
-def test_one_changed_character_is_forged(said: Claims, data: st.DataObject) -> None:
-    grant = signed(said)
+def test_one_changed_character_is_forged(content: Claims, data: st.DataObject) -> None:
+    grant = signed(content)
     key = data.draw(st.sampled_from(["claims", "signature"]))
-    place = data.draw(st.integers(0, len(grant[key]) - 1))
-    letter = data.draw(st.sampled_from("0123456789abcdef").filter(lambda one: one != grant[key][place]))
-    grant[key] = grant[key][:place] + letter + grant[key][place + 1 :]
+    index = data.draw(st.integers(0, len(grant[key]) - 1))
+    letter = data.draw(st.sampled_from("0123456789abcdef").filter(lambda one: one != grant[key][index]))
+    grant[key] = grant[key][:index] + letter + grant[key][index + 1 :]
     assert refused(grant) == "forged"
 
 
-def test_a_hub_of_another_realm_is_foreign_and_its_name_on_our_hubs_word_is_forged() -> None:
+def test_a_grant_of_another_cluster_is_foreign_or_forged() -> None:
     assert refused(signed(SOME, OTHER_KEY)) == "foreign"
     assert refused({**signed(SOME, OTHER_KEY), "hub": HUB}) == "forged"
     assert refused(signed(SOME), ()) == "foreign"
@@ -77,7 +77,7 @@ def test_what_the_hub_signed_for_something_else_is_no_grant() -> None:
         assert refused({"hub": HUB, "claims": text, "signature": signature}) == "forged"
 
 
-def test_who_shows_it_to_whom_and_when() -> None:
+def test_caller_callee_and_lifetime_are_checked() -> None:
     assert unfit(SOME, caller=EVE) == "other_caller"
     assert unfit(SOME, callee=EVE) == "other_callee"
     assert unfit(SOME, now=SOME.until) == "expired"
@@ -103,9 +103,9 @@ def test_anything_else_is_malformed(value: Any) -> None:
         min_size=1,
     )
 )
-def test_claims_of_another_shape_are_malformed_also_when_they_are_signed(changes: dict[str, Any]) -> None:
-    said = {**orjson.loads(signed(SOME)["claims"]), **changes}
-    text = orjson.dumps(said)
+def test_claims_with_wrong_types_are_malformed_even_if_signed(changes: dict[str, Any]) -> None:
+    content = {**orjson.loads(signed(SOME)["claims"]), **changes}
+    text = orjson.dumps(content)
     grant = {"hub": HUB, "claims": text.decode(), "signature": ext.sign(KEY, DOMAIN + text).hex()}
     assert refused(grant) == "malformed"
 

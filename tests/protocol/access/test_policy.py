@@ -1,4 +1,4 @@
-"""Who may connect, and what the connected may do: the policy as a value."""
+"""The access policy: which NodeIds may connect, and what their scopes allow."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from broker.errors import ConfigError
 from broker.protocol.access import policy as access
 from broker.protocol.access.policy import ADMIN, Action, Permissions, Policy, Scope, check_operation_pattern
 from broker.protocol.topics.patterns import contains, matches
+from tests.protocol.access.rig import cached_decisions
 
 A, B, C, D = ("a" * 64, "b" * 64, "c" * 64, "d" * 64)
 DEPTH = 4
 
 TOPICS = [".".join(tokens) for n in range(1, DEPTH + 1) for tokens in itertools.product("abz", repeat=n)]
-"""All of a small world. Patterns name only a and b: z stands for the tokens that nobody has listed."""
+"""All topics over a small alphabet. Patterns use only a and b, so z stands for every token that no pattern lists."""
 
 patterns = st.builds(
     lambda tokens, rest: ".".join([*tokens, ">"] if rest else tokens),
@@ -28,7 +29,7 @@ patterns = st.builds(
 
 
 @given(st.lists(patterns, max_size=6), patterns)
-def test_containment_is_what_counting_all_topics_says(allowed: list[str], pattern: str) -> None:
+def test_containment_agrees_with_enumerating_all_topics(allowed: list[str], pattern: str) -> None:
     covered = all(any(matches(one, topic) for one in allowed) for topic in TOPICS if matches(pattern, topic))
     assert contains(allowed, pattern, DEPTH) == covered
 
@@ -82,7 +83,7 @@ def test_a_denied_admin_administers_nothing() -> None:
     assert Policy(admins=frozenset({A}), deny=frozenset({A})).scopes_of(A) == ()
 
 
-def test_what_is_no_node_id_is_named() -> None:
+def test_a_malformed_node_id_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"allow: 'abc' is not a NodeId"):
         Policy(allow=frozenset({"abc"}))
 
@@ -96,7 +97,7 @@ POLICY = Policy(
 )
 
 
-def of(node_id: str) -> Permissions:
+def permissions_of(node_id: str) -> Permissions:
     return POLICY.permissions(POLICY.scopes_of(node_id))
 
 
@@ -107,7 +108,7 @@ def test_scopes_are_those_of_the_node_or_the_default_ones() -> None:
 
 
 def test_a_scope_allows_what_it_names_and_nothing_else() -> None:
-    writer, reader, both = of(A), of(D), of(B)
+    writer, reader, both = permissions_of(A), permissions_of(D), permissions_of(B)
     assert writer.may("publish", "orders.created")
     assert not writer.may("publish", "orders.created.now")
     assert not writer.may("subscribe", "orders.created")
@@ -122,19 +123,19 @@ def test_a_scope_allows_what_it_names_and_nothing_else() -> None:
     assert both.may("subscribe", "orders.>")
 
 
-def test_admins_may_everything_and_so_may_all_where_there_is_no_scope() -> None:
-    for grant in (of(C), Policy().permissions(())):
-        assert all(grant.may(action, "anything.at.all") for action in get_args(Action))
+def test_everything_is_allowed_for_admins_and_when_no_scope_is_defined() -> None:
+    for permissions in (permissions_of(C), Policy().permissions(())):
+        assert all(permissions.may(action, "anything.at.all") for action in get_args(Action))
 
 
 def test_a_scope_that_is_not_defined_and_no_scope_at_all_allow_nothing() -> None:
     for scopes in ((), ("gone",)):
-        grant = POLICY.permissions(scopes)
-        assert not grant.may("call", "hub.topics")
-        assert "'hub.topics'" in grant.denial("call", "hub.topics")
+        permissions = POLICY.permissions(scopes)
+        assert not permissions.may("call", "hub.topics")
+        assert "'hub.topics'" in permissions.denial("call", "hub.topics")
 
 
-def test_decisions_are_remembered_within_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_decision_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
 
     def counted(allowed: tuple[str, ...], name: str) -> bool:
@@ -143,16 +144,16 @@ def test_decisions_are_remembered_within_a_bound(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(access, "contains", counted)
     monkeypatch.setattr(access, "MAX_CACHED_DECISIONS", 10)
-    grant = of(A)
+    permissions = permissions_of(A)
     for _ in range(2):
-        assert grant.may("publish", "orders.x")
-        assert not grant.may("subscribe", "orders.x")
+        assert permissions.may("publish", "orders.x")
+        assert not permissions.may("subscribe", "orders.x")
     assert asked == ["orders.x", "orders.x"]
     for n in range(100):
-        assert grant.may("publish", f"orders.{n}")
-        assert len(grant._cache["publish"]) <= 10
-    assert not grant.may("publish", "x" * 256)
-    assert "x" * 256 not in grant._cache["publish"]
+        assert permissions.may("publish", f"orders.{n}")
+        assert len(cached_decisions(permissions, "publish")) <= 10
+    assert not permissions.may("publish", "x" * 256)
+    assert "x" * 256 not in cached_decisions(permissions, "publish")
 
 
 @pytest.mark.parametrize("pattern", ["a", "*", ">", "hub.*", "a.*.c.>", "call.x"])
