@@ -143,7 +143,7 @@ async def servers():
         relay = await enter(RelayServer(RelayConfig(open=True, bind="127.0.0.1:0", http="127.0.0.1:0")))
         hub = await enter(a_hub(http="127.0.0.1:0", relays=[relay.url]))
         spoke = await enter(serving(hub.ticket, "spoke", echo=echo))
-        await enter(spoke.subscribe("t", name="group"))
+        await enter(spoke.subscribe("t", group="group"))
         events = await enter(spoke.subscribe("t", since="start"))
         address = await enter(spoke_http("127.0.0.1:0", spoke, collectors=[VerdictCollector(events)]))
         await spoke.call("echo", timeout=PATIENCE)
@@ -153,7 +153,7 @@ async def servers():
 
 
 async def metrics(address):
-    """Scrape a server. Returns the type and the label names of each metric, by the name in its TYPE line."""
+    """Scrape a server. Returns the type, label names and description of each metric, by the name in its TYPE line."""
     # The text has no labels for a metric without samples, so the declared ones are read on the way.
     declared, collect = {}, CollectorRegistry.collect
 
@@ -169,7 +169,11 @@ async def metrics(address):
     for family in text_string_to_metric_families(text):
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         name = family.name + "_total" * (family.type == "counter")
-        found[name] = family.type, labels if family.samples else set(declared.get(family.name, ()))
+        found[name] = (
+            family.type,
+            labels if family.samples else set(declared.get(family.name, ())),
+            family.documentation,
+        )
     return found
 
 
@@ -178,7 +182,7 @@ async def metric_lines():
         return [
             " ".join([program, name, kind, *sorted(labels)])
             for program, address in addresses.items()
-            for name, (kind, labels) in (await metrics(address)).items()
+            for name, (kind, labels, _) in (await metrics(address)).items()
             if name.startswith("broker_")
         ]
 
