@@ -1,8 +1,8 @@
-"""How much Python one thing passes on its way: a routed call, an event with three subscribers, a hole that is repaired.
+"""Counts the Python functions on the path of a routed call, an event with three subscribers, and a repaired gap.
 
-``python -m scripts.follow`` prints functions and files of the package for each; ``--list`` names them. Hub and spokes
-run in one process, warm, and each way is gone several times: what was called every time belongs to it, so timers and
-caches do not count. docs/architecture.md has the figures.
+``python -m scripts.follow`` prints the number of functions and files for each path; ``--list`` names them. Hub and
+spokes run in one process, and each path is taken several times after a warm-up. Only functions that are called every
+time count, which excludes timers and cache misses.
 """
 
 from __future__ import annotations

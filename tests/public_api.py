@@ -58,7 +58,7 @@ def load(directory: Path) -> griffe.Module:
     return package
 
 
-def _public_members(parent: griffe.Object) -> Iterator[tuple[str, Member]]:
+def public_members(parent: griffe.Object) -> Iterator[tuple[str, Member]]:
     for name, member in parent.all_members.items():
         if isinstance(member, griffe.Module):
             if member.path in PUBLIC:
@@ -67,7 +67,7 @@ def _public_members(parent: griffe.Object) -> Iterator[tuple[str, Member]]:
             yield name, member
 
 
-def _resolve(member: Member | None) -> griffe.Object | None:
+def resolve(member: Member | None) -> griffe.Object | None:
     """Follow imports and ``old_name = new_name`` to the definition. Returns None if that is not in the package."""
     try:
         found = member.final_target if isinstance(member, griffe.Alias) else member
@@ -75,7 +75,7 @@ def _resolve(member: Member | None) -> griffe.Object | None:
         return None
     if isinstance(found, griffe.Attribute) and isinstance(found.value, griffe.ExprName) and found.parent:
         assigned = found.parent.members.get(found.value.name)
-        if assigned is not found and isinstance(target := _resolve(assigned), griffe.Class | griffe.Function):
+        if assigned is not found and isinstance(target := resolve(assigned), griffe.Class | griffe.Function):
             return target
     return found
 
@@ -83,9 +83,9 @@ def _resolve(member: Member | None) -> griffe.Object | None:
 def breaks(old: griffe.Object, new: griffe.Object) -> Iterator[str]:
     """Yield what a program written for the module or class ``old`` would miss in the source of ``new``."""
     current = new.all_members
-    for name, member in _public_members(old):
+    for name, member in public_members(old):
         path = f"{old.path}.{name}"
-        before, after = _resolve(member), _resolve(current.get(name))
+        before, after = resolve(member), resolve(current.get(name))
         if name not in current:
             yield f"{path}: Removed"
         elif before is None:
@@ -131,7 +131,7 @@ def _lost_bases(old: griffe.Class, new: griffe.Class) -> Iterator[str]:
     for base in old.mro():
         if base.module.path in PUBLIC and base.is_public:
             module = new.modules_collection[base.module.path]
-            if _resolve(module.members.get(base.name)) not in (new, *new.mro()):
+            if resolve(module.members.get(base.name)) not in (new, *new.mro()):
                 yield base.path
     yield from _builtin_bases(old) - _builtin_bases(new)
 
@@ -144,7 +144,7 @@ def _builtin_bases(cls: griffe.Class) -> set[str]:
 def missing_at_run_time(old: griffe.Module) -> Iterator[str]:
     """Import each name that ``old`` exports. The source shows a lazy name only under ``if TYPE_CHECKING``."""
     module = import_module(old.path)
-    for name, member in _public_members(old):
+    for name, member in public_members(old):
         if isinstance(member, griffe.Module):
             try:
                 yield from missing_at_run_time(member)

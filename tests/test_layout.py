@@ -1,4 +1,4 @@
-"""What the tree may look like: sizes, places, names. A rule of CONTRIBUTING.md that can be checked is checked here."""
+"""Checks the rules of CONTRIBUTING.md on file sizes, locations and names."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MAY_EXIST = {
     "docker-compose.yml", "examples", "grafana", "scripts",
 }  # fmt: skip
 
-# In pieces, so that this file does not hold what it forbids. Cargo writes the index's address into its lock file.
+# Written in pieces, so that this file does not match itself. Cargo's lock files are exempt: they name the registry.
 REGISTRIES = re.compile("|".join(rf"\b{a}\.{b}\b" for a, b in [
     ("pypi", "org"), ("pythonhosted", "org"), ("crates", "io"), ("debian", "org"), ("npmjs", "(org|com)"),
     ("docker", "io"), ("ghcr", "io"), ("quay", "io"),
@@ -38,7 +38,7 @@ GENERATED = {"benchmarks/bare_gossip/Cargo.lock", "gossip_ext/Cargo.lock", "goss
 
 
 def project_files() -> list[str]:
-    """Tracked files and new ones that are not ignored; without git (a source archive) every file that can be ours."""
+    """Return tracked files and new ones that are not ignored. Without git, as in an sdist, walk the tree."""
     if (ROOT / ".git").exists():
         command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
         out = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
@@ -67,15 +67,17 @@ def lines(name: str) -> int:
 def test_python_files_stay_small() -> None:
     assert "broker/errors.py" in PYTHON
     too_long = {name: count for name in PYTHON if (count := lines(name)) > MAX_FILE_LINES}
-    assert not too_long, f"over {MAX_FILE_LINES} lines: split by idea, not by size"
+    assert not too_long, f"over {MAX_FILE_LINES} lines: split the file by responsibility"
 
 
-def test_the_package_file_holds_names_only() -> None:
+def test_the_package_init_only_exports_names() -> None:
     assert lines("broker/__init__.py") <= MAX_INIT_LINES
     tree = ast.parse((ROOT / "broker/__init__.py").read_text())
     allowed = (ast.Import, ast.ImportFrom, ast.Assign, ast.AnnAssign, ast.Expr, ast.If)
     others = [node for node in tree.body if not isinstance(node, allowed)]
-    assert [getattr(node, "name", ast.unparse(node)) for node in others] == ["__getattr__"], "names that load late"
+    assert [getattr(node, "name", ast.unparse(node)) for node in others] == ["__getattr__"], (
+        "only the hook for lazy names"
+    )
 
 
 def test_top_level_is_as_designed() -> None:
@@ -92,7 +94,7 @@ def test_the_extension_is_imported_from_the_package_only() -> None:
 
 
 @pytest.mark.parametrize("pattern", [REGISTRIES, MACHINE_PATHS], ids=["registry hosts", "machine paths"])
-def test_files_name_no_place(pattern: re.Pattern[str]) -> None:
+def test_files_contain_no_registry_host_or_machine_path(pattern: re.Pattern[str]) -> None:
     found = [
         f"{name}:{number}: {match.group()}"
         for name in FILES
@@ -103,7 +105,7 @@ def test_files_name_no_place(pattern: re.Pattern[str]) -> None:
     assert found == []
 
 
-def test_the_patterns_bite() -> None:
+def test_the_host_and_path_patterns_match() -> None:
     registries = [
         "https://" + host for host in ("py" + "pi.org/simple", "static.crates" + ".io", "deb.debian" + ".org")
     ]
@@ -122,7 +124,7 @@ def test_package_and_crate_have_one_version() -> None:
 
 
 def declared_dependencies() -> set[str]:
-    """By name, from every place that makes a machine fetch something."""
+    """Return the names of all Python, Rust and Debian dependencies."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     crate = tomllib.loads((ROOT / "gossip_ext/Cargo.toml").read_text())
     listed = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
@@ -134,15 +136,15 @@ def declared_dependencies() -> set[str]:
     return {re.split(r"[^\w.-]", line)[0] for line in listed} | crates | set(packages[1].split())
 
 
-def test_every_dependency_is_argued_for() -> None:
-    argued = set(re.findall(r"^\| `([^`]+)` \|", (ROOT / "docs/dependencies.md").read_text(), re.MULTILINE))
+def test_every_dependency_is_documented() -> None:
+    documented = set(re.findall(r"^\| `([^`]+)` \|", (ROOT / "docs/dependencies.md").read_text(), re.MULTILINE))
     declared = declared_dependencies()
-    assert sorted(declared - argued) == [], "docs/dependencies.md does not say why it, and why not another"
-    assert sorted(argued - declared) == [], "docs/dependencies.md argues for what is not used any more"
+    assert sorted(declared - documented) == [], "docs/dependencies.md does not give a reason for these"
+    assert sorted(documented - declared) == [], "docs/dependencies.md lists dependencies that are no longer used"
 
 
 def bound_names(tree: ast.Module, *, imports: bool) -> set[str]:
-    """Public names that a module binds at its top level, also under ``if``; imported ones if asked for."""
+    """Return the public names that a module binds at its top level, also under ``if``, and optionally its imports."""
     names: set[str] = set()
     blocks = [tree.body]
     while blocks:
@@ -172,8 +174,8 @@ def test_all_is_what_is_public(module: str, path: str) -> None:
     assert [name for name in loaded.__all__ if not hasattr(loaded, name)] == []
 
 
-def test_a_spokes_program_loads_nothing_of_a_hub() -> None:
-    """It starts in half the time: aiohttp and all metrics are a hub's."""
+def test_importing_the_package_does_not_load_the_hub() -> None:
+    """Without aiohttp and the hub's metrics, a spoke starts in half the time."""
     look = "import sys, broker; print(*sys.modules); broker.Hub, broker.HubConfig"
     loaded = subprocess.run([sys.executable, "-c", look], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     assert "broker.spoke" in loaded.split()
@@ -181,5 +183,5 @@ def test_a_spokes_program_loads_nothing_of_a_hub() -> None:
 
 
 @pytest.mark.parametrize("name", ["broker.Hub", "broker.config.HubConfig", "broker.hub.Hub"])
-def test_what_loads_late_needs_no_import_of_its_own(name: str) -> None:
+def test_lazy_names_need_no_further_import(name: str) -> None:
     subprocess.run([sys.executable, "-c", f"import broker; {name}"], cwd=ROOT, check=True)

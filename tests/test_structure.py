@@ -1,4 +1,4 @@
-"""Who may know whom: what docs/architecture.md says of hub, spoke and simulator."""
+"""The dependency rules of docs/architecture.md. tests/test_imports.py checks that there is no import cycle."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.fuzz.hub import router_on
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
-OUTSIDE = {
+IO_MODULES = {
     "hub/hub.py", "monitoring/http.py", "hub/relay_watch.py", "hub/addresses.py", "hub/realm/joining.py",
     "hub/metrics/metrics.py", "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/sharing/copying.py", "hub/sharing/terms.py",
 }  # fmt: skip
-"""What stands between the hub's parts and the machine."""
+"""The hub's modules that do I/O, and so may use the real clock and asyncio."""
 
 
 def imports(path):
@@ -39,23 +39,30 @@ def importers(folder, pattern):
     return {path.relative_to(PACKAGE).as_posix() for path in paths if any(map(wanted, imports(path)))}
 
 
-def test_no_part_knows_the_router():
+def test_no_component_imports_the_router():
     assert importers("hub", r"broker\.hub\.(router|wiring)") == {"hub/hub.py", "hub/wiring.py"}
 
 
-def test_parts_are_given_clock_and_chance():
-    assert importers("hub", r"time|datetime|secrets|uuid|asyncio|random(?!\.Random)") - OUTSIDE == set()
+def test_components_get_clock_and_rng_injected():
+    assert importers("hub", r"time|datetime|secrets|uuid|asyncio|random(?!\.Random)") - IO_MODULES == set()
 
 
 @pytest.mark.parametrize(
     ("folder", "others"),
-    [("hub", "spoke|cli|lab"), ("spoke", "hub|cli|lab"), ("transport", "hub|spoke"), ("hub/topics", "hub.gossip")],
+    [
+        ("hub", "spoke|cli|lab"),
+        ("spoke", "hub|cli|lab"),
+        ("transport", "hub|spoke"),
+        ("monitoring", "hub"),
+        ("hub/topics", "hub.gossip"),
+        ("hub/store", "hub.topics"),
+    ],
 )
-def test_a_folder_does_not_know(folder, others):
+def test_a_package_does_not_import(folder, others):
     assert importers(folder, rf"broker\.({others})") == set()
 
 
-def test_each_part_is_in_the_table_once_and_each_message_has_one():
+def test_each_component_is_listed_once_and_each_message_has_one_handler():
     router = router_on(FakeEndpoint(), HubConfig(open=True), ManualClock())
     assert len(set(router.components)) == len(router.components)
     assert {one for one in vars(router).values() if isinstance(one, Component)} <= set(router.components)
@@ -63,7 +70,7 @@ def test_each_part_is_in_the_table_once_and_each_message_has_one():
     assert sorted(set(types)) == sorted(types)
 
 
-def test_only_faults_that_are_put_in_on_purpose_patch_anything():
+def test_only_fault_injection_patches_anything():
     paths = [path for folder in ("sim", "fuzz") for path in (ROOT / "tests" / folder).glob("*.py")]
     patching = {path.name for path in paths if re.search(r"setattr\(|sys\.modules|mock", path.read_text())}
     assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}

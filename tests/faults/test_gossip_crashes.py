@@ -40,10 +40,10 @@ sys.exit(main())
 """A hub that kills itself at one step, the so-manieth time that it comes there."""
 
 STEPS = {
-    "the batch has come": "broker.hub.gossip.swarm:TopicSwarm:from_gossip:before:20",
+    "the batch has come": "broker.hub.gossip.swarm:TopicSwarm:on_gossip:before:20",
     "the event is in order": "broker.hub.topics.topics:Topics:accept:before:20",
     "it is in the history": "broker.hub.topics.topics:Topics:accept:after:20",
-    "it is passed on": "broker.hub.topics.fan_out:FanOut:flush:after:20",
+    "it is passed on": "broker.hub.topics.lagging:LaggingSubscribers:flush_topic:after:20",
     "about to acknowledge": "broker.hub.topics.fan_out:FanOut:ack:before:4",
     "acknowledged": "broker.hub.topics.fan_out:FanOut:ack:after:4",
 }

@@ -279,7 +279,7 @@ class RecordedMarks(Watermarks):
     def advance(self) -> int:
         number = super().advance()
         if (life := self._checker.whole.of_hub.get(self._hub.name)) is not None:  # else it is being restored
-            life.marked(number, waiting=any(channel.pending for channel in self._fan_out.dirty))
+            life.marked(number, waiting=any(channel.pending for channel in self._registry.by_name.values()))
         return number
 
     def queue_subscribe_reply(
