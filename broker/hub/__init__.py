@@ -1,4 +1,4 @@
-"""The shell of a hub: sessions, router, topics, its own operations, metrics, HTTP."""
+"""The hub: the server that spokes connect to. It routes calls, distributes and stores events, and controls access."""
 
 from broker.hub.hub import Hub
 

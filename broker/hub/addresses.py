@@ -1,5 +1,5 @@
-"""Where the hub is: the addresses that its config advertises, and its own, looked at again and again, since its machine
-may change the network. Not here: who is told (hub.py)."""
+"""Resolves the addresses that a hub advertises, and polls its own addresses, which change with the
+machine's network."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ __all__ = ["resolve_addresses", "watch_addresses"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 5.0
-"""Seconds. Shorter than an idle timeout, so that spokes hear of a new address before they lose the old one."""
+"""Seconds between checks of the hub's addresses. It is shorter than an idle timeout, so that spokes learn a new address
+before they lose the old one."""
 
 RESOLVE_TIMEOUT: Final = 10.0
-"""Seconds for one name."""
+"""Seconds allowed for resolving one host name."""
 
 
 async def resolve_addresses(addresses: Iterable[str]) -> list[str]:
-    """``HOST:PORT`` with the addresses of the hosts in place of their names, since that is what a ticket has. Raises
-    ConfigError for a name that has none."""
+    """Replace the host names in ``HOST:PORT`` strings with their IP addresses, because tickets hold only addresses.
+
+    Raises:
+        ConfigError: A host name cannot be resolved.
+    """
     found: dict[str, None] = {}
     for address in addresses:
         host, port = split_address(address)
@@ -35,7 +39,7 @@ async def resolve_addresses(addresses: Iterable[str]) -> list[str]:
         except (OSError, TimeoutError) as error:
             raise ConfigError(
                 f"{host} cannot be looked up: {getattr(error, 'strerror', None) or 'no answer in time'}\n"
-                "a ticket has addresses and no names: give the address itself, or see to it that this machine finds it",
+                "tickets hold IP addresses: give the address itself, or a name that this machine can resolve",
                 key="advertise",
             ) from None
         found |= dict.fromkeys(join_address(str(row[4][0]), port) for row in rows)
@@ -43,16 +47,17 @@ async def resolve_addresses(addresses: Iterable[str]) -> list[str]:
 
 
 async def watch_addresses(get_addresses: Callable[[], Any], on_change: Callable[[], None]) -> None:
-    """Calls ``changed`` when ``where`` says something new. An error there is logged, and tried again with the next."""
+    """Poll ``get_addresses`` until cancelled, and call ``on_change`` when its result changes. If that raises OSError,
+    log it and try again at the next poll."""
     last = get_addresses()
     while True:
         await asyncio.sleep(POLL_INTERVAL)
-        now = get_addresses()
-        if now == last:
+        current = get_addresses()
+        if current == last:
             continue
-        log.info("this hub is at %s now", now)
+        log.info("the hub's addresses have changed to %s", current)
         try:
             on_change()
-            last = now
+            last = current
         except OSError as error:
-            log.error("the ticket file does not say where the hub is now: %s", error.strerror)
+            log.error("the ticket file cannot be updated with the hub's new addresses: %s", error.strerror)

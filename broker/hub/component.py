@@ -1,5 +1,7 @@
-"""What a feature of the hub is to the router, and when it gets its turn. One more feature is one more part in
-wiring.py."""
+"""The base class of the hub's components, and the scheduler that runs their flushes and timers.
+
+To add a feature to the hub, write a `Component` and add it in wiring.py.
+"""
 
 from __future__ import annotations
 
@@ -14,77 +16,86 @@ from broker.runtime.clock import Alarm, Clock
 __all__ = ["Component", "ControlHandler", "Scheduler", "earliest"]
 
 RETRY_DELAY: Final = 1.0
-"""Seconds after which a part whose turn failed, by a bug of ours, has the next."""
+"""Seconds after which a component's ``tick`` is called again if its ``tick`` or ``flush`` raised because of a bug."""
 
 ControlHandler = Callable[[Session, Any], None]
-"""Takes a message's detail. It may raise FrameError, which ends the connection."""
+"""A function that handles the detail of one control message. It may raise FrameError, which closes the connection."""
 
 
 class Component:
-    """A part says what it has to do with; of the rest it need not know. After each of these it is asked to settle."""
+    """Base class for one feature of the hub. A subclass overrides only the hooks that it needs.
+
+    After any of its handlers or hooks has run, the scheduler calls its :meth:`flush`.
+    """
 
     controls: Mapping[str, ControlHandler] = MappingProxyType({})
-    """By the type of message."""
+    """The component's handlers for control messages, by message type."""
 
     def on_connected(self, session: Session) -> None:
-        """A connection is admitted."""
+        """Handle a connection that has just been admitted."""
 
     def on_registered(self, session: Session) -> None:
-        """A spoke has said ``hub.register``; a later one counts too."""
+        """Handle a spoke's ``hub.register`` message, which may come more than once on a connection."""
 
     def on_drained(self, conn: int) -> None:
-        """A lane that was full has room again."""
+        """Handle a connection whose full send queue accepts frames again."""
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """A connection has ended. ``code``: None for one that broke."""
+        """Handle the end of a connection. ``code`` is its close code, or None if it broke."""
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Who may do what is something else now; ``sessions`` have other scopes than before."""
+        """Handle a change of the access policy. ``sessions`` are the connections whose scopes have changed."""
 
     def tick(self, now: float) -> None:
-        """A time that :meth:`settle` has named is there, also if a later one was named since."""
+        """Run timed work. The scheduler calls this at the earliest deadline that :meth:`flush` has returned, even if a
+        later flush returned a later one."""
 
     def flush(self, now: float) -> float | None:
-        """The batch is over: what it has gathered goes out. Returns when :meth:`tick` is due."""
+        """Send what the component has accumulated in this batch. Return the monotonic time at which :meth:`tick` is
+        due, or None."""
         return None
 
     def stop(self) -> None:
-        """The hub ends."""
+        """Release the component's resources when the hub stops."""
 
 
 class Scheduler:
-    """Which parts have something to settle, and an alarm for each. ``flush`` sends what they have said."""
+    """Flushes the components that a batch of input has affected, and keeps one timer for each component.
+
+    ``send_output`` is called after each round of flushes, to hand the queued messages to the transport.
+    """
 
     def __init__(self, clock: Clock, send_output: Callable[[], None]) -> None:
         self._clock, self._send_output = clock, send_output
         self.dirty: dict[Component, None] = {}
-        """The last settles first: one that was called by another has done its share when that one goes on. Whoever
-        calls :meth:`settle` anyway may enter a part here directly."""
+        """Components that need a flush. The last one added is flushed first, so a component that was called by another
+        finishes before its caller. Code that calls :meth:`flush` anyway may add entries directly."""
         self._alarms: dict[Component, Alarm] = {}
         self._flushing = self._stopped = False
 
     def schedule_flush(self, component: Component) -> None:
-        """It settles at the end of this batch; outside of one, with the loop's next turn."""
+        """Flush a component at the end of this batch or, outside a batch, in the next turn of the event loop."""
         if not (self.dirty or self._flushing or self._stopped):
             self._clock.call_soon(self.flush)
         self.dirty.pop(component, None)
         self.dirty[component] = None
 
     def flush(self) -> None:
+        """Flush all dirty components, set their timers, and send their output."""
         if self._stopped:
             return
-        touched, now = self.dirty, self._clock.monotonic()
+        dirty, now = self.dirty, self._clock.monotonic()
         self._flushing = True
         try:
-            while touched:
-                part, _ = touched.popitem()
+            while dirty:
+                component, _ = dirty.popitem()
                 try:
-                    due = part.flush(now)
+                    due = component.flush(now)
                 except BaseException:
-                    self._alarm_for(part).set(now + RETRY_DELAY)
+                    self._alarm_for(component).set(now + RETRY_DELAY)
                     raise
                 if due is not None:
-                    (self._alarms.get(part) or self._alarm_for(part)).set(due)
+                    (self._alarms.get(component) or self._alarm_for(component)).set(due)
         finally:
             self._flushing = False
         self._send_output()
@@ -94,20 +105,20 @@ class Scheduler:
         for alarm in self._alarms.values():
             alarm.cancel()
 
-    def _alarm_for(self, part: Component) -> Alarm:
-        return self._alarms.setdefault(part, Alarm(self._clock, partial(self._on_alarm, part)))
+    def _alarm_for(self, component: Component) -> Alarm:
+        return self._alarms.setdefault(component, Alarm(self._clock, partial(self._on_alarm, component)))
 
-    def _on_alarm(self, part: Component) -> None:
+    def _on_alarm(self, component: Component) -> None:
         now = self._clock.monotonic()
-        self.dirty[part] = None
+        self.dirty[component] = None
         try:
-            part.tick(now)
+            component.tick(now)
         except BaseException:
-            self._alarms[part].set(now + RETRY_DELAY)
+            self._alarms[component].set(now + RETRY_DELAY)
             raise
         self.flush()
 
 
-def earliest(*dues: float | None) -> float | None:
-    """Of those that are times."""
-    return min([due for due in dues if due is not None], default=None)
+def earliest(*deadlines: float | None) -> float | None:
+    """Return the earliest of the deadlines that are not None, or None if there is none."""
+    return min([due for due in deadlines if due is not None], default=None)

@@ -1,9 +1,6 @@
-"""A hub's life: identity, endpoint, HTTP port, and an orderly end. What it does meanwhile is put together in
-wiring.py.
+"""Starts and stops a hub: its identity, network endpoint, store and HTTP port.
 
-async with Hub(HubConfig(open=True)) as hub:
-    print(hub.ticket)
-    await hub.serve_forever()
+wiring.py assembles the components that handle messages while it runs.
 """
 
 from __future__ import annotations
@@ -31,15 +28,14 @@ from broker.hub.addresses import resolve_addresses, watch_addresses
 from broker.hub.cluster.joining import join_cluster
 from broker.hub.cluster_state import Cluster
 from broker.hub.groups.handler import NEEDS_SHARED_STORE
-from broker.hub.groups.manager import KIND as NAME
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
 from broker.hub.spokes.dialling import Dialler
-from broker.hub.store.confirmed_commit import FILE as WITNESS_FILE
+from broker.hub.store.confirmed_commit import FILE as CONFIRMED_COMMIT_FILE
 from broker.hub.store.opening import open_store, wait_until_stored
-from broker.hub.store.redis import RedisStore
+from broker.hub.store.redis import GROUP_RECORDS, RedisStore
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.keys import (
@@ -70,41 +66,63 @@ __all__ = ["Hub"]
 log = logging.getLogger("broker.hub")
 
 RECONNECT_WINDOW = 10.0
-"""Seconds in which the spokes of a killed hub notice (limits.idle_timeout) and come back to the restarted one."""
+"""Seconds within which the spokes of a killed hub notice that (``limits.idle_timeout``) and reconnect to
+its successor."""
 CONSOLE_INVITE_TTL = 3_600.0
+"""Seconds for which the invite in a console link can be redeemed."""
 ADDRESS_FILE = "peers.json"
-"""In the data directory: where those are that the hub dials."""
+"""Name of the file in the data directory that holds the addresses of the peers that the hub dials."""
 CLOSE_TIMEOUT = 6.0
-"""For peers to hear that the hub goes, and the port to be free: QUIC drains 3 s where a peer died in a handshake."""
+"""Seconds that a stopping hub waits for peers to learn of it and for its port to be released. QUIC drains for 3 s if a
+peer died during a handshake."""
 FINAL_SEND_TIMEOUT = 0.5
-"""Seconds for what is still queued when the hub stops."""
+"""Seconds that a stopping hub waits for its send queues to empty."""
 DRAIN_POLL_INTERVAL = 0.02
-"""Seconds between looks at what is still in flight while draining: queues belong to the extension, which has no event
-for it."""
+"""Seconds between checks for outstanding work while draining. The extension owns the queues and does not signal when
+they are empty."""
 HISTORY_TIMEOUT = 10.0
 """Seconds for which a hub that has just joined a cluster waits to learn its history, before it reports its start."""
-STORE_FILES = ("topics.db", WITNESS_FILE)
-"""In the data directory, the signs of a persistent store."""
+STORE_FILES = ("topics.db", CONFIRMED_COMMIT_FILE)
+"""Files whose presence in the data directory shows that the hub has run with a persistent store."""
 REFUSAL_POLL_INTERVAL = 1.0
-"""Seconds between requests for the peers that the transports refused: a refused handshake does not wake Python."""
+"""Seconds between polls for the peers that the transports refused. A refused handshake does not wake Python."""
 
 
 class Hub:
-    """One hub. Use as an async context manager; it accepts spokes once entered."""
+    """A message hub, which routes calls and events between the spokes that connect to it.
+
+    Use it as an async context manager. It accepts spokes once the block is entered, and closes all connections when the
+    block is left::
+
+        async with Hub(HubConfig(open=True)) as hub:
+            print(hub.ticket)
+            await hub.serve_forever()
+
+    Args:
+        config: The hub's settings. None uses the defaults.
+    Raises:
+        ConfigError: On entering, a setting cannot be used, such as a data directory that another hub holds.
+        BindError: On entering, the address cannot be bound.
+        StoreError: On entering, the store cannot be opened.
+    """
 
     def __init__(self, config: HubConfig | None = None) -> None:
         self.config = config or HubConfig()
         self.node_id = ""
+        """The hub's public key, as 64 hex digits. Empty until the hub has started."""
         self.ticket = ""
+        """The string that spokes pass to ``connect``: the hub's NodeId and addresses. Empty until the hub
+        has started."""
         self.http_address: str | None = None
+        """The ``HOST:PORT`` that the HTTP server is bound to, or None if it is off."""
         self.url: str | None = None
-        """Of ``/ws``, at the address that the HTTP port is bound to."""
+        """The URL of the WebSocket endpoint ``/ws`` at the HTTP server's bound address, or None if it is off."""
         self.web: Web
         self._stack = AsyncExitStack()
         self._router: HubRouter | None = None
         self._draining = False
         self._saved_state = HubState()
-        """What the hub before this one left."""
+        """The contents of ``state.json``: first as the previous run left it, then as this run has written it."""
         self._bypassed: tuple[HubState, int] | None = None
         """While a persistent store is not in use: the state that the last run left, and this run's first watermark."""
         self._relay_watch: RelayWatch | None = None
@@ -126,27 +144,33 @@ class Hub:
 
     @property
     def router(self) -> HubRouter:
-        """The running hub's inside."""
+        """The running hub's message router, which holds its internal components. Raises RuntimeError before
+        the start."""
         if self._router is None:
             raise RuntimeError("the hub has not started; use it as `async with Hub(config) as hub:`")
         return self._router
 
     @property
     def ready(self) -> bool:
-        """Accepts spokes."""
+        """Whether the hub accepts spokes: it has started, and is neither draining nor closed."""
         return self._router is not None and not self._draining and not self._done.is_set()
 
     async def serve_forever(self) -> None:
-        """Returns after :meth:`close`."""
+        """Wait until :meth:`close` is called."""
         await self._done.wait()
 
     def close(self) -> None:
-        """Ends :meth:`serve_forever`. Leaving the block closes the connections."""
+        """Make :meth:`serve_forever` return. Connections are closed when the ``async with`` block is left."""
         self._done.set()
 
     def console_link(self) -> str | None:
-        """Opens the console. It has a new invite, which makes one browser an administrator within an hour. None
-        without ``/ws``; ExecutionFailed when no invite can be made."""
+        """Create a link to the web console, with an invite that makes one browser an administrator.
+
+        Returns:
+            The URL, whose invite is valid for an hour; None if the WebSocket endpoint is off.
+        Raises:
+            ExecutionFailed: No invite can be created.
+        """
         if self.url is None:
             return None
         web = self.config.web
@@ -154,17 +178,35 @@ class Hub:
         return HubUrl.read(where).link(self.router.admission.create_invite((ADMIN,), CONSOLE_INVITE_TTL)[0])
 
     def dial(self, whom: str | Ticket) -> str:
-        """Keeps a connection to a spoke that listens: the ticket that it printed, or the NodeId of one that the address
-        book knows. Returns its NodeId. It is dialled again whenever it goes away, and with a data directory after a
-        restart too, until :meth:`undial`. TicketError, and Unreachable for a NodeId of which nothing is known."""
+        """Connect to a listening spoke, and reconnect whenever the connection ends, until :meth:`undial`.
+
+        A hub with a data directory also reconnects after a restart.
+
+        Args:
+            whom: The ticket that the spoke printed, or the NodeId of a spoke in the hub's address book.
+        Returns:
+            The spoke's NodeId.
+        Raises:
+            TicketError: The ticket is invalid.
+            Unreachable: No address is known for the NodeId.
+            RuntimeError: The hub is not running.
+        """
         dialling = self._dials
-        place = dialling.resolve(whom)
-        dialling.add_target(place)
-        dialling.book.keep(place.node_id, True)
-        return place.node_id
+        target = dialling.resolve(whom)
+        dialling.add_target(target)
+        dialling.book.keep(target.node_id, True)
+        return target.node_id
 
     def undial(self, node_id: str) -> bool:
-        """It is dialled no more, and its connection ends. False: it was not dialled."""
+        """Stop dialling a spoke, and close the connection to it.
+
+        Args:
+            node_id: The spoke's NodeId, as returned by :meth:`dial`.
+        Returns:
+            False if the hub was not dialling that spoke.
+        Raises:
+            RuntimeError: The hub is not running.
+        """
         return self._dials.remove_target(node_id.strip().lower())
 
     @property
@@ -174,25 +216,32 @@ class Hub:
         return self.router.dialling
 
     async def drain(self, timeout: float | None = None) -> dict[str, int]:
-        """Stops accepting, lets calls and queues run empty, and returns what was left at the deadline:
-        ``calls`` and ``queued_bytes``, and ``unstored_bytes`` if events wait for a store that fails."""
+        """Stop accepting new spokes, and wait for calls in flight to finish and send queues to empty.
+
+        Args:
+            timeout: Seconds to wait at most. None uses ``config.drain_timeout``.
+        Returns:
+            The work that is left: the number of ``calls`` and of ``queued_bytes``, and also ``unstored_bytes`` if
+            events are waiting for a failing store.
+        """
         self._draining = True
         router = self.router
         router.admission.drain([session.node_id for session in router.sessions.values()])
         try:
             async with asyncio.timeout(self.config.drain_timeout if timeout is None else timeout):
-                while any(self._outstanding_work().values()):  # noqa: ASYNC110 - the queues' owner has no event for it
+                while any(self._outstanding_work().values()):  # noqa: ASYNC110 - see DRAIN_POLL_INTERVAL
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
         except TimeoutError:
-            log.warning("not all was done in time: %s", self._outstanding_work())
-        kept = router.topics.store
-        return self._outstanding_work() | (
-            {"unstored_bytes": kept.waiting_bytes} if kept.failure and kept.waiting_bytes else {}
-        )
+            log.warning("the drain timed out with work outstanding: %s", self._outstanding_work())
+        store, outstanding = router.topics.store, self._outstanding_work()
+        if store.failure and store.waiting_bytes:
+            outstanding["unstored_bytes"] = store.waiting_bytes
+        return outstanding
 
     def _outstanding_work(self) -> dict[str, int]:
+        """Return the number of calls in flight and of bytes that are queued for sending."""
         router = self.router
-        calls = len(router.calls) - len(router.operations.streams)  # a console watches for ever
+        calls = len(router.calls) - len(router.operations.streams)  # a console's stream never ends
         queued = sum(size for _, size in router.transport.queued())
         bursts = sum(swarm.undelivered for swarm in router.swarms.by_topic.values())
         return {"calls": calls, "queued_bytes": queued + bursts}
@@ -204,12 +253,12 @@ class Hub:
         secret, bind = self._load_identity()
         endpoint = self._bind(secret, bind, await resolve_addresses(config.advertise))
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
-        endpoint.admit(open=False, allow=[], deny=[], draining=True)  # until there is a router: come back in a moment
+        endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
         self.node_id = endpoint.node_id
         if not self._stack.enter_context(claim_node_id(self.node_id)):
             log.warning(
-                "another hub with the NodeId %s runs on this machine, perhaps on a copy of this data directory: spokes "
-                "come to the one or the other, and what is at one is not at the other; stop one of them",
+                "another hub with the NodeId %s runs on this machine, perhaps on a copy of this data directory. Spokes "
+                "will be split between the two, which share no events or operations; stop one of them",
                 self.node_id,
             )
         metrics = HubMetrics(
@@ -226,16 +275,16 @@ class Hub:
         if config.data is not None:
             roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
-        one_store = isinstance(store.engine, RedisStore)
-        named = any(kind == NAME and key for kind, key in store.state.records)
-        realm = await self._load_or_join_cluster(endpoint, has_local_groups=named and not one_store)
-        realm.shares_store = one_store
+        shares_store = isinstance(store.engine, RedisStore)
+        has_groups = any(kind == GROUP_RECORDS and key for kind, key in store.state.records)
+        cluster = await self._load_or_join_cluster(endpoint, has_local_groups=has_groups and not shares_store)
+        cluster.shares_store = shares_store
         router = self._router = HubRouter(
             config,
             Both(endpoint, web.transport) if config.http else endpoint,
             endpoint,
             metrics,
-            realm,
+            cluster,
             clock=SystemClock(),
             rng=SystemRandom(),
             sign=lambda message: ext.sign(secret, message),
@@ -269,28 +318,28 @@ class Hub:
             metrics.registry.register(watch)
             watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
             self._stack.push_async_callback(_cancel_and_wait, watching)
-        moving = asyncio.create_task(
+        address_watch = asyncio.create_task(
             watch_addresses(lambda: (endpoint.addrs(), endpoint.relay_urls()), self._publish_addresses)
         )
-        self._stack.push_async_callback(_cancel_and_wait, moving)
+        self._stack.push_async_callback(_cancel_and_wait, address_watch)
         if config.http:
-            told = self._relay_watch.readiness_details if self._relay_watch is not None else dict
+            ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
             self.http_address = await self._stack.enter_async_context(
                 serve_http(
                     config.http,
                     registry=metrics.registry,
                     not_ready=self._not_ready_reason,
                     status=self._status_text,
-                    ready_details=told,
+                    ready_details=ready_details,
                     routes=web.routes(self._status_text),
                     tls=web.tls,
                 )
             )
             self.url = web.url(self.http_address)
-        self._dial_configured_spokes()  # what is wrong there shows before anybody is told of this hub
+        self._dial_configured_spokes()  # a bad entry must fail before the ticket is published
         self._write_state(endpoint)
         router.links.start()
-        if not realm.restored:
+        if not cluster.restored:
             await self._wait_for_cluster_history()
         self._write_first_ticket()
         router.watch.start()
@@ -312,12 +361,10 @@ class Hub:
 
     async def _wait_for_cluster_history(self) -> None:
         """Wait until a hub that has joined knows which events the others have, or that they do not reach it."""
-        topics = self.router.topics
+        inherited, missing = self.router.topics.watermarks.inherited, self.router.topics.missing
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
-                while topics.watermarks.inherited.unknown_history_reason(
-                    [">"]
-                ) == "joining" and not topics.missing.has_hub("no_gossip"):
+                while inherited.unknown_history_reason([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _log_refusals(self) -> None:
@@ -327,76 +374,81 @@ class Hub:
                 self.router.gate.refusals.add(node_id, code)
 
     def _dial_configured_spokes(self) -> None:
-        """The spokes of the config, and those that were told to :meth:`dial`."""
+        """Dial the spokes listed in the config, and those pinned in the address book by :meth:`dial`."""
         dialling = self.router.dialling
         try:
-            for place in (*map(dialling.resolve, self.config.dial), *dialling.book.kept()):
-                dialling.add_target(place)
+            for target in (*map(dialling.resolve, self.config.dial), *dialling.book.kept()):
+                dialling.add_target(target)
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
     async def _load_or_join_cluster(self, endpoint: ext.Endpoint, *, has_local_groups: bool) -> Cluster:
-        """This hub's own, or the one that it joins: then it waits for a hub of that realm, the first time. Only other
-        hubs show that it has joined: it may have been killed on the way, or have run alone before."""
+        """Load the hub's cluster state, or join the cluster in ``config.join``, which waits for one of its hubs.
+
+        The join counts as done only if the saved state lists other hubs: an earlier run may have been killed while
+        joining, or may have run alone.
+        """
         config = self.config
-        realm = Cluster.load(config.data, self.node_id, SystemRandom())
+        cluster = Cluster.load(config.data, self.node_id, SystemRandom())
         if config.join is None:
-            return realm
+            return cluster
         try:
             ticket = Ticket.decode(config.join)
         except TicketError as error:
             raise ConfigError(str(error), key="join") from None
-        if ticket.node_id in realm.hubs:
-            return realm
-        if realm.has_other_hubs:
+        if ticket.node_id in cluster.hubs:
+            return cluster
+        if cluster.has_other_hubs:
             raise ConfigError(
-                f"{config.data} belongs to another realm than the hub {ticket.node_id[:10]} of the ticket: its "
-                f"hubs are {', '.join(one[:10] for one in realm.others)}\n"
-                "give this hub an empty directory to join, or that hub its former one, or leave --join out",
+                f"{config.data} belongs to a different cluster than the hub {ticket.node_id[:10]} in the ticket: its "
+                f"hubs are {', '.join(one[:10] for one in cluster.others)}\n"
+                "join with an empty data directory, restore that hub's former data directory, or omit --join",
                 key="join",
             )
         if has_local_groups:
-            raise ConfigError(f"this hub has names, and {NEEDS_SHARED_STORE}", key="join")
+            raise ConfigError(f"this hub has consumer groups, and {NEEDS_SHARED_STORE}", key="join")
         own = Ticket(node_id=self.node_id, addrs=tuple(endpoint.addrs()), relays=tuple(config.relays))
         detail = await join_cluster(endpoint, ticket, own)
         return Cluster.from_message(config.data, self.node_id, detail)
 
     def _load_identity(self) -> tuple[bytes, str]:
-        """The secret key, and the address to bind: with a data directory both outlast the process."""
+        """Return the hub's secret key and the address to bind. With a data directory, both persist across restarts."""
         config = self.config
         if config.data is None:
             return (load(config.key) if config.key else secrets.token_bytes(32)), config.bind
         self._stack.enter_context(claim_data_dir(config.data))
         secret = load_or_create(config.key or key_path(config.data))
         host, port = split_address(config.bind)
-        last = read_state(config.data)
+        saved_state = read_state(config.data)
         node_id = ext.node_id(secret)
-        if last.node_id not in (None, node_id):
+        if saved_state.node_id not in (None, node_id):
             raise ConfigError(
-                f"{config.data} belongs to the hub {str(last.node_id)[:10]}, and this one is {node_id[:10]}: tickets, "
-                "bans and realm there are the other's\n"
-                "give this hub a directory of its own, or it that one's identity with --key",
+                f"{config.data} belongs to the hub {str(saved_state.node_id)[:10]}, but this hub is {node_id[:10]}, "
+                "so it cannot use the tickets, bans and cluster state there\n"
+                "give this hub a directory of its own, or pass the other hub's key with --key",
                 key="data",
             )
-        self._saved_state = last
-        return secret, join_address(host, port or last.port or 0)
+        self._saved_state = saved_state
+        return secret, join_address(host, port or saved_state.port or 0)
 
     def _load_admins(self) -> list[str]:
-        """With a data directory, whoever can read it administers the hub: the identity is made on the first start."""
+        """Return the NodeId of ``admin.key`` in the data directory, creating the key at the first start. Anyone who can
+        read that directory can therefore administer the hub."""
         data = self.config.data
         return [] if data is None else [ext.node_id(load_or_create(admin_key_path(data)))]
 
     def _bind(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
+        """Create the endpoint. If the port saved by an earlier run is in use, explain that in the BindError."""
         try:
             return self._create_endpoint(secret, bind, advertise)
         except BindError as error:
-            what, taken = str(error).partition("\n")[0], os.strerror(errno.EADDRINUSE) in str(error)
-            if not taken or split_address(self.config.bind)[1] or self._saved_state.port is None:
+            first_line, is_in_use = str(error).partition("\n")[0], os.strerror(errno.EADDRINUSE) in str(error)
+            if not is_in_use or split_address(self.config.bind)[1] or self._saved_state.port is None:
                 raise
             raise BindError(
-                f"{what}\nit is the port in the tickets of the hub that {self.config.data} belongs to. If that hub "
-                "runs already, from a copy of the directory, stop it, or give this one an empty directory\n"
-                "for another port, and new tickets, give --bind HOST:PORT"
+                f"{first_line}\nthis port is in the tickets of the hub that {self.config.data} belongs to. If that hub "
+                "is already running from a copy of the directory, stop it, or give this hub an empty directory\n"
+                "to use another port, which needs new tickets, pass --bind HOST:PORT"
             ) from None
 
     def _create_endpoint(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
@@ -421,7 +473,8 @@ class Hub:
         )
 
     async def _send_final_watermark(self) -> None:
-        """Authors get the last acknowledgements, and subscribers the last mark: the next hub knows what they knew."""
+        """Send publishers their last acknowledgements and subscribers the last watermark, so that the next run knows
+        what they have received."""
         await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return
@@ -433,7 +486,7 @@ class Hub:
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _save_watermark(self) -> None:
-        """Nothing comes in any more."""
+        """Write the final watermark to ``state.json``. Call it only after the hub has stopped receiving events."""
         if self.config.data is not None:
             mark = self.router.topics.watermarks.checkpoint()
             state = replace(self._saved_state, mark=mark)
@@ -444,7 +497,7 @@ class Hub:
     def _write_state(self, endpoint: ext.Endpoint) -> None:
         config = self.config
         if config.data is not None:
-            port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a router's
+            port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a mapped port
             topics = self.router.topics
             self._saved_state = HubState(
                 port=port, node_id=self.node_id, life=topics.watermarks.incarnation if topics.store.persistent else None
@@ -463,7 +516,7 @@ class Hub:
             ) from None
 
     def _publish_addresses(self) -> None:
-        """At other addresses than before: spokes are told, and so is whoever reads the ticket."""
+        """Send the hub's changed addresses to spokes and other hubs, and rewrite the ticket."""
         self.router.registrations.on_addresses_changed()
         self.router.links.broadcast_state()
         self.router.flush_all()
@@ -486,7 +539,8 @@ class Hub:
             log.error("the ticket with the new addresses cannot be written: %s", error)
 
     def _make_ticket(self, secret: str | None) -> Ticket:
-        """Where this hub is and where the realm's others are, with the secret of an invite."""
+        """Return a ticket with the addresses of this hub and of the cluster's other hubs, and optionally an invite's
+        secret."""
         endpoint = self.router.endpoint
         return Ticket(
             node_id=endpoint.node_id,
@@ -497,7 +551,7 @@ class Hub:
             message_bytes=None if (size := self.config.gossip.message_bytes) == MESSAGE_BYTES else size,
         )
 
-    # What is shown.
+    # Status and metrics.
 
     def _not_ready_reason(self) -> str | None:
         if self._draining:
@@ -528,7 +582,7 @@ class Hub:
             slow_consumers=topics.lagging.count,
             topics=len(topics.by_name),
             patterns=len(topics.subscriptions),
-            ring_events=sum(len(channel.ring) for channel in topics.by_name.values()),
+            ring_events=sum(len(state.ring) for state in topics.by_name.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
             endpoint=counters,

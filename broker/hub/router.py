@@ -1,8 +1,7 @@
-"""A table of parts and a loop: the transport's handler (border.py).
+"""Dispatches the transport's messages and connection events to the hub's components.
 
-Each message goes to the part that takes its type, and what becomes of a connection is told to the parts that care.
-After a batch those that it touched settle, and the replies cross the border together. Not here: which parts there are
-(wiring.py), who gets in (access/gate.py), the hub's life (hub.py).
+After each batch of input the affected components are flushed, and their replies are handed to the transport together.
+wiring.py lists the components, and access/gate.py decides who is admitted.
 """
 
 from __future__ import annotations
@@ -22,8 +21,11 @@ __all__ = ["Router"]
 
 
 class Router:
-    """``parts`` are in the order in which they hear that something has happened. What none of them takes is an
-    event."""
+    """The transport's handler (`broker.runtime.ffi.Handler`), which passes each message to the component for its type.
+
+    Hooks are called in the order of ``components``. A message whose type no component handles is an event, and goes to
+    ``events``.
+    """
 
     def __init__(
         self,
@@ -36,9 +38,11 @@ class Router:
     ) -> None:
         self.components, self._events, self.gate = components, events, gate
         self.sessions, self.scheduler, self.metrics = sessions, scheduler, metrics
-        self._routes = {type: (part, control) for part in components for type, control in part.controls.items()}
+        self._routes = {
+            type: (component, control) for component in components for type, control in component.controls.items()
+        }
         self._listeners = {
-            hook: [part for part in components if getattr(type(part), hook.__name__) is not hook]
+            hook: [component for component in components if getattr(type(component), hook.__name__) is not hook]
             for hook in (
                 Component.on_connected,
                 Component.on_registered,
@@ -47,8 +51,8 @@ class Router:
                 Component.on_access_changed,
             )
         }
-        for part in components:
-            scheduler.schedule_flush(part)
+        for component in components:
+            scheduler.schedule_flush(component)
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         self.gate.on_opened(conn, node_id, incoming, token)
@@ -57,15 +61,15 @@ class Router:
         session = self.sessions.get(conn) or self.gate.redeem(conn, frames[0])
         if session is None or session.closing:
             return
-        routes, touched, events = self._routes, self.scheduler.dirty, self._events
+        routes, dirty, events = self._routes, self.scheduler.dirty, self._events
         try:
             for frame in frames:
                 message = decode(frame)
                 if (route := routes.get(message.type)) is not None:
-                    touched[route[0]] = None
+                    dirty[route[0]] = None
                     route[1](session, message.detail)
                 else:
-                    touched[events.topics] = None
+                    dirty[events.topics] = None
                     events.on_event(session, message, frame)
                 if session.closing:
                     return
@@ -87,17 +91,17 @@ class Router:
         self.scheduler.flush()
 
     def notify(self, hook: Callable[..., None], *args: Any) -> None:
-        """Calls a method of `Part` on the parts that have their own."""
-        for part in self._listeners[hook]:
-            self.scheduler.schedule_flush(part)
-            getattr(part, hook.__name__)(*args)
+        """Call a `Component` hook on every component that overrides it, and schedule those components' flushes."""
+        for component in self._listeners[hook]:
+            self.scheduler.schedule_flush(component)
+            getattr(component, hook.__name__)(*args)
 
     def flush_all(self) -> None:
-        """Every part settles now, touched or not."""
+        """Flush every component now, whether or not it is dirty."""
         self.scheduler.dirty.update(dict.fromkeys(self.components))
         self.scheduler.flush()
 
     def stop(self) -> None:
         self.scheduler.stop()
-        for part in self.components:
-            part.stop()
+        for component in self.components:
+            component.stop()

@@ -1,4 +1,4 @@
-"""What the hub knows of one connection. Values only; the router changes them."""
+"""The hub's record of one connection."""
 
 from __future__ import annotations
 
@@ -14,49 +14,52 @@ __all__ = ["Session"]
 
 @dataclass(slots=True)
 class Session:
-    """One connection of a spoke. A NodeId may have several."""
+    """The hub's state for one admitted connection of a spoke or another hub. A NodeId may have several."""
 
     peer: int
+    """The transport's id for the connection."""
     node_id: str
     incoming: bool
     grant: Permissions
-    """What it may do."""
+    """The connection's permissions."""
     dial_token: int = 0
-    """The token of the hub's own attempt; 0 if it came by itself."""
+    """The token of the hub's dial attempt that made this connection; 0 for an incoming connection."""
     registration: Registration = field(default_factory=Registration)
     registered: bool = False
     hello_received: bool = False
     identity: dict[str, Any] = field(default_factory=dict)
-    """What handlers see of this caller; stamped on each of its calls."""
+    """The caller identity that the hub attaches to each call from this connection, for handlers to see."""
     assigned_sequences: dict[str, tuple[str, int]] = field(default_factory=dict)
-    """(epoch, last seq) per topic that the hub gives to an author that sends no meta: the last MAX_NUMBERED topics."""
+    """By topic, the (epoch, last seq) that the hub assigns to events that come without a sequence number. Holds the
+    most recent ``MAX_ASSIGNED_SEQUENCES`` topics."""
     batch_events: int = 0
-    """Events of the batch that is being read."""
+    """Number of events from this connection in the current batch, not yet charged to its rate limit."""
     is_hub: bool = False
-    """It is another hub of this realm, and believed what it says of others' events."""
+    """Whether the peer is another hub of this cluster, which is trusted to relay other publishers' events."""
     cluster_chunks: ChunkAssembler | None = None
-    """Parts of the other hub's ``hub.realm``, until the last is there."""
+    """The chunks received so far of an incomplete ``hub.realm`` message from another hub."""
     batch_chunks: str = ""
-    """Parts of its ``topic.batch``, until the last is there."""
+    """The chunks received so far of an incomplete ``topic.batch`` message."""
     introduced: frozenset[str] = frozenset()
-    """NodeIds that it said it has connections with: they were introduced by another hub, or by an earlier one."""
+    """NodeIds to which the spoke reports direct connections that another hub, or an earlier run of this one, set up."""
     closing: bool = False
-    """The hub has ended it; what still comes from it is not read."""
+    """Whether the hub has closed the connection. Further frames from it are ignored."""
     shares_key: bool = False
-    """The log has been told that another program has its NodeId."""
+    """Whether a warning has been logged that another program uses the same NodeId."""
     times_queue_full: int = 0
-    """Times the fan-out found its queue full."""
+    """Number of times that a fan-out found this connection's send queue full."""
     dropped: int = 0
-    """Events it was to get and that are named lost."""
+    """Number of events that the hub has reported as lost to this subscriber."""
     reported_lost: int = 0
-    """Events that it reports as lost. They include those of ``dropped``."""
+    """Number of events that the subscriber reports as lost, including those in ``dropped``."""
     reported_dropped: int = 0
-    """Events that it reports as discarded from its own queue."""
+    """Number of events that the subscriber reports as discarded from its own queue."""
 
     def update_identity(self) -> None:
-        """Its calls carry its scopes from now on. A new value: calls that are under way keep theirs."""
+        """Rebuild ``identity`` from the current scopes. Calls in flight keep the previous object."""
         self.identity = {"id": self.node_id, "scopes": list(self.grant.scopes), "resources": {}}
 
     @property
     def name(self) -> str:
+        """The spoke's name for logs: the registered name, or else the start of its NodeId."""
         return self.registration.name or self.node_id[:10]

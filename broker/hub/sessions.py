@@ -1,7 +1,7 @@
-"""The connections of a hub: who is there, what goes out to them, and their end.
+"""The table of a hub's connections, with their outgoing calls and control messages.
 
-Messages gather per connection and cross the border once a batch. Not here: events of topics, which have a lane of
-their own (fan_out.py), and what a message means (router.py).
+Messages are queued for each connection and handed to the transport once per batch. Events travel in a separate lane,
+which topics/fan_out.py fills.
 """
 
 from __future__ import annotations
@@ -23,17 +23,21 @@ __all__ = ["MAX_ABOUT_CHARS", "MAX_ERROR_CHARS", "Sessions"]
 log = logging.getLogger("broker.hub")
 
 MAX_ABOUT_CHARS = 255
-"""A whole topic or pattern."""
+"""Maximum length of the ``about`` field of a ``hub.error``: enough for a whole topic name or pattern."""
 MAX_ERROR_CHARS = 300
-"""Characters of a complaint: it quotes what may be as long as a frame."""
+"""Maximum length of the message of a ``hub.error``, which may quote input that is as long as a frame."""
 FLUSH_BYTES = 262_144
-"""Messages to one peer that are sent before the batch is over, so that what a batch can ask for is not held at once."""
+"""Queued bytes for one connection above which they are sent before the batch ends, so that the replies to a whole batch
+are never in memory together."""
 MAX_BACKLOG_BYTES = 2 * 1024 * 1024
-"""Bytes that wait for a peer whose CALLS lane is full; beyond it, it is disconnected."""
+"""Maximum bytes that may wait for a connection whose CALLS lane is full. Beyond that, the connection is closed."""
 
 
 class Sessions(dict[int, Session]):
-    """By connection. ``spare`` leaves out of what a peer does not read what it can do without."""
+    """All sessions of a hub by connection id, with methods to send to them and to close them.
+
+    ``shed`` is called with the frames that a full connection did not accept, and returns those that must be kept.
+    """
 
     def __init__(
         self,
@@ -47,21 +51,22 @@ class Sessions(dict[int, Session]):
         self._transport, self._metrics, self._shed = transport, metrics, shed
         self.max_frame_bytes = limits.max_frame_bytes
         self.by_node: dict[str, dict[int, Session]] = {}
-        """Connections by NodeId."""
+        """Sessions by NodeId and then by connection id."""
         self._out: dict[int, list[bytes]] = {}
-        """What the batch has brought for each peer's CALLS lane."""
+        """Frames queued in this batch for each connection's CALLS lane."""
         self._out_bytes: dict[int, int] = {}
         self.backlog: dict[int, list[bytes]] = {}
-        """What a lane did not take."""
+        """Frames that a full CALLS lane did not accept, by connection id."""
 
-    # Who is there.
+    # The table.
 
     def add(self, session: Session) -> None:
         self[session.peer] = session
         self.by_node.setdefault(session.node_id, {})[session.peer] = session
 
     def remove(self, conn: int) -> Session | None:
-        """A connection has ended. None: it was no session."""
+        """Remove and return the session of a closed connection, and drop its queued frames. Return None if
+        it had none."""
         if (session := self.pop(conn, None)) is None:
             return None
         for waiting in (self._out, self._out_bytes, self.backlog):
@@ -73,11 +78,11 @@ class Sessions(dict[int, Session]):
         return session
 
     def hubs(self) -> list[Session]:
-        """The realm's other hubs that are here now."""
+        """Return the sessions of the cluster's other hubs that are connected and registered."""
         return [session for session in self.values() if session.is_hub and session.registered]
 
     def close(self, peer: int, code: int, reason: str) -> None:
-        """Ends one connection. Its ``closed`` follows."""
+        """Close a connection. Its session stays in the table until the transport reports it as closed."""
         session = self.get(peer)
         if session is not None:
             if session.closing:
@@ -92,32 +97,32 @@ class Sessions(dict[int, Session]):
         """Close the connection of a subscriber that does not read fast enough."""
         self.close(peer, CloseCode.SLOW_CONSUMER, f"slow consumer: {reason}")
 
-    # What became of the events that they were to get.
+    # Statistics about slow subscribers.
 
     def count_queue_full(self, peer: int) -> None:
-        """Its queue was full."""
+        """Count that a fan-out found a subscriber's send queue full."""
         if (session := self.get(peer)) is not None:
             session.times_queue_full += 1
 
     def log_demoted(self, peer: int, topic: str, behind: int) -> None:
-        """Nobody waits for it any more."""
+        """Log that a slow subscriber has used up its backpressure budget, so that publishers no longer wait for it."""
         if (session := self.get(peer)) is not None:
-            who = f"{session.name} ({session.node_id[:10]})"
-            log.warning("%s is %d events behind on %s: nobody waits for it any more", who, behind, topic)
+            label = f"{session.name} ({session.node_id[:10]})"
+            log.warning("%s is %d events behind on %s, and no longer delays its publishers", label, behind, topic)
 
     def count_lost(self, peer: int, count: int) -> None:
-        """So many were named lost to it."""
+        """Count events that were reported as lost to a subscriber."""
         if (session := self.get(peer)) is not None:
             session.dropped += count
 
-    # What goes out.
+    # Sending.
 
     def send(self, peer: int, type: str, detail: Any) -> None:
-        """One message, with the batch's others."""
+        """Encode a message and queue it for a connection. It is sent at the end of the batch."""
         self.queue(peer, encode(type, detail))
 
     def queue(self, peer: int, frame: bytes) -> None:
-        """The same, encoded. Of one that no frame takes the peer is told."""
+        """Queue an encoded frame for a connection. A frame above the size limit is replaced by a ``hub.error``."""
         if (frames := self._out.get(peer)) is None:
             if peer not in self:
                 return
@@ -131,30 +136,37 @@ class Sessions(dict[int, Session]):
             self._flush_peer(peer)
 
     def send_error(self, peer: int, code: str, message: str, about: str | None, action: Action | None = None) -> None:
-        """A hub.error: something is wrong, and the connection goes on. ``action``: what the peer wanted to do with what
-        it is about, which may be the name of a topic and of an operation."""
+        """Send a ``hub.error``, which leaves the connection open.
+
+        ``about`` names the topic, pattern or operation concerned. ``action`` says what the peer tried to do with it,
+        because a topic and an operation can have the same name.
+        """
         self._metrics.record_protocol_error(code.lower())
         about = None if about is None else about[:MAX_ABOUT_CHARS]
         detail = {"code": code, "message": message[:MAX_ERROR_CHARS], "about": about}
         self.send(peer, "hub.error", detail if action is None else {**detail, "action": action})
 
     def deny(self, session: Session, action: Action, name: str) -> None:
+        """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""
         self.send_error(session.peer, "ACCESS_DENIED", session.grant.denial(action, name), name, action)
 
     def is_congested(self, peer: int, extra_bytes: int) -> bool:
-        """Who answers many, or asks for much, is not to be disconnected for what others send it at once."""
-        held = self.backlog.get(peer)
-        return held is not None and sum(map(len, held)) + extra_bytes > MAX_BACKLOG_BYTES // 2
+        """Return whether ``extra_bytes`` more would fill over half of a connection's backlog.
+
+        Callers check this so that a busy spoke is not disconnected because of what others send to it.
+        """
+        backlog = self.backlog.get(peer)
+        return backlog is not None and sum(map(len, backlog)) + extra_bytes > MAX_BACKLOG_BYTES // 2
 
     def flush(self) -> None:
-        """The batch is over."""
+        """Hand the frames queued in this batch to the transport."""
         while self._out:
             self._flush_peer(next(iter(self._out)))
 
     def on_drained(self, conn: int) -> None:
-        """Its lane has room again."""
-        if (held := self.backlog.pop(conn, None)) is not None and not self._transport.send(conn, held, CALLS):
-            self.backlog[conn] = held
+        """Try again to send a connection's backlog, now that its lane has capacity."""
+        if (backlog := self.backlog.pop(conn, None)) is not None and not self._transport.send(conn, backlog, CALLS):
+            self.backlog[conn] = backlog
 
     def _flush_peer(self, peer: int) -> None:
         frames = self._out.pop(peer)
@@ -162,19 +174,19 @@ class Sessions(dict[int, Session]):
         session = self.get(peer)
         if session is None or session.closing:
             return
-        if (held := self.backlog.get(peer)) is not None:
-            held += frames
-            if sum(map(len, held)) > MAX_BACKLOG_BYTES:
-                # Calls are never dropped: those of who does not read them end with an error at their callers.
-                why = "slow consumer: the queue of calls and control messages is full"
-                self.close(peer, CloseCode.SLOW_CONSUMER, why)
+        if (backlog := self.backlog.get(peer)) is not None:
+            backlog += frames
+            if sum(map(len, backlog)) > MAX_BACKLOG_BYTES:
+                # Calls are never dropped silently: closing the connection fails them at their callers.
+                reason = "slow consumer: the queue of calls and control messages is full"
+                self.close(peer, CloseCode.SLOW_CONSUMER, reason)
         elif not self._transport.send(peer, frames, CALLS) and self._transport.stats(peer) is not None:
             self.backlog[peer] = self._shed(peer, frames)
 
     def _replace_oversized(self, session: Session, frame: bytes) -> bytes:
-        """What is sent instead of a frame that is above the limit: that there was one."""
+        """Log a frame that exceeds the size limit, and return the ``hub.error`` to send in its place."""
         self._metrics.record_limit("frame_bytes")
-        most = self.max_frame_bytes
-        what = f"{decode(frame).type} has {len(frame)} bytes, a frame at most {most} (limits.max_frame_bytes)"
-        log.error("not sent to %s: %s", session.name, what)
-        return encode("hub.error", {"code": "LIMIT", "message": what, "about": None})
+        limit = self.max_frame_bytes
+        message = f"{decode(frame).type} has {len(frame)} bytes, more than limits.max_frame_bytes = {limit}"
+        log.error("a message to %s was not sent: %s", session.name, message)
+        return encode("hub.error", {"code": "LIMIT", "message": message, "about": None})

@@ -1,7 +1,7 @@
-"""``/ws`` of the hub's HTTP port: from where a request comes, from which page, and by which names it knows this hub.
+"""The WebSocket endpoint ``/ws`` of the hub's HTTP port, with its checks of TLS, proxies and the page's origin.
 
-``Origin`` is compared with the config and the socket, never with ``Host``: DNS rebinding forges both headers. Who sends
-none is no browser. Not here: the login and all after it (transport/websocket/), the port (http.py).
+``Origin`` is compared with the config and the socket address, never with ``Host``, because DNS rebinding forges both
+headers. A client that sends no ``Origin`` is not a browser. transport/websocket/ handles the login and what follows.
 """
 
 from __future__ import annotations
@@ -27,12 +27,18 @@ from broker.transport.websocket.server import Address, WebSocketServer
 __all__ = ["Web"]
 
 MAX_QUEUED_EVENT_BYTES: Final = 262_144
-"""Bytes of events that wait for one WebSocket. Once written they are ahead of every answer."""
+"""Maximum bytes of events queued for one WebSocket. It is small because call responses cannot overtake events that have
+been written."""
 PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
+"""HTTP headers whose presence shows that a request came through a proxy."""
 
 
 class Web(Collector):
-    """A hub's WebSocket ``transport``, and the way to it. Raises ConfigError."""
+    """Owns the hub's WebSocket ``transport``, and decides which HTTP requests may open a connection to it.
+
+    Raises:
+        ConfigError: The TLS certificate or its key cannot be loaded.
+    """
 
     def __init__(self, config: HubConfig, node_id: str, metrics: HubMetrics, clock: Clock) -> None:
         limits, self._config, self._metrics = config.limits, config.web, metrics
@@ -47,6 +53,7 @@ class Web(Collector):
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
 
     def routes(self, status: Callable[[], str]) -> list[web.RouteDef]:
+        """Return the HTTP routes of ``/ws`` and the console; none if ``web.enabled`` is false."""
         return (
             [web.get("/ws", self._on_websocket_request, allow_head=False), *files.routes(status)]
             if self._config.enabled
@@ -54,7 +61,7 @@ class Web(Collector):
         )
 
     def origins(self, bound: str) -> list[str]:
-        """Those of the config, then those of the port at ``bound``."""
+        """Return the allowed page origins: those in the config, followed by those of the bound ``HOST:PORT``."""
         host, port = split_address(bound)
         address = _parse_address(host)
         if address.is_unspecified:
@@ -64,7 +71,7 @@ class Web(Collector):
         return [*self._config.origins, *(HubUrl.read(f"{scheme}://{join_address(one, port)}").origin for one in names)]
 
     def url(self, bound: str) -> str | None:
-        """For clients on this machine."""
+        """Return the WebSocket URL for clients on this machine, or None if ``web.enabled`` is false."""
         return HubUrl.read(self.origins(bound)[len(self._config.origins)]).socket if self._config.enabled else None
 
     def collect(self) -> Iterator[Metric]:
@@ -73,12 +80,12 @@ class Web(Collector):
 
     async def _on_websocket_request(self, request: web.Request) -> web.Response:
         if request.remote is None or (here := request.get_extra_info("sockname")) is None:
-            raise web.HTTPBadRequest  # it is gone
+            raise web.HTTPBadRequest  # the client has already disconnected
         peer = _parse_address(request.remote)
         forwarded = any(name in request.headers for name in PROXY_HEADERS)
         if self.tls is None and not self._is_proxy(peer) and (forwarded or not peer.is_loopback):
             raise self._forbidden("no_tls", f"/ws needs TLS (web.cert), or {peer} among the hub's web.proxies")
-        # Behind a proxy the socket's address is not what was dialled: 127.0.0.1 is another hub to that client.
+        # Behind a proxy, the socket address is not the one that the client dialled: for it, 127.0.0.1 is another hub.
         origins = self._config.origins if forwarded else self.origins(join_address(*here[:2]))
         if any(origin not in origins for origin in request.headers.getall("Origin", ())):
             raise self._forbidden("origin", "the origin of this page is not among the hub's web.origins")
@@ -86,7 +93,8 @@ class Web(Collector):
         return self.transport.accept(request, self._client_address(request, peer), hosts)
 
     def _client_address(self, request: web.Request, address: Address) -> Address:
-        """Each proxy of ours has added whom it saw. What stands left of that is anybody's word."""
+        """Return the client's address by following ``X-Forwarded-For`` from the right through trusted proxies only.
+        Entries further left could be forged."""
         hops = [hop for line in request.headers.getall("X-Forwarded-For", ()) for hop in line.split(",")]
         while hops and self._is_proxy(address):
             try:

@@ -1,7 +1,8 @@
-"""The one place where a hub's parts are made, each from what it needs, and put into the router's table.
+"""Builds all components of a hub, passes each its dependencies, and registers them with the router.
 
-A part holds those that were made before it; the few ways back are the functions that are given here. Clock, chance and
-network are arguments, so a simulation runs the same hub. Not here: files, sockets and tasks (hub.py).
+A component holds references only to those built before it; the few references back are the callbacks given here. Clock,
+random number generator and network are arguments, so that the simulator runs the same hub. hub.py owns the files,
+sockets and tasks.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ __all__ = ["Factories", "HubRouter"]
 
 
 class Factories(NamedTuple):
-    """What makes the machines that decide, and what checks a signature. A simulation gives ones that it can watch."""
+    """Constructors of the hub's state machines, and its signature check. The simulator passes instrumented ones."""
 
     calls: Callable[..., CallTable] = CallTable
     ring: Callable[..., Ring] = Ring
@@ -77,11 +78,18 @@ class Factories(NamedTuple):
 
 
 class HubRouter(Router):
-    """The router with all parts of a hub, each under its name.
+    """The router of a complete hub, which exposes the main components as attributes.
 
-    Connections are the ``transport``'s; ``endpoint`` is for what iroh alone has: addresses and gossip. ``sign`` signs
-    with the hub's key, ``ticket`` makes the hub's ticket with an invite's secret, and ``on_realm_changed`` is told when
-    there are other hubs than before. ``last`` is what the process before has left beside the ``store``."""
+    Args:
+        transport: Carries all connections.
+        endpoint: Provides what only iroh has: addresses and gossip.
+        sign: Signs a message with the hub's key.
+        ticket: Returns the hub's ticket, optionally with an invite's secret.
+        store: The opened storage engine. None uses a new memory engine.
+        saved_state: The state that the previous run wrote to the data directory.
+        on_cluster_changed: Called when the set of other hubs changes.
+        not_ready: Returns why the hub is not ready, or None if it is.
+    """
 
     def __init__(
         self,
@@ -149,9 +157,9 @@ class HubRouter(Router):
         opened = store or open_memory_store(clock)
         topic_store = TopicStore(
             opened, config, clock,
-            mark=lambda: topics.watermarks.number,
-            touched=lambda: topics.schedule_flush(),
-            wanted=lambda pattern: topics.on_pattern_required(pattern),
+            get_watermark=lambda: topics.watermarks.number,
+            after_callbacks=lambda: topics.schedule_flush(),
+            on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
         topics: Topics = Topics(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock, rng,
@@ -174,13 +182,13 @@ class HubRouter(Router):
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
 
-        # Names, presence and wills.
-        author = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
-        names = self.groups = GroupManager(config, topics, author, scheduler, clock, rng)
-        self.coordinator = CoordinatorProxy(names, sessions, scheduler)
-        if not cluster.shares_store:  # there a lease says which hub deals
+        # Consumer groups, presence and wills.
+        publisher = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
+        groups = self.groups = GroupManager(config, topics, publisher, scheduler, clock, rng)
+        self.coordinator = CoordinatorProxy(groups, sessions, scheduler)
+        if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
-        metrics.registry.register(GroupMetrics(names.rows))
+        metrics.registry.register(GroupMetrics(groups.rows))
 
         # Spokes and other hubs.
         book = AddressBook(None) if book is None else book
@@ -193,10 +201,10 @@ class HubRouter(Router):
         self.links: ClusterLinks = ClusterLinks(
             endpoint, sessions, cluster, admission, dialling, self.registrations, swarms,
             relays=config.relays, on_change=on_cluster_changed,
-            join_refusal=lambda: NEEDS_SHARED_STORE if len(names) and not cluster.shares_store else "",
+            join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
         )  # fmt: skip
 
-        # What the hub offers itself.
+        # The hub's own operations.
         listings = self.listings = Listings(transport, sessions, calls, topics, operations)
         add_admin_operations(
             operations, listings, sessions, admission, dialling, cluster, disconnect=self.kick, ticket=ticket
@@ -204,7 +212,7 @@ class HubRouter(Router):
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
-        name_messages = GroupHandler(
+        group_messages = GroupHandler(
             self.coordinator, transport, sessions, admission, operations, listings,
             has_independent_hubs=lambda: cluster.has_other_hubs and not cluster.shares_store,
         )  # fmt: skip
@@ -220,20 +228,20 @@ class HubRouter(Router):
             config.name or "hub", sessions, topics, listings, operations, health, scheduler, clock
         )
 
-        parts = (
+        components = (
             admission,
             gate,
             limits,
             self.registrations,
-            self.throttle,  # before those that forget who is gone
+            self.throttle,  # must see a disconnect before others discard that connection's state
             receipts,  # likewise
             topics,
             topics.reservations,
             topic_messages,
-            names,
+            groups,
             self.coordinator,
-            name_messages,
-            PresenceTracker(topics, author, transport, sessions, admission, scheduler, clock),
+            group_messages,
+            PresenceTracker(topics, publisher, transport, sessions, admission, scheduler, clock),
             self.datagrams,
             ReportHandler(transport, sessions, topics, receipts, metrics, clock),
             savings,
@@ -248,7 +256,7 @@ class HubRouter(Router):
             dialling,
             self.watch,
         )
-        super().__init__(parts, topic_messages, gate, sessions, scheduler, metrics)
+        super().__init__(components, topic_messages, gate, sessions, scheduler, metrics)
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self.dialling.on_dial_failed(token, f"{kind}: {message}")
@@ -257,11 +265,12 @@ class HubRouter(Router):
         self.datagrams.on_datagram(self.sessions.get(conn), payload)
 
     def close(self, peer: int, code: int, reason: str) -> None:
-        """Ends one connection."""
+        """Close one connection with a close code and a reason."""
         self.sessions.close(peer, code, reason)
 
     def kick(self, node_id: str, reason: str) -> int:
-        """Ends the connections of a NodeId, also those to other spokes; returns how many it had here."""
+        """Close all connections of a NodeId, including its direct connections to other spokes. Return how many it had
+        to this hub."""
         peers = list(self.sessions.by_node.get(node_id, ()))
         for peer in peers:
             self.sessions.close(peer, CloseCode.KICKED, reason)

@@ -1,19 +1,19 @@
-"""Where kept topics lie: the seam between the hub and an engine.
+"""The store for durable topics: the interface between the hub and its storage engines.
 
-memory, sqlite, redis   the engines: they block, decide nothing, and are used by one thread at a time
-damage                  reads what is intact in a damaged SQLite file
-worker                  runs them beside the loop
-kept                    what the hub writes and when; what its parts use
-topic                   one kept topic: its ring as runs and rows
-opening                 the engine of a config
+memory, sqlite, redis   the engines, which block, make no decisions, and are used by one thread at a time
+damage                  reads the intact rows of a damaged SQLite file
+confirmed_commit        a local file that detects a rollback of Redis
+worker                  runs an engine's calls outside the event loop
+topic_store             batches commits and schedules reads; the interface for the hub's components
+stored_topic            turns one topic's ring into runs and rows
+opening                 opens the engine that the config names
 policies                the retention policies and limits in force
-retention               what goes
-timeline                the time by which events age
-early                   events that have no place yet
-backlog                 subscribers that read what has left the ring
+retention               deletes events according to them
+timeline                the clock by which events age
+early                   events that wait behind a gap, and have no topic index yet
 
-The hub numbers the events of a topic 0, 1, 2, ... in the order in which it took them: an event's *place*, the same in
-the ring and in the store, and for good once it is stored.
+The hub numbers the events of a topic 0, 1, 2, ... in the order in which it accepts them. This *topic index* is the same
+in the ring and in the store, and never changes once the event is stored.
 """
 
 from __future__ import annotations
@@ -46,14 +46,26 @@ INCARNATION_RECORD: Final = ("marks", "life")
 
 
 class StoreLost(StoreError):
-    """The engine no longer has all that it had confirmed. Raised once, by `Store.write`: the hub then writes its whole
-    `State` again, and events that are not found are named lost."""
+    """The engine has lost data that it had confirmed.
+
+    `StoreEngine.write` raises it once. The hub then writes its whole `StoreState` again, and reports the events that it
+    cannot find as lost.
+    """
 
 
 class StoredRun(NamedTuple):
-    """``events`` that follow each other in a topic, from ``place`` on, and in their author's sequence, from ``first``
-    on. ``size``: their bytes. ``mark``: the hub's newest when the last came. ``at``, ``expires``: seconds since 1970,
-    0 for never. ``frames`` are the wire's; there are none if they are damaged, or were not asked for."""
+    """A run: consecutive events of one publisher on one topic, which are stored as one row.
+
+    Attributes:
+        start: Topic index of the first event.
+        first: The publisher's sequence number of the first event.
+        events: Number of events.
+        size: Total size of the frames in bytes.
+        watermark: The hub's newest watermark when the last event arrived.
+        at: Arrival time, in seconds since 1970.
+        expires: Expiry time, in seconds since 1970; 0 for never.
+        frames: The events as wire frames. Empty if they are damaged or were not requested.
+    """
 
     topic: str
     start: int
@@ -69,28 +81,36 @@ class StoredRun(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The place after it."""
+        """The topic index after the run's last event."""
         return self.start + self.events
 
     @property
     def last(self) -> int:
-        """The number of its last event."""
+        """The sequence number of the run's last event."""
         return self.first + self.events - 1
 
     def loss_reason(self, now: float) -> str:
-        """Why it cannot be delivered; empty if it can."""
+        """Return why the run cannot be delivered, "expired" or "damaged", or an empty string if it can."""
         return "expired" if 0 < self.expires <= now else "" if self.frames else "damaged"
 
     def from_index(self, index: int) -> StoredRun:
-        """Without what is before a place, which is before its end."""
+        """Return the run without its events before a topic index, which must be less than ``end``."""
         if (cut := index - self.start) <= 0:
             return self
         return self._replace(start=index, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
 
 
 class TopicRow(NamedTuple):
-    """It has the places from ``first`` to before ``next``; ``why``: what last removed some. ``forgot``: the newest
-    place of sequences that are forgotten. ``expires``: its newest event does."""
+    """The stored metadata of one topic.
+
+    Attributes:
+        first: Topic index of the oldest retained event.
+        next: Topic index that the next event will get.
+        size: Bytes of the stored events.
+        removal_reason: Why retention last removed events.
+        forgot: Newest topic index that belongs to a forgotten sequence; -1 if there is none.
+        expires: When the newest event expires, in seconds since 1970; 0 for never.
+    """
 
     first: int = 0
     next: int = 0
@@ -101,8 +121,10 @@ class TopicRow(NamedTuple):
 
 
 class SequenceRow(NamedTuple):
-    """An author's numbers in one topic and epoch; those up to ``removed`` are gone. ``place`` and ``mark`` are those of
-    the ``newest``."""
+    """The stored range of sequence numbers, ``first`` to ``newest``, of one publisher and epoch on one topic.
+
+    Retention has deleted the events up to ``removed``. ``newest_index`` and ``watermark`` belong to the newest event.
+    """
 
     first: int
     newest: int
@@ -113,8 +135,11 @@ class SequenceRow(NamedTuple):
 
 @dataclass(slots=True)
 class StoreState:
-    """All but the events. ``sequences`` by topic, author and epoch; ``records`` by kind and key: JSON that a part of
-    the hub wants back after a restart."""
+    """Everything in a store except the events themselves.
+
+    ``sequences`` are keyed by topic, publisher and epoch. ``records``, keyed by kind and key, are JSON values that the
+    hub's components need after a restart.
+    """
 
     topics: dict[str, TopicRow] = field(default_factory=dict)
     sequences: dict[tuple[str, str, str], SequenceRow] = field(default_factory=dict)
@@ -123,31 +148,34 @@ class StoreState:
 
 @dataclass(slots=True)
 class WriteBatch:
-    """One transaction, in the order of its fields. None removes. After a failure it comes again, perhaps with more, so
-    writing it twice is the same as once."""
+    """The changes of one store transaction, applied in the order of the fields. A value of None deletes its entry.
+
+    After a failure the batch is written again, possibly with additions, so writing it must be idempotent.
+    """
 
     deleted: set[str] = field(default_factory=set)
-    """Topics that go with their runs and sequences."""
+    """Topics to delete, together with their runs and sequences."""
     cuts: dict[str, int] = field(default_factory=dict)
-    """By topic a place between two runs: those before it go."""
+    """By topic, an index on a boundary between runs. The runs before it are deleted."""
     topics: dict[str, TopicRow] = field(default_factory=dict)
-    """Among them those of all its runs, cuts and sequences."""
+    """Topic rows to write, including one for every topic that appears in ``runs``, ``cuts`` or ``sequences``."""
     runs: list[StoredRun] = field(default_factory=list)
     sequences: dict[tuple[str, str, str], SequenceRow | None] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
 
 
 class StoreReader(Protocol):
-    """The queries of a `Store`."""
+    """The read operations of a `StoreEngine`."""
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        """Whole runs that end after a place, in order, until they have ``most`` bytes or are hundreds."""
+        """Return a topic's whole runs that end after ``index``, in order, until they total ``max_bytes`` or number some
+        hundreds."""
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        """The same of one sequence: runs whose last number is ``first`` or more."""
+        """Return the runs of one sequence whose last sequence number is at least ``first``, limited as in `read`."""
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        """The first ``count`` runs that end after a place, without their frames."""
+        """Return a topic's first ``count`` runs that end after ``index``, without their frames."""
 
     def free_space(self, reserve: int) -> int | None:
         """Return the free bytes beyond ``reserve``, negative if there are fewer. None if the engine cannot tell, or
@@ -158,25 +186,25 @@ class StoreEngine(StoreReader, Protocol):
     """A storage engine. Every failure is a StoreError, and the next call retries (see tests/hub/store/contract.py)."""
 
     persistent: bool
-    """Whether it outlives the process."""
+    """Whether the stored data survives the end of the process."""
 
     def load(self) -> StoreState:
-        """Opens it."""
+        """Open the store, and return everything in it except the events."""
 
     def write(self, batch: WriteBatch) -> None:
-        """All or nothing; when it returns, a power cut takes none of it."""
+        """Commit a batch atomically. Once this returns, the batch survives a power cut."""
 
     def close(self) -> None: ...
 
 
 def pack(run: StoredRun) -> bytes:
-    """A run's frames as an engine keeps them: a CRC-32, their lengths, and they."""
+    """Serialise a run's frames for storage: a CRC-32, the frame lengths, and the frames."""
     body = b"".join([struct.pack(f"<{run.events}I", *map(len, run.frames)), *run.frames])
     return _crc(run, body) + body
 
 
 def unpack(run: StoredRun, packed: bytes) -> StoredRun:
-    """The run with its frames, or with none if the two are not what was packed."""
+    """Return the run with the frames that `pack` serialised, or with no frames if the checksum does not match."""
     if packed[:4] != _crc(run, memoryview(packed)[4:]):
         return run._replace(frames=[])
     ends = accumulate(struct.unpack_from(f"<{run.events}I", packed, 4), initial=4 + 4 * run.events)

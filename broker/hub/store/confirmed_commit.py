@@ -1,5 +1,8 @@
-"""The number of the last commit that a store elsewhere has confirmed, in the hub's data directory. It is written before
-anything is acknowledged and is not synced: it outlives a kill, and after a power cut may be some seconds behind."""
+"""A file in the hub's data directory with the number of the last commit that Redis confirmed, to detect a rollback.
+
+It is written before anything is acknowledged, but not synced: it survives a kill, and may be a few seconds behind after
+a power cut.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ FILE: Final = "redis.commit"
 
 
 class ConfirmedCommitFile:
-    """Raises StoreError."""
+    """Reads and writes the number of the last commit that Redis confirmed. An I/O failure raises StoreError."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
 
     def read(self) -> int | None:
-        """None: the file is damaged."""
+        """Return the recorded commit number: 0 if the file does not exist, and None if it is damaged."""
         try:
             text = self._path.read_bytes().strip()
         except FileNotFoundError:

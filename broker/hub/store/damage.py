@@ -16,7 +16,7 @@ from broker.hub.store import StoredRun, unpack
 __all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
 
 CHUNK_ROWS: Final = 4_096
-"""Row ids that one statement copies."""
+"""Number of row ids that one statement copies when a damaged file is rebuilt."""
 ROW_TYPES: Final = (str, int, str, str, int, int, int, int, int | float, int | float)
 """The Python types of the columns of ``run``, without ``frames``."""
 
@@ -40,9 +40,9 @@ def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, 
         for (rowid,) in rowids:
             row = _columns(db, "topic, next, author, epoch, last, events, size, mark, at, expires", rowid)
             if row and all(map(isinstance, row, ROW_TYPES)):
-                topic, end, author, epoch, last, events, size, mark, at, expires = row
+                topic, end, publisher, epoch, last, events, size, watermark, at, expires = row
                 run = StoredRun(
-                    topic, end - events, author, epoch, last - events + 1, events, size, mark, at, expires, []
+                    topic, end - events, publisher, epoch, last - events + 1, events, size, watermark, at, expires, []
                 )
                 packed = _columns(db, "CAST(frames AS BLOB)", rowid) if frames else None
                 yield unpack(run, packed[0]) if packed and packed[0] else run
@@ -70,7 +70,8 @@ def copy_intact_rows(damaged: Path, db: sqlite3.Connection) -> None:
 
 
 def _max_rowid(db: sqlite3.Connection) -> int:
-    """Ask the table, or an index if the table is damaged."""
+    """Return the highest row id of the damaged file's ``run`` table, reading an index if the table itself
+    is damaged."""
     for source in ("NOT INDEXED", "INDEXED BY run_by_place", "INDEXED BY run_by_number"):
         try:
             return int(db.execute(f"SELECT max(rowid) FROM damaged.run {source}").fetchone()[0] or 0)
@@ -81,7 +82,8 @@ def _max_rowid(db: sqlite3.Connection) -> int:
 
 
 def _copy_runs(db: sqlite3.Connection, begin: int, end: int) -> None:
-    """Copy a range of row ids, and halve it until the unreadable ones are alone."""
+    """Copy a range of row ids from the damaged file, halving the range on failure until the unreadable rows are
+    isolated."""
     # A range is read up to the row after it, which may be unreadable.
     where, values = ("rowid = ?", [begin]) if end - begin == 1 else ("rowid >= ? AND rowid < ?", [begin, end])
     try:

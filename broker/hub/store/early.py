@@ -1,5 +1,8 @@
-"""Events that wait behind a hole which only another hub can fill (hub/gossip/swarm.py). They have no place yet, and
-their author is not to wait for that hub: so they are stored as records until the ring takes them."""
+"""Stores early events: those that wait behind a gap that only another hub can fill (hub/gossip/swarm.py).
+
+They have no topic index yet, but their publisher must not have to wait for that hub. So they are stored as records
+until the ring accepts them.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,21 @@ from broker.protocol.topics.retention import ttl_of
 __all__ = ["EARLY_RECORDS", "EarlyEvents", "append_early_events"]
 
 EARLY_RECORDS: Final = "early"
+"""Kind of the stored records that hold early events."""
 
 Key = tuple[str, str]
 
 
 class EarlyEvents:
-    """One topic's; no more than its swarm holds back."""
+    """Stores one topic's events that wait behind a gap. Their number is bounded by what the topic's swarm
+    holds back."""
 
-    def __init__(self, kept: TopicStore, topic: str) -> None:
-        self._store, self._topic = kept, topic
+    def __init__(self, store: TopicStore, topic: str) -> None:
+        self._store, self._topic = store, topic
         self._seqs: dict[Key, deque[int]] = {}
 
     def put(self, events: Iterable[tuple[Key, int, bytes]]) -> None:
-        """In the order of their numbers."""
+        """Store events, given as ((publisher, epoch), seq, frame) in the order of their sequence numbers."""
         for key, seq, frame in events:
             self._seqs.setdefault(key, deque()).append(seq)
             self._store.put(
@@ -35,36 +40,42 @@ class EarlyEvents:
             )
 
     def discard_through(self, key: Key, newest: int) -> None:
-        """The ring has taken a sequence up to here in this turn of the loop."""
-        numbers = self._seqs.get(key)
-        while numbers and numbers[0] <= newest:
-            self._store.put(EARLY_RECORDS, self._record_key(key, numbers.popleft()), None)
-        if not numbers:
+        """Delete a sequence's records up to ``newest``. The ring must have accepted those events in this turn of the
+        event loop, so that both changes are in one commit."""
+        seqs = self._seqs.get(key)
+        while seqs and seqs[0] <= newest:
+            self._store.put(EARLY_RECORDS, self._record_key(key, seqs.popleft()), None)
+        if not seqs:
             self._seqs.pop(key, None)
 
     def _record_key(self, key: Key, seq: int) -> str:
         return " ".join((self._topic, *key, str(seq)))
 
 
-def append_early_events(opened: OpenedStore, kept: TopicStore, mark: int) -> None:
-    """At the start: what still waited goes to the end of its topic, after ``mark``, and the hole before it is lost."""
-    store, _, state = opened
-    batch, now = WriteBatch(), kept.now()
-    for name, (topic, author, epoch, seq, text, at) in sorted(
-        kept.records(EARLY_RECORDS).items(), key=lambda one: one[1]
+def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) -> None:
+    """At startup, append the events that were still waiting behind a gap to their topics, after ``watermark``. The
+    events in the gap are lost."""
+    engine, _, state = opened
+    batch, now = WriteBatch(), store.now()
+    for name, (topic, publisher, epoch, seq, text, at) in sorted(
+        store.records(EARLY_RECORDS).items(), key=lambda one: one[1]
     ):
-        kept.put(EARLY_RECORDS, name, None)
-        key, frame = (topic, author, epoch), text.encode()
+        store.put(EARLY_RECORDS, name, None)
+        key, frame = (topic, publisher, epoch), text.encode()
         row, known = (
             state.topics.get(topic, TopicRow()),
             state.sequences.get(key, SequenceRow(seq, seq - 1, seq - 1, 0, 0)),
         )
         if seq <= known.newest:
             continue
-        expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + kept.now.previous_correction + ttl
-        batch.runs.append(StoredRun(topic, row.next, author, epoch, seq, 1, len(frame), mark, now, expires, [frame]))
-        batch.sequences[key] = state.sequences[key] = known._replace(newest=seq, newest_index=row.next, watermark=mark)
+        expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + store.now.previous_correction + ttl
+        batch.runs.append(
+            StoredRun(topic, row.next, publisher, epoch, seq, 1, len(frame), watermark, now, expires, [frame])
+        )
+        batch.sequences[key] = state.sequences[key] = known._replace(
+            newest=seq, newest_index=row.next, watermark=watermark
+        )
         row = row._replace(next=row.next + 1, size=row.size + len(frame), expires=expires)
         batch.topics[topic] = state.topics[topic] = row
     if batch.runs:
-        store.write(batch)
+        engine.write(batch)

@@ -1,4 +1,5 @@
-"""The engine of a hub without a disk, and of the simulator, which hands it from one life of a hub to the next."""
+"""The in-memory storage engine, for a hub without a data directory. The simulator also passes one from each run of a
+hub to the next, in place of a disk."""
 
 from __future__ import annotations
 
@@ -18,7 +19,8 @@ _END, _LAST = attrgetter("end"), attrgetter("last")
 
 
 class MemoryStore:
-    """See `broker.hub.store.Store`."""
+    """A `broker.hub.store.StoreEngine` that keeps everything in memory. ``persistent`` lets a simulation treat it as a
+    disk."""
 
     def __init__(self, *, persistent: bool = False) -> None:
         self.persistent = persistent
@@ -36,8 +38,8 @@ class MemoryStore:
             self._runs.pop(topic, None)
         if batch.deleted:
             state.sequences = {key: one for key, one in state.sequences.items() if key[0] not in batch.deleted}
-        for topic, place in batch.cuts.items():
-            self._cut(topic, place)
+        for topic, index in batch.cuts.items():
+            self._cut(topic, index)
         state.topics.update(batch.topics)
         for run in batch.runs:
             runs = self._runs.setdefault(run.topic, [])
@@ -47,12 +49,12 @@ class MemoryStore:
         _update(state.sequences, batch.sequences)
         _update(state.records, batch.records)
 
-    def _cut(self, topic: str, place: int) -> None:
+    def _cut(self, topic: str, index: int) -> None:
         runs = self._runs.get(topic, [])
-        count = bisect_right(runs, place, key=_END)
+        count = bisect_right(runs, index, key=_END)
         for key in {(topic, run.publisher, run.epoch) for run in runs[:count]}:
             own = self._by_publisher[key]
-            del own[: bisect_right(own, place, key=_END)]
+            del own[: bisect_right(own, index, key=_END)]
             if not own:
                 del self._by_publisher[key]
         del runs[:count]
@@ -67,19 +69,19 @@ class MemoryStore:
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return [run._replace(frames=[]) for run in islice(self._runs_after(topic, index), count)]
 
-    def _runs_after(self, topic: str, place: int) -> Iterator[StoredRun]:
+    def _runs_after(self, topic: str, index: int) -> Iterator[StoredRun]:
         runs = self._runs.get(topic, [])
-        return (runs[at] for at in range(bisect_right(runs, place, key=_END), len(runs)))
+        return (runs[at] for at in range(bisect_right(runs, index, key=_END), len(runs)))
 
     def free_space(self, reserve: int) -> None:
         return None
 
     def close(self) -> None:
-        """It holds nothing but memory."""
+        """Do nothing, because this engine holds no resources."""
 
 
 def take_bytes(max_bytes: int, runs: Iterable[StoredRun]) -> list[StoredRun]:
-    """The first runs that have ``most`` bytes together."""
+    """Return the first runs up to and including the one that brings their total size to ``max_bytes``."""
     found: list[StoredRun] = []
     for run in runs:
         found.append(run)

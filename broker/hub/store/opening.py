@@ -1,4 +1,4 @@
-"""The engine that a config names, from the hub's start to its end."""
+"""Opens the storage engine that the config names when the hub starts, and closes it when the hub stops."""
 
 from __future__ import annotations
 
@@ -21,16 +21,22 @@ from broker.runtime.clock import Clock
 __all__ = ["open_memory_store", "open_store", "wait_until_stored"]
 
 FINAL_COMMIT_TIMEOUT: Final = 3.0
-"""Seconds that a hub which stops waits for its store. What is not in it then was not acknowledged."""
+"""Seconds that a stopping hub waits for its store. Events that are not stored by then have not been acknowledged."""
 
 
 def open_memory_store(clock: Clock) -> OpenedStore:
+    """Return an empty in-memory store, whose operations run on the event loop."""
     return OpenedStore(MemoryStore(), LoopWorker(clock), StoreState())
 
 
 @contextlib.asynccontextmanager
 async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIterator[OpenedStore]:
-    """Raises StoreError."""
+    """Open and load the configured storage engine, and close it on exit.
+
+    Raises:
+        ConfigError: The engine cannot be used with this config or this Python.
+        StoreError: The store cannot be opened.
+    """
     store = _create_engine(config, node_id)
     if store is None:
         yield open_memory_store(clock)
@@ -49,18 +55,16 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
 
 
 def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | None:
-    """None: nothing outlasts the hub."""
+    """Create the configured persistent engine, or return None if the hub stores events in memory only."""
     engine = config.store.engine or "sqlite"
     if engine == "memory":
         return None
     if engine == "sqlite":
         return None if config.data is None else _create_sqlite_engine(config.data)
     if config.data is None and config.key is None:
-        raise ConfigError(
-            "a hub finds its topics in Redis by its identity: give it --data or --key", key="store.engine"
-        )
-    witness = None if config.data is None else ConfirmedCommitFile(config.data)
-    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, commit_file=witness)
+        raise ConfigError("a Redis store needs a persistent hub identity: pass --data or --key", key="store.engine")
+    commit_file = None if config.data is None else ConfirmedCommitFile(config.data)
+    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, commit_file=commit_file)
 
 
 def _create_sqlite_engine(directory: Path) -> StoreEngine:
@@ -72,10 +76,11 @@ def _create_sqlite_engine(directory: Path) -> StoreEngine:
     return SqliteStore(directory / FILE)
 
 
-async def wait_until_stored(kept: TopicStore) -> None:
-    """Waits a while for what was published and put so far."""
-    if kept.persistent and not kept.failure:
+async def wait_until_stored(store: TopicStore) -> None:
+    """Wait until all events and records so far are committed, for at most `FINAL_COMMIT_TIMEOUT`. Return immediately if
+    the store is failing or not persistent."""
+    if store.persistent and not store.failure:
         done = asyncio.Event()
-        kept.when_stored(done.set)
+        store.when_stored(done.set)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(done.wait(), FINAL_COMMIT_TIMEOUT)

@@ -1,8 +1,9 @@
-"""The retention policies and limits in force: those of the config, and those that it has lost since the last start.
+"""The retention policies and limits in force: those in the config, and those that have vanished from it since the last
+start.
 
-A hub that is started without its config must not delete what that config kept. So the store records the settings, and
-one that is missing stays in force until the config replaces it: a rule, by one that is at least as specific.
-Not here: the deleting (retention.py).
+A hub that is started without its config must not delete what that config retained. So the store records the settings,
+and a missing one stays in force until the config replaces it; a rule is replaced only by one that is at least as
+specific. retention.py does the deleting.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ __all__ = ["SETTINGS_RECORD", "Policies", "StoreLimits"]
 log = logging.getLogger("broker.hub")
 
 SETTINGS_RECORD: Final = ("retention", "settings")
-"""The record of `Policies.record`."""
+"""Kind and key of the stored record that holds the retention settings of the last start."""
 
 Rules = Mapping[str, RetentionPolicy | None]
 
 
 class StoreLimits(NamedTuple):
-    """The limits of the whole store, named as in the config."""
+    """The limits ``store.bytes``, ``store.free_bytes`` and ``topics.max_topics``. The field names are
+    stored as keys."""
 
     bytes: int
     free_bytes: int
@@ -46,7 +48,7 @@ class Policies:
             pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()
         }
         self._rules = self._configured
-        """With the missing rules that stay in force."""
+        """The rules in force by pattern: the configured ones, and the missing ones that still apply."""
         self.shortened: Iterable[str] = ()
         """Stored topics whose policy is, or may be, stricter than at the last start."""
         last = orjson.loads(state.records.get(SETTINGS_RECORD, b"{}"))
@@ -58,7 +60,7 @@ class Policies:
         else:
             self.shortened = list(state.topics)
         self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
-        """For each rule, whether its topics are stored."""
+        """For the pattern of each retention rule in force, whether the matching topics are stored."""
 
     def record(self) -> dict[str, Any]:
         """Return the settings in force, as JSON for the next start."""
@@ -102,8 +104,8 @@ class Policies:
         self._rules, self.shortened = {**{rule: last[rule] for rule in missing}, **configured}, shortened
         for rule, count in missing.items():
             log.warning(
-                'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics lose '
-                'no events. Restore the rule, or set "%s" = true for the default retention',
+                'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics '
+                'lose no events. Restore the rule, or set "%s" = true for the default retention',
                 *(rule, _describe(last[rule]), count, rule),
             )
         for rule, count in changed.items():

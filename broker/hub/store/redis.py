@@ -1,14 +1,15 @@
-"""The engine on Redis Streams. Each hub writes its own order of places, under ``broker:hub:NODEID:``.
+"""The storage engine on Redis Streams. Each hub writes its own topic order, in keys under ``broker:hub:NODEID:``.
 
-head               format; the life of the process that may write, and the number of its last commit
-topics, records    hashes of JSON; ``names`` has the records that only the holder of the names' lease may write
+head               the format, the incarnation id of the process that may write, and the number of its last commit
+topics, records    hashes of JSON values
+names              the records of consumer groups, which only the holder of the coordinator lease may write
 changed            each topic's last commit, for other hubs
-runs:TOPIC         a stream; an entry's id is the place after its run
-index:TOPIC        its runs by sequence and last number
-sequences:TOPIC    a hash of JSON
+runs:TOPIC         a stream of runs; an entry's id is the topic index after its run
+index:TOPIC        the topic's runs by sequence and last sequence number
+sequences:TOPIC    a hash of JSON values
 
-A batch is one script. It counts once the same connection has shown that Redis syncs before it answers, and the replicas
-have it. Not here: what hubs take from each other's histories (hub/sharing/).
+A batch is one Lua script. It is confirmed once the same connection has shown that Redis syncs before it answers, and
+the replicas have the batch. hub/replication/ copies events between the hubs' histories.
 """
 
 from __future__ import annotations
@@ -47,18 +48,21 @@ T = TypeVar("T")
 
 FORMAT: Final = 1
 HUBS_KEY: Final = "broker:hubs"
-"""The set of those that have a history."""
+"""Redis key of the set of NodeIds of all hubs that have stored a history."""
 LEASE_KEY, COORDINATOR_KEY = "broker:names:lease", "broker:names:dealer"
-"""Which hub may deal names, and whose records of them count."""
+"""Redis keys of the group coordinator's lease, and of the NodeId of the hub whose group records are current."""
 GROUP_RECORDS: Final = "name"
+"""Kind of the stored records that hold consumer groups."""
 TERM_RECORD: Final = ("term", "")
-"""The record of the lease's token. A batch with a new one has all records of names."""
+"""Kind and key of the record that holds the coordinator lease's token. A batch with a new token contains all group
+records."""
 REPLICATION_TIMEOUT: Final = 5.0
-"""Seconds within which the replicas have a batch."""
+"""Seconds that a commit waits for the Redis replicas to confirm it."""
 MAX_DELETED_TOPICS: Final = 10_000
-"""Ended topics that are remembered, for a Redis that goes back to when they were there."""
+"""Maximum number of deleted topics that are remembered, to delete them again if Redis rolls back to when
+they existed."""
 MAX_RUNS: Final = 256
-"""Of one answer: Redis serves nobody else meanwhile."""
+"""Maximum number of runs that one read returns. Redis serves no other client during the read."""
 
 _OPEN: Final = f"""#!lua flags=allow-oom
 local format, life, commit = unpack(redis.call('HMGET', KEYS[1], 'format', 'life', 'commit'))
@@ -95,8 +99,9 @@ end
 redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', ARGV[1], 'commit', ARGV[3])
 return {{'done', commit}}
 """
-# Without a sequence it goes along the stream, with one along the index. No bytes: heads alone.
-# Any entry may be damaged, or missing from the stream. Returns where to go on, and each entry's id, head and frames.
+# Reads runs along the stream or, if a sequence is given, along the index. Without a byte limit it returns only headers.
+# Any entry may be damaged or missing from the stream. Returns where to continue, and each entry's id, header and
+# frames.
 _RUNS: Final = """#!lua flags=no-writes
 local found, from, sequence, bytes = {}, ARGV[1], ARGV[2], tonumber(ARGV[3])
 repeat
@@ -132,7 +137,7 @@ _SAFE_SETTINGS: Final = {
 
 
 class History:
-    """What one hub has stored, as any hub may read it. Raises RedisFails."""
+    """Reads what one hub has stored in Redis, on behalf of that hub or any other. A Redis failure raises RedisFails."""
 
     def __init__(self, server: Server, hub: str) -> None:
         self._server, self.hub = server, hub
@@ -147,10 +152,11 @@ class History:
         return {name.decode(): _topic(row) for name, row in await self._hash("topics")}
 
     async def end(self, topic: str) -> int:
+        """Return the topic index after a topic's last stored event."""
         return _topic(await self._server.execute(("HGET", self.key("topics"), topic))).next
 
     async def snapshot(self, topic: str) -> tuple[TopicRow, dict[tuple[str, str], SequenceRow]]:
-        """A topic and its sequences at one moment."""
+        """Read a topic's row and its sequences atomically."""
         row, rows = await self._server.execute(
             script(_SNAPSHOT, [self.key("topics"), self.key("sequences", topic)], topic)
         )
@@ -160,37 +166,41 @@ class History:
         return {_pair(key): value for key, value in await self._hash(table)}
 
     async def last_loss(self) -> float:
-        """See `Kept.loss`."""
+        """Return when the hub's store was last found to have lost events, in seconds since 1970; 0 for never."""
         return float(await self._server.execute(("HGET", self.key("records"), orjson.dumps(LOSS_RECORD))) or 0)
 
     async def corrections(self, today: float) -> Corrections:
-        """Return what translates this hub's stamps to dates."""
+        """Return the corrections that translate this hub's stored timestamps to dates, as judged at the
+        date ``today``."""
         record = await self._server.execute(("HGET", self.key("records"), orjson.dumps(JUMPS_RECORD)))
         return Corrections(orjson.loads(record or b"[]"), today)
 
     async def read(self, topic: str, index: int, max_bytes: int | None, count: int = MAX_RUNS) -> list[StoredRun]:
-        """Without ``most``, without frames."""
+        """Return up to ``count`` runs of a topic that end after ``index``. If ``max_bytes`` is None, omit
+        their frames."""
         return await self._runs(topic, str(index + 1), b"", max_bytes, count)
 
     async def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int | None) -> list[StoredRun]:
-        """Without ``most``, the first one without its frames."""
+        """Return the runs of one sequence from the number ``first`` on. If ``max_bytes`` is None, return only the first
+        run, without frames."""
         sequence = orjson.dumps([publisher, epoch])
         return await self._runs(
             topic, b"[%b%020d" % (sequence, first), sequence, max_bytes, MAX_RUNS if max_bytes else 1
         )
 
     async def _runs(
-        self, topic: str, begin: str | bytes, sequence: bytes, most: int | None, count: int
+        self, topic: str, begin: str | bytes, sequence: bytes, max_bytes: int | None, count: int
     ) -> list[StoredRun]:
-        """Read on past entries with a damaged head. They leave gaps, which readers report as lost."""
+        """Read runs from Redis, skipping entries with a damaged header. Those leave gaps, which are
+        reported as lost."""
         runs: list[StoredRun] = []
         while True:
-            size = most - sum(run.size for run in runs) if most else ""
+            size = max_bytes - sum(run.size for run in runs) if max_bytes else ""
             begin, found = await self._server.execute(script(_RUNS, self.keys(topic), begin, sequence, size, count))
             intact = [run for entry in found if (run := _decode_run(topic, *entry))]
             runs += intact
             count -= len(intact)
-            if len(intact) == len(found) or (most and sum(run.size for run in runs) >= most):
+            if len(intact) == len(found) or (max_bytes and sum(run.size for run in runs) >= max_bytes):
                 return runs
 
     async def _hash(self, *words: str) -> Iterable[tuple[bytes, bytes]]:
@@ -198,7 +208,10 @@ class History:
 
 
 class RedisStore:
-    """See `broker.hub.store.Store`. ``unsafe``: it takes Redis's word, whatever its settings."""
+    """A `broker.hub.store.StoreEngine` on Redis.
+
+    It refuses a server whose settings could lose confirmed writes, unless ``unsafe`` is true.
+    """
 
     persistent = True
 
@@ -209,16 +222,17 @@ class RedisStore:
         self._history, self._commit_file = History(self._server, hub), commit_file
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
-        """An engine blocks, and redis/server.py is asyncio's."""
+        """Runs a private event loop, because an engine's methods block and the Redis client is asynchronous."""
         self._thread.start()
         self._incarnation = self._confirmed = self._attempted = 0
         self._sizes: dict[str, int] = {}
         self._deleted: deque[tuple[int, str]] = deque(maxlen=MAX_DELETED_TOPICS)
         self._rewrite_all = False
-        """The next batch is the whole state."""
+        """Whether the next batch holds the hub's whole state, because Redis has lost confirmed commits."""
         self._term = ""
         self.token = ""
-        """The lease's while this hub deals names; set from the hub's loop. Records of any other term are left out."""
+        """The lease token while this hub is the group coordinator, set from the hub's event loop. Group records of any
+        other term are not written."""
 
     def load(self) -> StoreState:
         try:
@@ -242,7 +256,7 @@ class RedisStore:
         return self._run(self._history.read(topic, index, None, count))
 
     def free_space(self, reserve: int) -> None:
-        """Its memory is others' too: nothing is removed early for their sake."""
+        """Return None. Redis's memory is shared with other clients, so no events are deleted early to free it."""
 
     def close(self) -> None:
         if not self._loop.is_closed():
@@ -263,15 +277,15 @@ class RedisStore:
         try:
             await self._commit(("PING",))
         except RedisFails as error:
-            raise StoreError(f"{error}\nso the hub cannot see whether it syncs to disk; {_UNSAFE_HINT}") from None
+            raise StoreError(f"{error}\nthe hub cannot check that Redis syncs to disk; {_UNSAFE_HINT}") from None
         if (opened := await self._commit(script(_OPEN, [history.key("head")]))) is None:
             raise StoreError(
                 f"{self._server.name} has this hub's topics in a newer format: run the version that wrote it"
             )
         self._incarnation, self._confirmed = opened
-        witnessed = self._commit_file.read() if self._commit_file else 0
-        self._attempted = max(self._confirmed, witnessed or 0)
-        if witnessed is None or witnessed > self._confirmed:
+        recorded = self._commit_file.read() if self._commit_file else 0
+        self._attempted = max(self._confirmed, recorded or 0)
+        if recorded is None or recorded > self._confirmed:
             await self._record_rollback()
         state = StoreState(
             await history.topics(), {}, await history.records("records") | await history.records("names")
@@ -282,8 +296,11 @@ class RedisStore:
         return state
 
     async def _record_rollback(self) -> None:
-        """It goes on as from a backup: marks and places of names that were told since then will be given again."""
-        log.error("%s has lost what it had confirmed: names and earlier history say `unknown`", self._server.name)
+        """Record that Redis has lost confirmed commits, and continue as after a restore from a backup. Watermarks and
+        group positions that were issued since then will be issued again."""
+        log.error(
+            "%s has lost confirmed writes: consumer groups and earlier history report `unknown`", self._server.name
+        )
         seconds, micro = map(int, await self._server.execute(("TIME",)))
         loss = max(seconds + micro / 1e6, await self._history.last_loss() + 0.001)
         await self._commit(_put(self._history.key("names"), (GROUP_RECORDS, ""), None))
@@ -291,53 +308,55 @@ class RedisStore:
 
     async def _write(self, batch: WriteBatch) -> None:
         self._attempted += 1
-        ended = set(batch.deleted)
+        deleted = set(batch.deleted)
         if self._rewrite_all:
-            ended |= (await self._history.topics()).keys() - batch.topics.keys()
-            ended |= {topic for commit, topic in self._deleted if commit > self._confirmed}
+            deleted |= (await self._history.topics()).keys() - batch.topics.keys()
+            deleted |= {topic for commit, topic in self._deleted if commit > self._confirmed}
         term = orjson.loads(batch.records.get(TERM_RECORD) or b"null") or self._term
-        deals = term == self.token and any(key[0] == GROUP_RECORDS or key == TERM_RECORD for key in batch.records)
-        steps = [*self._steps(batch, ended), *(self._group_steps(batch) if deals else ())]
+        writes_groups = term == self.token and any(
+            key[0] == GROUP_RECORDS or key == TERM_RECORD for key in batch.records
+        )
+        steps = [*self._steps(batch, deleted), *(self._group_steps(batch) if writes_groups else ())]
 
-        # A full Redis takes what makes no topic larger, or nothing could ever be removed.
-        before = sum(self._sizes.get(name, 0) for name in {*ended, *batch.topics})
+        # A full Redis must still accept a batch that adds no bytes, or nothing could ever be deleted.
+        before = sum(self._sizes.get(name, 0) for name in {*deleted, *batch.topics})
         flags = "" if sum(topic.size for topic in batch.topics.values()) > before else " flags=allow-oom"
-        head = self._incarnation, self._confirmed, self._attempted, term if deals else ""
+        head = self._incarnation, self._confirmed, self._attempted, term if writes_groups else ""
         words = (word for step in steps for word in (len(step), *step))
         command = script(f"#!lua{flags}{_WRITE}", [self._history.key("head"), LEASE_KEY], *head, *words)
         match await self._commit(command):
             case [b"overtaken", _]:
-                raise StoreError(f"a later hub with the same identity writes to {self._server.name}: end one of them")
+                raise StoreError(f"a newer hub with the same identity writes to {self._server.name}: stop one of them")
             case [b"fenced", _]:
-                raise StoreError("this hub's lease on the names is over")
+                raise StoreError("this hub's lease as the consumer group coordinator has expired")
             case [b"lost", commit]:
                 self._confirmed, self._rewrite_all = commit, True
-                raise StoreLost(f"{self._server.name} has lost {'some' if commit else 'all'} of what it had confirmed")
+                raise StoreLost(f"{self._server.name} has lost {'some' if commit else 'all'} of its confirmed writes")
         if self._commit_file:
             self._commit_file.write(self._attempted)
         self._confirmed, self._rewrite_all, self._term = self._attempted, False, term
-        for topic in ended:
+        for topic in deleted:
             self._deleted.append((self._attempted, topic))
             self._sizes.pop(topic, None)
         self._sizes.update((name, topic.size) for name, topic in batch.topics.items())
 
-    def _steps(self, batch: WriteBatch, ended: set[str]) -> Iterator[Command]:
+    def _steps(self, batch: WriteBatch, deleted: set[str]) -> Iterator[Command]:
         key, keys = self._history.key, self._history.keys
         yield "SADD", HUBS_KEY, self._history.hub
         if self._rewrite_all:
             yield "DEL", key("records")
-        for topic in ended:
+        for topic in deleted:
             yield from (("UNLINK", *keys(topic)), ("HDEL", key("topics"), topic), ("ZREM", key("changed"), topic))
-        for topic, place in batch.cuts.items():
-            yield "cut", *keys(topic)[:2], place
+        for topic, index in batch.cuts.items():
+            yield "cut", *keys(topic)[:2], index
         for topic, row in batch.topics.items():
             yield "HSET", key("topics"), topic, orjson.dumps(list(row))
             yield "ZADD", key("changed"), self._attempted, topic
         for run in batch.runs:
             member = b"%b%020d %d" % (orjson.dumps([run.publisher, run.epoch]), run.last, run.end)
             yield "add", *keys(run.topic)[:2], f"{run.end}-0", orjson.dumps(run[1:-1]), member, pack(run)
-        for (topic, author, epoch), one in batch.sequences.items():
-            yield _put(key("sequences", topic), (author, epoch), one and orjson.dumps(list(one)))
+        for (topic, publisher, epoch), one in batch.sequences.items():
+            yield _put(key("sequences", topic), (publisher, epoch), one and orjson.dumps(list(one)))
         for pair, value in batch.records.items():
             if pair[0] != GROUP_RECORDS and pair != TERM_RECORD:
                 yield _put(key("records"), pair, value)
@@ -349,22 +368,29 @@ class RedisStore:
         yield from (_put(names, pair, value) for pair, value in batch.records.items() if pair[0] == GROUP_RECORDS)
 
     async def _commit(self, command: Command) -> Any:
-        """Its answer, when neither a power cut nor a failover would undo it. The settings are read each time: the
-        server may be another one than a moment ago."""
+        """Run a command, and return its result once neither a power cut nor a failover would undo it.
+
+        The durability settings are checked every time, because the connection may now lead to a different server.
+        """
         if self._unsafe:
             return await self._server.execute(command)
         async with self._server.connection() as connection:
-            asked = [command, ("INFO", "replication"), ("CONFIG", "GET", *_SAFE_SETTINGS)]
-            answer, replication, settings = await self._server.exchange(connection, asked)
-            has = {key.decode(): value.decode() for key, value in _pairs(settings)}
-            if wrong := [f"`{key} {value}`" for key, value in _SAFE_SETTINGS.items() if has.get(key) != value]:
+            commands = [command, ("INFO", "replication"), ("CONFIG", "GET", *_SAFE_SETTINGS)]
+            answer, replication, settings = await self._server.exchange(connection, commands)
+            actual = {key.decode(): value.decode() for key, value in _pairs(settings)}
+            if wrong := [f"`{key} {value}`" for key, value in _SAFE_SETTINGS.items() if actual.get(key) != value]:
                 raise StoreError(
-                    f"{self._server.name} may lose what it has confirmed: set {', '.join(wrong)}\n{_UNSAFE_HINT}"
+                    f"{self._server.name} may lose confirmed writes: set {', '.join(wrong)}\n{_UNSAFE_HINT}"
                 )
             if replicas := replication.count(b"state=online"):
-                [have] = await self._server.exchange(connection, [("WAIT", replicas, int(REPLICATION_TIMEOUT * 1000))])
-                if have < replicas:
-                    raise StoreError(f"{replicas - have} replicas of {self._server.name} do not follow it")
+                [confirmed] = await self._server.exchange(
+                    connection, [("WAIT", replicas, int(REPLICATION_TIMEOUT * 1000))]
+                )
+                if confirmed < replicas:
+                    raise StoreError(
+                        f"{replicas - confirmed} replicas of {self._server.name} did not confirm a write within "
+                        f"{REPLICATION_TIMEOUT:g} s"
+                    )
         return answer
 
 
@@ -392,5 +418,5 @@ def _pair(text: bytes) -> tuple[str, str]:
 
 
 def _pairs(answer: list[bytes] | dict[bytes, bytes]) -> Iterable[tuple[bytes, bytes]]:
-    """Of either protocol."""
+    """Return the (field, value) pairs of a Redis reply, which is a flat list in RESP2 and a dict in RESP3."""
     return answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)

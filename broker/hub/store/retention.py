@@ -1,5 +1,5 @@
-"""What goes from the store: a topic's oldest events when they are too old or too many, and those of the largest topic
-when all together have no room. Not here: how those are told who had them due (backlog.py)."""
+"""Deletes stored events: a topic's oldest when they exceed its retention policy, and those of the largest topics when
+the whole store is out of space. topics/backlog.py reports the loss to subscribers."""
 
 from __future__ import annotations
 
@@ -25,17 +25,18 @@ log = logging.getLogger("broker.hub")
 T = TypeVar("T")
 
 CHECK_INTERVAL: Final = 1.0
-"""Seconds for which a topic may be over its bounds."""
+"""Seconds between retention checks, and so the time for which a topic may exceed its limits."""
 MAX_TOPICS_PER_STEP, MAX_RUNS_PER_STEP = 16, 200
-"""Of one step, so that commits do not wait long."""
+"""Maximum topics, and runs per topic, that one retention step reads, so that commits do not wait long behind it."""
 MIN_RETAINED_BYTES: Final = 64 << 20
-"""What stays however full the disk is: giving this up would not save it."""
+"""Bytes of events that are retained however full the disk is. Deleting so little would not help."""
 MAX_SLEEP: Final = 10.0
-"""Seconds between steps while any event is stored, so that an idle hub records a jump of the clock."""
+"""Maximum seconds between retention steps while any event is stored, so that an idle hub records a jump of
+the clock."""
 REPORT_INTERVAL: Final = 60.0
 """Seconds between log lines about deleted events."""
 MAX_REPORTED: Final = 5
-"""Topics or consumer groups that such a line names."""
+"""Maximum number of topics or consumer groups that one log line about deleted events lists."""
 MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
 """Events found too old at a start are logged from this count, or from this share of all stored events."""
 
@@ -55,15 +56,21 @@ class _Store(Protocol):
 
 
 class Retention:
-    """``most``: bytes of all topics. ``stored``: the topics at the start. ``shortened``: those whose policy may be
-    stricter than at the last start. ``removed``: events, by why."""
+    """Enforces the retention policies and the store's size limit in small periodic steps.
+
+    Args:
+        max_bytes: Maximum size of all stored events.
+        stored: The stored topics at startup.
+        shortened: Topics whose policy may be stricter than at the last start.
+    """
 
     def __init__(
-        self, kept: _Store, most: int, stored: Mapping[str, TopicRow], shortened: Iterable[str], clock: Clock
+        self, store: _Store, max_bytes: int, stored: Mapping[str, TopicRow], shortened: Iterable[str], clock: Clock
     ) -> None:
-        self._store, self._max_bytes, self._clock = kept, most, clock
+        self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self._shortened = set(shortened)
-        """Until each is within its policy."""
+        """Topics whose policy may have become stricter, until each has been trimmed to it. Their deletions
+        are logged."""
         self._unreported = Counter[str]()
         """Deleted events that the operator may not expect, by topic and reason."""
         self._unacknowledged = Counter[str]()
@@ -77,17 +84,22 @@ class Retention:
         self.alarm = Alarm(clock, self._step)
         self._soon: dict[str, None] = {}
         self._later: list[tuple[float, str]] = []
-        """A heap: when each topic's oldest run is too old."""
+        """A heap of (time, topic): when each topic's oldest run becomes too old or expires."""
         self._due: dict[str, float] = {}
-        """The entries of it that count."""
+        """The current check time of each topic. Entries of ``_later`` that differ from it are stale."""
         self._reading = False
         self._excess_bytes = 0
-        """Bytes that have to go for lack of room."""
+        """Bytes that must still be deleted because the store is out of space."""
         self.removed = Counter[str]()
+        """Number of deleted events, by reason."""
 
     def on_appended(self, topic: StoredTopic) -> None:
-        keep = topic.policy
-        if topic.name not in self._due or 0 < keep.bytes < topic.size or 0 < keep.events < topic.stored - topic.first:
+        policy = topic.policy
+        if (
+            topic.name not in self._due
+            or 0 < policy.bytes < topic.size
+            or 0 < policy.events < topic.stored - topic.first
+        ):
             self._soon[topic.name] = None
         self.wake()
 
@@ -118,45 +130,45 @@ class Retention:
             due, name = heapq.heappop(self._later)
             if self._due.get(name) == due:
                 self._soon[name] = None
-        some = [topics[name] for name in islice(self._soon, MAX_TOPICS_PER_STEP)]
+        selected = [topics[name] for name in islice(self._soon, MAX_TOPICS_PER_STEP)]
         if self._excess_bytes:
-            some = heapq.nlargest(MAX_TOPICS_PER_STEP, topics.values(), key=lambda topic: topic.size)
-        places = [(topic.name, topic.first) for topic in some]
+            selected = heapq.nlargest(MAX_TOPICS_PER_STEP, topics.values(), key=lambda topic: topic.size)
+        positions = [(topic.name, topic.first) for topic in selected]
 
-        def look(store: StoreReader) -> tuple[list[list[StoredRun]], int | None]:
-            return [store.oldest(*place, MAX_RUNS_PER_STEP) for place in places], store.free_space(
+        def read_oldest(store: StoreReader) -> tuple[list[list[StoredRun]], int | None]:
+            return [store.oldest(*position, MAX_RUNS_PER_STEP) for position in positions], store.free_space(
                 self._store.limits.free_bytes
             )
 
         self._reading = True
-        self._store.query(look, lambda found: self._on_read(some, *found))
+        self._store.query(read_oldest, lambda found: self._on_read(selected, *found))
 
-    def _on_read(self, some: list[StoredTopic], oldest: list[list[StoredRun]], room: int | None) -> None:
-        kept, self._reading = self._store, False
-        over, least = self._excess_bytes, max((topic.size for topic in some), default=0) // 2
-        for topic, runs in zip(some, oldest, strict=True):
-            if kept.topics.get(topic.name) is topic:
+    def _on_read(self, selected: list[StoredTopic], oldest: list[list[StoredRun]], free: int | None) -> None:
+        store, self._reading = self._store, False
+        excess, min_size = self._excess_bytes, max((topic.size for topic in selected), default=0) // 2
+        for topic, runs in zip(selected, oldest, strict=True):
+            if store.topics.get(topic.name) is topic:
                 self.forget(topic)
-                self._trim(topic, [run for run in runs if run.end <= topic.stored], least)
+                self._trim(topic, [run for run in runs if run.end <= topic.stored], min_size)
                 if topic.name not in self._soon:
                     self._shortened.discard(topic.name)
                     self._unchecked.discard(topic.name)
         if self._unchecked.isdisjoint(self._soon):
             self._report_overdue()
-        if over:
-            # Room is measured again when the disk has heard of all this.
-            self._excess_bytes = self._excess_bytes if 0 < self._excess_bytes < over else 0
+        if excess:
+            # Free space is measured again once these deletions have been committed.
+            self._excess_bytes = self._excess_bytes if 0 < self._excess_bytes < excess else 0
             self.wake(0 if self._excess_bytes else CHECK_INTERVAL)
             return
-        most = self._max_bytes
-        if room is not None:
-            most = min(most, max(MIN_RETAINED_BYTES, kept.size + kept.freeing_bytes + room))
-        self._excess_bytes = max(0, kept.size - most)
+        max_bytes = self._max_bytes
+        if free is not None:
+            max_bytes = min(max_bytes, max(MIN_RETAINED_BYTES, store.size + store.freeing_bytes + free))
+        self._excess_bytes = max(0, store.size - max_bytes)
         if self._soon or self._excess_bytes:
             self.wake(0)
         elif self._later or self._unreported or self._unacknowledged:
             due = self._later[0][0] if self._later else math.inf
-            self.wake(min(max(due - kept.now(), CHECK_INTERVAL), MAX_SLEEP))
+            self.wake(min(max(due - store.now(), CHECK_INTERVAL), MAX_SLEEP))
         if self._clock.monotonic() >= self._report_at and not (self._excess_bytes or self._unchecked):
             self.report()
 
@@ -184,42 +196,45 @@ class Retention:
                 *(overdue.total(), self._stored_at_start, _format_largest(overdue)),
             )
 
-    def _trim(self, topic: StoredTopic, runs: list[StoredRun], least: int) -> None:
-        """``least``: bytes below which it is the turn of larger topics to make room."""
-        keep, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
+    def _trim(self, topic: StoredTopic, runs: list[StoredRun], min_size: int) -> None:
+        """Delete those of a topic's oldest ``runs`` that exceed its policy or must free space.
+
+        The topic is not trimmed for space below ``min_size`` bytes, because larger topics go first.
+        """
+        policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
         for run in runs:
-            old = run.at + (keep.age or math.inf)
+            too_old_at = run.at + (policy.age or math.inf)
             end = run.end
             if 0 < run.expires <= now:
-                why = "expired"
-            elif old <= now:
-                why = "age"
-            elif 0 < keep.bytes < topic.size and end < topic.stored:
-                why = "size"
-            elif self._excess_bytes > size - topic.size and topic.size > least:
-                why = "room"
+                reason = "expired"
+            elif too_old_at <= now:
+                reason = "age"
+            elif 0 < policy.bytes < topic.size and end < topic.stored:
+                reason = "size"
+            elif self._excess_bytes > size - topic.size and topic.size > min_size:
+                reason = "room"
             else:
-                why, end = "size", min(end, topic.stored - keep.events) if keep.events else 0
+                reason, end = "size", min(end, topic.stored - policy.events) if policy.events else 0
             if (count := end - max(topic.first, run.start)) > 0:
-                self.removed[why] += count
-                label = f"{topic.name} ({why})"
+                self.removed[reason] += count
+                label = f"{topic.name} ({reason})"
                 if (
-                    why == "room"
+                    reason == "room"
                     or topic.name.startswith(DEAD_LETTER_PREFIX)
-                    or (why != "expired" and topic.name in self._shortened)
+                    or (reason != "expired" and topic.name in self._shortened)
                 ):
                     self._unreported[label] += count
-                elif why != "size" and topic.name in self._unchecked:
+                elif reason != "size" and topic.name in self._unchecked:
                     self._overdue[label] += count
-                topic.remove(run, end, why)
+                topic.remove(run, end, reason)
             if end < run.end:
-                self._schedule_check(min(old, run.expires or math.inf), topic.name)
+                self._schedule_check(min(too_old_at, run.expires or math.inf), topic.name)
                 break
         else:
             if len(runs) == MAX_RUNS_PER_STEP:
                 self._soon[topic.name] = None
             else:
-                topic.size = 0  # also if the engine has lost some
+                topic.size = 0  # also correct if the engine has lost runs
         self._excess_bytes -= size - topic.size
         if (topic.first, topic.size) != (first, size):
             self._store.on_trimmed(topic, size - topic.size)

@@ -1,6 +1,6 @@
-"""The engine of a hub with a data directory: one SQLite file, synced with every commit.
+"""The storage engine of a hub with a data directory: one SQLite file, synced at every commit.
 
-Python lets go of its lock for each step of a statement, and beside a busy loop waits up to 5 ms to have it back. So
+Python releases the GIL for each step of a statement, and next to a busy event loop waits up to 5 ms to get it back. So
 many rows are written by one statement, and read as one JSON text.
 """
 
@@ -30,7 +30,7 @@ log = logging.getLogger("broker.hub")
 T = TypeVar("T")
 
 FILE: Final = "topics.db"
-"""In the data directory."""
+"""Name of the SQLite database in the hub's data directory."""
 APPLICATION_ID: Final = int.from_bytes(b"alkh")
 MIGRATIONS: Final = (
     """
@@ -46,7 +46,7 @@ MIGRATIONS: Final = (
     CREATE TABLE record (kind TEXT, key TEXT, value BLOB, PRIMARY KEY (kind, key));
     """,
 )
-"""What makes each format of the one before. A step that was released never changes."""
+"""The SQL that upgrades each file format to the next. A released migration must never change."""
 FORMAT: Final = len(MIGRATIONS)
 SETTINGS: Final = """
     PRAGMA journal_mode = WAL;
@@ -55,14 +55,15 @@ SETTINGS: Final = """
     PRAGMA secure_delete = FAST;
     PRAGMA journal_size_limit = 67108864;
 """
-"""With ``synchronous = NORMAL`` a power cut takes commits; Debian's ``secure_delete`` makes removal ten times as
-slow."""
+"""The pragmas for every writable connection. With ``synchronous = NORMAL`` a power cut would lose commits, and Debian's
+default for ``secure_delete`` makes deleting ten times slower."""
 ROWS_PER_STATEMENT: Final = 64
-"""Written by one statement."""
+"""Maximum number of rows that one SQL statement writes."""
 FEW_RUNS, MAX_RUNS = 8, 512
-"""Looked at for one read: first, and if those were small."""
+"""Numbers of run headers that one read fetches: at first, and again if those runs were too small to fill it."""
 SPARE_PAGES: Final = 4_096
-"""Free pages that stay in the file, and the most that are given back at a time: 16 MiB."""
+"""Number of free pages that stay in the database file, and the most that are returned to the file system at a time: 16
+MiB."""
 LARGE_WAL: Final = 8 << 20
 """Bytes of the write-ahead log beyond which a reader may be blocking checkpoints, which begin at half of that."""
 FULL_DISK: Final = 1 << 20
@@ -82,7 +83,10 @@ Query = Callable[[sqlite3.Connection], list[StoredRun]]
 
 
 class SqliteStore:
-    """See `broker.hub.store.Store`. ``read_only``: beside a hub that runs, and as the file was when it was opened."""
+    """A `broker.hub.store.StoreEngine` on one SQLite file.
+
+    With ``read_only`` it can be used while a hub is running, and sees the file as it was when opened.
+    """
 
     persistent = True
 
@@ -94,7 +98,7 @@ class SqliteStore:
         self._inodes: tuple[int | None, int | None] = None, None
         """The inodes of the open database and its write-ahead log."""
         self._refusing = False
-        """The last `_check_files` failed."""
+        """Whether the last `_check_files` failed, so that the next write must check before it commits."""
         self._undeletable: dict[str, int] = {}
         """By topic, the index up to which runs stay in the file because a page among them is damaged."""
 
@@ -120,7 +124,7 @@ class SqliteStore:
         return cause
 
     def _run_with_repair(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Do some work. If a damaged page stops it, rebuild the file and do it again."""
+        """Run ``work`` on the connection. If a damaged page stops it, rebuild the file and run it again."""
         with self._connection() as db:
             try:
                 return work(db)
@@ -150,7 +154,7 @@ class SqliteStore:
             db.executescript(f"BEGIN IMMEDIATE; {''.join(MIGRATIONS[found:])} {done}; COMMIT")
         _pragma(db, "user_version")  # any read opens the write-ahead log
         self._inodes = _stat(self.path)[0], _stat(self._wal)[0]
-        self._mode = "rw"  # a file that vanishes is a failure, and no new beginning
+        self._mode = "rw"  # a file that vanishes is an error, and must not be created again
         return db
 
     def load(self) -> StoreState:
@@ -219,7 +223,8 @@ class SqliteStore:
         return shutil.disk_usage(self._wal.parent).free
 
     def _rebuild(self, db: sqlite3.Connection) -> None:
-        """Replace the file by one with all its intact rows, and close it. The damaged one stays beside it."""
+        """Replace the database file by a new one with all its intact rows, and close the connection. The old file is
+        kept as ``topics.db.damaged``."""
         self._check_inode()
         path = self.path.resolve()
         new = Path(f"{path}.new")
@@ -285,8 +290,8 @@ class SqliteStore:
             def measure() -> int:
                 return self._free_bytes() + _pragma(db, "freelist_count") * _pragma(db, "page_size") - reserve
 
-            if (room := measure()) >= 0:
-                return room
+            if (free := measure()) >= 0:
+                return free
             if not _empty_wal(db):  # while a reader blocks that, deleting only makes the log longer
                 return None
             if measure() < 0 and self._damaged.exists():
@@ -302,7 +307,7 @@ class SqliteStore:
     # For `broker store`.
 
     def check_integrity(self) -> list[str]:
-        """What SQLite finds wrong with the file's structure."""
+        """Return the problems that SQLite's integrity check finds in the file."""
         with self._connection() as db:
             try:
                 return [text for (text,) in db.execute("PRAGMA integrity_check") if text != "ok"]
@@ -312,7 +317,7 @@ class SqliteStore:
                 return [f"{self.path.name}: {error}"]
 
     def copy(self, path: Path) -> None:
-        """Writes it to an empty file."""
+        """Write a consistent backup of the database to an empty file."""
         with self._connection() as db, contextlib.closing(sqlite3.connect(path)) as other:
             db.backup(other)
 
@@ -351,10 +356,10 @@ def _commit(db: sqlite3.Connection, batch: WriteBatch, cuts: list[tuple[Any, ...
     db.execute("COMMIT")
 
 
-def _read_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], most: int) -> list[StoredRun]:
-    runs = take_bytes(most, _read_headers(db, where, values, FEW_RUNS))
+def _read_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], max_bytes: int) -> list[StoredRun]:
+    runs = take_bytes(max_bytes, _read_headers(db, where, values, FEW_RUNS))
     if len(runs) == FEW_RUNS:
-        runs = take_bytes(most, _read_headers(db, where, values, MAX_RUNS))
+        runs = take_bytes(max_bytes, _read_headers(db, where, values, MAX_RUNS))
     rows = f"SELECT next, frames FROM run WHERE {where} LIMIT ?"
     if len(runs) <= 2:
         packed = dict(db.execute(rows, (*values, len(runs))))

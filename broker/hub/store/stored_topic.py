@@ -1,4 +1,5 @@
-"""One kept topic: what of its ring the store has, and what the next commit has to say. Not here: when (kept.py)."""
+"""Tracks which events of one topic's ring are stored, and builds the topic's share of the next commit. topic_store.py
+decides when to commit."""
 
 from __future__ import annotations
 
@@ -17,11 +18,13 @@ __all__ = ["MAX_RUN_BYTES", "StoredTopic", "any_expires"]
 
 MAX_RUN_EVENTS: Final = 512
 MAX_RUN_BYTES: Final = 262_144
-"""A row for each event would cost a third of the speed and of the room; a damaged run loses this much at most."""
+"""Maximum bytes in one run, and so the most that one damaged row loses. A row for each event would cost a third of the
+speed and of the space."""
 
 
 class StoredTopic:
-    """The store has the places from ``first`` to before `stored`, and ``size`` bytes; see `broker.hub.store.Topic`."""
+    """The storage state of one topic. The store holds the topic indexes from ``first`` up to, but excluding, `stored`,
+    in ``size`` bytes. The other fields are those of `broker.hub.store.TopicRow`."""
 
     __slots__ = (
         "_changed",
@@ -43,55 +46,59 @@ class StoredTopic:
         self.name, self.ring, self.policy = name, ring, policy
         self.first, self.size, self.removal_reason, self.expires = row.first, row.size, row.removal_reason, row.expires
         self.waiting_bytes = 0
-        """Its part of the hub's count of bytes that are not stored."""
+        """This topic's share of the store's count of bytes that are not committed yet."""
         self._runs: list[StoredRun] = []
-        """Taken from the ring, and not confirmed."""
+        """Runs that were collected from the ring and are not confirmed as committed yet."""
         self._changed: dict[RingSequence, None] = {}
         self._cut = 0
         self._writing: tuple[int, Iterable[RingSequence], int] = 0, (), 0
-        """How much of these three the commit under way has."""
+        """The number of runs, the changed sequences and the cut that the commit in progress contains."""
         self._expiring = math.inf
-        """When the first stored event expires that may be in the ring."""
+        """The earliest expiry time among the stored events that may still be in the ring."""
 
     @property
     def stored(self) -> int:
+        """The topic index after the last committed event."""
         return self.ring.stored
 
     @property
     def next(self) -> int:
+        """The topic index that the next event will get."""
         return self.ring.next_index
 
-    def collect_runs(self, at: float, mark: int) -> None:
-        """What the ring has got since the last time came ``at`` this time. ``mark``: the hub's newest."""
+    def collect_runs(self, at: float, watermark: int) -> None:
+        """Group the ring's new events into runs for the next commit, stamped with the arrival time ``at``.
+        ``watermark`` is the hub's newest."""
         ring = self.ring
         taken = self._runs[-1].end if self._runs else ring.stored
-        for place, source, first, all_frames in ring.runs(taken, MAX_RUN_EVENTS, MAX_RUN_BYTES):
-            self._changed[source] = None
+        for index, sequence, first, all_frames in ring.runs(taken, MAX_RUN_EVENTS, MAX_RUN_BYTES):
+            self._changed[sequence] = None
             for offset, frames, size, ttl in _by_ttl(all_frames):
-                source.watermark = ring.watermark_before(place + offset + len(frames) - 1, mark)
+                sequence.watermark = ring.watermark_before(index + offset + len(frames) - 1, watermark)
                 self.expires = 0.0 if ttl is None else at + ttl
-                where = self.name, place + offset, source.publisher, source.epoch, first + offset
-                self._runs.append(StoredRun(*where, len(frames), size, source.watermark, at, self.expires, frames))
+                where = self.name, index + offset, sequence.publisher, sequence.epoch, first + offset
+                self._runs.append(StoredRun(*where, len(frames), size, sequence.watermark, at, self.expires, frames))
 
-    def mark_changed(self, sources: Iterable[RingSequence]) -> None:
-        """Their rows are to be written, or removed if the ring has forgotten them."""
-        self._changed.update(dict.fromkeys(sources))
+    def mark_changed(self, sequences: Iterable[RingSequence]) -> None:
+        """Have the next commit write the rows of these sequences, or delete those that the ring has forgotten."""
+        self._changed.update(dict.fromkeys(sequences))
 
     def write(self, batch: WriteBatch) -> None:
-        """Right after `take`; `written` or `failed` follows."""
-        authors = self.ring.sequences
+        """Add the topic's changes to a batch. Call it right after `collect_runs`, and then `on_committed` or
+        `on_commit_failed`."""
+        table = self.ring.sequences
         size = self.size + sum(run.size for run in self._runs)
         batch.topics[self.name] = TopicRow(
-            self.first, self.next, size, self.removal_reason, authors.newest_evicted_index, self.expires
+            self.first, self.next, size, self.removal_reason, table.newest_evicted_index, self.expires
         )
         batch.runs += self._runs
         if self._cut:
             batch.cuts[self.name] = self._cut
-        for source in self._changed:
-            one, row = authors.get(source.publisher, source.epoch), None
+        for sequence in self._changed:
+            one, row = table.get(sequence.publisher, sequence.epoch), None
             if one is not None and one.newest_index >= 0:
                 row = SequenceRow(one.first, one.newest, one.removed, one.newest_index, one.watermark)
-            batch.sequences[self.name, source.publisher, source.epoch] = row
+            batch.sequences[self.name, sequence.publisher, sequence.epoch] = row
         self._writing, self._changed, self._cut = (len(self._runs), self._changed, self._cut), {}, 0
 
     def on_commit_failed(self) -> None:
@@ -100,7 +107,7 @@ class StoredTopic:
         self._cut = max(self._cut, cut)
 
     def on_committed(self) -> list[StoredRun]:
-        """Returns the runs that are stored now."""
+        """Record that the commit in progress has succeeded, and return the runs that it stored."""
         count, self._writing = self._writing[0], (0, (), 0)
         runs, self._runs = self._runs[:count], self._runs[count:]
         for run in runs:
@@ -110,32 +117,36 @@ class StoredTopic:
             self.ring.on_stored(runs[-1].end)
         return runs
 
-    def remove(self, run: StoredRun, end: int, why: str) -> None:
-        """Its oldest run goes, or what of it is before a place: then its bytes stay until the rest goes."""
-        self.first, self.removal_reason = end, why
+    def remove(self, run: StoredRun, end: int, reason: str) -> None:
+        """Delete the events of the topic's oldest run that lie before the index ``end``. A partly deleted run keeps its
+        bytes until the rest is deleted."""
+        self.first, self.removal_reason = end, reason
         if end == run.end:
             self.size, self._cut = self.size - run.size, end
-        if (source := self.ring.sequences.get(run.publisher, run.epoch)) is not None:
-            source.removed = max(source.removed, run.last - (run.end - end))
-            self._changed[source] = None
+        if (sequence := self.ring.sequences.get(run.publisher, run.epoch)) is not None:
+            sequence.removed = max(sequence.removed, run.last - (run.end - end))
+            self._changed[sequence] = None
 
     def expire(self, now: float) -> None:
-        """Before the ring is read: it knows no time, so it must not have what has expired."""
+        """Drop stored events from the ring if any may have expired. Call this before reading the ring, which knows
+        nothing of time."""
         if self._expiring <= now:
             self._expiring = math.inf
             self.ring.leave_to_store(self.stored)
 
     def has_last(self, now: float) -> bool:
-        """Whether its newest event can be had."""
+        """Return whether the topic's newest event is still available: neither deleted nor expired."""
         return self.stored < self.next or (self.first < self.next and not 0 < self.expires <= now)
 
 
 def any_expires(frames: list[bytes]) -> bool:
+    """Return whether any of the encoded events has a ttl."""
     return any(ttl is not None for *_, ttl in _by_ttl(frames))
 
 
 def _by_ttl(frames: list[bytes]) -> Iterator[tuple[int, list[bytes], int, float | None]]:
-    """Frames that follow each other and live equally long: offset, frames, bytes, seconds."""
+    """Split frames into consecutive groups with the same ttl, and yield (offset, frames, bytes, ttl in seconds) for
+    each."""
     if b'"ttl"' not in (text := b"".join(frames)):
         yield 0, frames, len(text), None
         return

@@ -23,17 +23,18 @@ __all__ = ["JUMPS_RECORD", "CorrectedReader", "Corrections", "Timeline"]
 log = logging.getLogger("broker.hub")
 
 JUMPS_RECORD: Final = ("clock", "jumps")
-"""The record of jumps: rows of `Process`, oldest first."""
+"""Kind and key of the stored record of clock jumps, which holds a list of `Process` rows, oldest first."""
 MAX_STEP: Final = 3_600.0
-"""Seconds by which the clock may be set without counting as a jump."""
+"""Maximum seconds by which the system clock may be adjusted without that counting as a jump."""
 TRUSTED_AFTER: Final = 86_400.0
-"""Seconds after which a jump is taken to be right."""
+"""Seconds after which the date that the system clock has jumped to is assumed to be correct."""
 MAX_DATES: Final = 8
-"""Jumps that are recorded of one process."""
+"""Maximum number of clock jumps that are recorded for one process."""
 
 Process = tuple[int, Sequence[tuple[float, float]]]
-"""The watermark after which a process's runs begin, and the dates that its clock showed before its first jump and after
-each, with their distance from its timeline. Processes without a jump share one row, without dates."""
+"""The clock history of one hub process: the watermark after which its runs begin, and the dates that its clock showed
+before its first jump and after each, with their distance from its timeline. Processes without a jump share one row,
+without dates."""
 
 
 class Corrections:
@@ -55,9 +56,11 @@ def _correction(dates: Sequence[tuple[float, float]], today: float) -> float:
 
 
 class Timeline:
-    """Called, it returns this process's time in seconds since 1970.
+    """A clock for stored events that ignores jumps of the system clock. Calling it returns seconds since 1970.
 
-    ``save`` stores the record `JUMPS`. ``on_trusted`` is called when the stamps of earlier processes have moved."""
+    ``save`` stores the record `JUMPS_RECORD`. ``on_trusted`` is called when the timestamps of earlier processes have
+    moved.
+    """
 
     def __init__(
         self, clock: Clock, state: StoreState, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
@@ -130,7 +133,8 @@ class Timeline:
 
 
 class CorrectedReader:
-    """Reads an engine, and moves the stamps of its runs to a timeline. See `broker.hub.store.Reader`."""
+    """A `broker.hub.store.StoreReader` that corrects the timestamps of an engine's runs for jumps of the
+    system clock."""
 
     def __init__(self, store: StoreEngine, timeline: Timeline) -> None:
         self._store, self._correct = store, timeline.correct

@@ -1,8 +1,9 @@
-"""The hub's kept topics and records: what is written when, and what its parts may ask of the store.
+"""Batches the commits of a hub's stored topics and records, and schedules reads from the storage engine.
 
-One commit is under way at a time, and takes all that has gathered: so what is published and `put` in one turn of the
-loop is one transaction. After a failure it all goes into the next. Nothing here blocks, and no callback comes from
-within the call that asked for it. Not here: acknowledgements and subscribers, which are listeners (hub/topics/).
+One commit is in progress at a time, and it takes everything that has accumulated. So whatever is published and `put` in
+one turn of the event loop is one transaction. After a failure, all of it goes into the next commit. Nothing here
+blocks, and no callback runs inside the call that requested it. hub/topics/ listens to the store to send
+acknowledgements and serve subscribers.
 """
 
 from __future__ import annotations
@@ -45,22 +46,23 @@ log = logging.getLogger("broker.hub")
 T = TypeVar("T")
 
 COMMIT_DELAY: Final = 0.001
-"""Seconds that a commit waits for more, so that it does not take the processor from a lone event's fan-out."""
+"""Seconds that a commit waits for more events, so that it does not compete for the CPU with the fan-out of a single
+event."""
 IMMEDIATE_COMMIT_EVENTS: Final = 32
-"""Events of a topic for which it begins at once."""
+"""Number of uncommitted events on one topic from which a commit starts without waiting for `COMMIT_DELAY`."""
 REPLY_TIME: Final = 0.002
 """An event that arrives within these seconds after a commit probably comes from a publisher that waited for it."""
 RETRY_DELAY: Final = 1.0
-"""Seconds after a failure."""
+"""Seconds after which a failed commit or read is retried."""
 MAX_CONCURRENT_READS: Final = 4
-"""Reads that a commit may have to wait for."""
+"""Maximum number of reads submitted to the engine at a time, and so the most that a commit has to wait behind."""
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
 LOSS_RECORD: Final = ("loss", "")
-"""The record of `Kept.loss`."""
+"""Kind and key of the stored record that holds `TopicStore.last_loss`."""
 
 
 class OpenedStore(NamedTuple):
-    """An engine, who runs it, and what it has."""
+    """An opened storage engine, the worker that runs its calls, and the state that was loaded from it."""
 
     engine: StoreEngine
     worker: StoreWorker
@@ -68,33 +70,40 @@ class OpenedStore(NamedTuple):
 
 
 class StoreListener:
-    """Who wants to hear of the store."""
+    """Base class for components that react to commits, failures and deletions in the `TopicStore`."""
 
     def on_commit_starting(self) -> None:
-        """A commit begins: what is `Kept.put` now is in it."""
+        """Handle the start of a commit. Records passed to `TopicStore.put` during this call are included in it."""
 
     def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        """These will outlive the hub."""
+        """Handle runs of a topic that have just been committed."""
 
     def on_store_failed(self, topic: str) -> None:
-        """Its events could not be stored, see `Kept.failure`; they are tried again."""
+        """Handle a failed commit of a topic's events, which will be retried. `TopicStore.failure` has the error."""
 
     def on_events_removed(self, topic: str) -> None:
-        """Its ``first`` has risen."""
+        """Handle the deletion of a topic's oldest events by retention, which has advanced its ``first`` index."""
 
     def on_topic_deleted(self, topic: str) -> None:
-        """It is about to go with all its events. If it comes again, its places begin at 0."""
+        """Handle a topic that is about to be deleted with all its events. If it is created again, its indexes restart
+        at 0."""
 
     def on_rollback(self) -> None:
-        """The store lacks commits of this hub, which writes its numbers and records again."""
+        """Handle the discovery that the engine has lost commits. The hub writes its topic rows, sequences and records
+        again."""
 
     def on_loss(self) -> None:
-        """`Kept.loss` is a later one."""
+        """Handle a newly recorded loss of stored data; see `TopicStore.last_loss`."""
 
 
 class TopicStore:
-    """``mark`` gives the hub's newest. ``touched`` is called after callbacks, ``wanted`` with a pattern whose topics
-    are kept from now on."""
+    """The hub's interface to its storage engine: it decides which topics are stored, batches commits, and runs reads.
+
+    Args:
+        get_watermark: Returns the hub's newest watermark.
+        after_callbacks: Called after listeners or callbacks have run, so that their output gets flushed.
+        on_required: Called with a pattern whose topics must be stored from now on.
+    """
 
     def __init__(
         self,
@@ -102,13 +111,13 @@ class TopicStore:
         config: HubConfig,
         clock: Clock,
         *,
-        mark: Callable[[], int],
-        touched: Callable[[], None],
-        wanted: Callable[[str], None],
+        get_watermark: Callable[[], int],
+        after_callbacks: Callable[[], None],
+        on_required: Callable[[str], None],
     ) -> None:
         self._engine, self._worker, state = opened
-        self._clock, self._watermark = clock, mark
-        self._touched, self._on_wanted = touched, wanted
+        self._clock, self._get_watermark = clock, get_watermark
+        self._after_callbacks, self._on_required = after_callbacks, on_required
         self.commits = Histogram(COMMIT_BUCKETS)
         self.persistent = self._engine.persistent
         self._policies = Policies(config, state, persistent=self.persistent)
@@ -117,7 +126,8 @@ class TopicStore:
         self.topics: dict[str, StoredTopic] = {}
         self._records = state.records
         self.last_loss = float(state.records.get(LOSS_RECORD, 0))
-        """When the store was last found to have lost events that nobody can name; 0 for never."""
+        """When the store was last found to have lost events that cannot be identified, in seconds since 1970; 0 for
+        never."""
         self._listeners: list[StoreListener] = []
         self.now: Timeline = Timeline(
             clock,
@@ -125,30 +135,39 @@ class TopicStore:
             save=lambda jumps: self.put(*JUMPS_RECORD, jumps),
             on_trusted=lambda: self.retention.review_all(),
         )
-        """The time by which runs age and expire."""
+        """The clock by which stored events age and expire."""
         self._reader = CorrectedReader(self._engine, self.now)
-        most = self.limits.bytes if self.persistent else min(self.limits.bytes, config.topics.log_bytes_total)
-        self.retention: Retention = Retention(self, most, state.topics, self._policies.shortened, clock)
+        max_bytes = self.limits.bytes if self.persistent else min(self.limits.bytes, config.topics.log_bytes_total)
+        self.retention: Retention = Retention(self, max_bytes, state.topics, self._policies.shortened, clock)
         self._next, self._writing = _Changes(), _Changes()
         self._alarm = Alarm(clock, self._commit)
         self._due: float | None = None
         self.commit_started: float | None = None
-        """When the commit under way did."""
+        """The monotonic time at which the commit in progress started, or None if there is none."""
         self._idle_since: float | None = 0.0
         """When the last commit ended; None if events were already waiting for the next."""
         self._queries: deque[tuple[Callable[[StoreReader], Any], Callable[[Any], object]]] = deque()
-        """Who asks does so once at a time for each reader: they are as bounded as those."""
+        """Reads that wait for the engine, with their callbacks. Each subscriber has at most one outstanding, which
+        bounds the queue."""
         self._reads_in_flight, self._last_read_error = 0, ""
         self._stopped = False
         self._max_waiting_bytes = config.store.waiting_bytes
         self.max_frame_bytes = config.limits.max_frame_bytes
-        """Stored events can be larger, if the limit was higher when they were published."""
-        self.size = self.waiting_bytes = self.errors = self.damaged = 0
-        """Bytes that are stored, and that are not yet; failures; damaged runs that were read."""
+        """The hub's current frame limit. Stored events can be larger, if the limit was higher when they
+        were published."""
+        self.size = 0
+        """Bytes of all stored events."""
+        self.waiting_bytes = 0
+        """Bytes of events that are not committed yet."""
+        self.errors = 0
+        """Number of commits and reads that have failed."""
+        self.damaged = 0
+        """Number of times that a read found damaged or missing events."""
         self.full = False
-        """So much waits that no more is taken."""
+        """Whether the uncommitted bytes exceed ``store.waiting_bytes``, so that the hub refuses further events on
+        stored topics."""
         self.failure = ""
-        """Why the last commit failed, if it did."""
+        """The error message of the last commit, or an empty string if it succeeded."""
         if self.persistent:
             self._record_start(state)
 
@@ -160,21 +179,25 @@ class TopicStore:
             if row.expires and (newest := self._reader.oldest(name, row.next - 1, 1)):
                 state.topics[name] = row._replace(expires=newest[0].expires)
 
-    # -- which topics
+    # Which topics are stored.
 
     def policy_for(self, topic: str, *, required: bool = False) -> RetentionPolicy | None:
-        """How a topic is kept, if it is. Without a disk that takes a rule, or somebody who wants it."""
+        """Return a topic's retention policy, or None if the topic is not stored.
+
+        A store that is not persistent holds only the topics that have a rule or are required.
+        """
         needed = self.persistent or required or self._policies.has_rule(topic) or self.is_required(topic)
         return self._policies.policy_for(topic) if needed else None
 
     def require(self, pattern: str) -> bool:
-        """Somebody relies on its topics being kept, until `unwant`. False: the config keeps none of them."""
+        """Have the topics that match a pattern stored until `release`. Return False if the retention rules exclude them
+        all."""
         if not any_durable(self.rules, pattern):
             return False
         self._required_counts[pattern] += 1
         if self._required_counts[pattern] == 1:
             self._required_index.add(pattern)
-            self._on_wanted(pattern)
+            self._on_required(pattern)
         return True
 
     def release(self, pattern: str) -> None:
@@ -187,7 +210,7 @@ class TopicStore:
         return bool(self._required_counts and self._required_index.patterns_matching(topic))
 
     def add(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow | None = None) -> StoredTopic:
-        """A topic is kept from now on, or, with the ``row`` that its ring was restored from, again."""
+        """Start storing a topic. Pass the ``row`` from which its ring was restored if it is already in the store."""
         if row is None:
             ring.make_durable()
         topic = self.topics[name] = StoredTopic(name, ring, policy, row or TopicRow(first=ring.first_index))
@@ -199,13 +222,13 @@ class TopicStore:
         return topic
 
     def delete(self, name: str) -> None:
-        """A topic goes with all its events."""
+        """Delete a topic with all its events in the next commit."""
         self._next.deleted.add(name)
         self.schedule_commit()
         if (topic := self.topics.get(name)) is None:
             return
         self.size -= topic.size
-        self._count_waiting(topic, topic.ring.bytes_from(topic.stored))  # its ring lives until the end is stored
+        self._count_waiting(topic, topic.ring.bytes_from(topic.stored))  # its ring is held until the commit
         self.when_stored(lambda: self._count_waiting(topic, 0))
         self.retention.forget(topic)
         self.retention.removed["room"] += topic.next - topic.first
@@ -213,7 +236,7 @@ class TopicStore:
             listener.on_topic_deleted(name)
         del self.topics[name]
 
-    # -- writing
+    # Writing.
 
     def add_listener(self, listener: StoreListener) -> None:
         self._listeners.append(listener)
@@ -237,14 +260,16 @@ class TopicStore:
         self.waiting_bytes += waiting - topic.waiting_bytes
         topic.waiting_bytes, self.full = waiting, self.waiting_bytes > self._max_waiting_bytes
 
-    def mark_changed(self, topic: StoredTopic, sources: Iterable[RingSequence] = ()) -> None:
-        """Something else is new in it: these sequences are forgotten, say."""
-        topic.mark_changed(sources)
+    def mark_changed(self, topic: StoredTopic, sequences: Iterable[RingSequence] = ()) -> None:
+        """Schedule a commit of a topic's row, and of the rows of the given sequences, for example because they were
+        forgotten."""
+        topic.mark_changed(sequences)
         self._next.topics[topic] = None
         self.schedule_commit()
 
     def on_trimmed(self, topic: StoredTopic, size: int) -> None:
-        """Retention has taken its oldest."""
+        """Record that retention has deleted a topic's oldest events, which frees ``size`` bytes, and notify the
+        listeners."""
         self.size -= size
         self._next.freed += size
         topic.ring.leave_to_store(topic.first)
@@ -254,15 +279,15 @@ class TopicStore:
 
     @property
     def freeing_bytes(self) -> int:
-        """Bytes that were removed and are still on the disk."""
+        """Bytes of deleted events that are still on the disk because the deletion is not committed yet."""
         return self._next.freed + self._writing.freed
 
     def records(self, kind: str) -> dict[str, Any]:
-        """What was `put`, in this life or an earlier one."""
+        """Return all records of one kind by key, whether they were `put` in this run or an earlier one."""
         return {key: orjson.loads(value) for (of, key), value in self._records.items() if of == kind}
 
     def put(self, kind: str, key: str, value: Any) -> None:
-        """Any JSON; None removes."""
+        """Store a JSON value as a record in the next commit. None deletes the record."""
         if value is None:
             self._records.pop((kind, key), None)
         else:
@@ -271,18 +296,19 @@ class TopicStore:
         self.schedule_commit()
 
     def record_loss(self, loss: float) -> None:
+        """Record that the store was found, at the time ``loss``, to have lost events, and notify the listeners."""
         self.last_loss = loss
         self.put(*LOSS_RECORD, loss)
         for listener in self._listeners:
             listener.on_loss()
 
     def when_stored(self, then: Callable[[], object]) -> None:
-        """After all that was published and put so far."""
+        """Call ``then`` once all events and records so far have been committed."""
         self._next.waiters.append(then)
         self.schedule_commit()
 
     def schedule_commit(self, after: float = COMMIT_DELAY) -> None:
-        """Asks for a commit."""
+        """Start a commit within ``after`` seconds, or after the retry delay if the last commit failed."""
         due = self._clock.monotonic() + (RETRY_DELAY if self.failure and self.commit_started is None else after)
         if self._due is None or due < self._due:
             self._due = due
@@ -295,15 +321,15 @@ class TopicStore:
         self._worker.submit(lambda: self._engine.write(batch), self._on_commit_done)
 
     def _build_batch(self) -> WriteBatch:
-        for listener in reversed(self._listeners):  # the first is the hub's topics, to which the others may publish
+        for listener in reversed(self._listeners):  # the first is Topics, to which the others may still publish
             listener.on_commit_starting()
-        now, mark = self.now(), self._watermark()  # a jump of the clock is recorded in this commit
+        now, watermark = self.now(), self._get_watermark()  # a jump of the clock is recorded in this commit
         self._alarm.cancel()
         changes = self._writing = self._next
         self._next, self._due = _Changes(), None
         batch = WriteBatch(deleted=changes.deleted, records={key: self._records.get(key) for key in changes.records})
         for topic in self._existing(changes.topics):
-            topic.collect_runs(now, mark)
+            topic.collect_runs(now, watermark)
             topic.write(batch)
         return batch
 
@@ -321,12 +347,12 @@ class TopicStore:
             self._on_commit_succeeded(changes)
         else:
             self._on_commit_failed(changes, error)
-        self._touched()
+        self._after_callbacks()
 
     def _on_commit_succeeded(self, changes: _Changes) -> None:
         if self.failure:
             self.failure = ""
-            log.warning("the store takes events again")
+            log.warning("the store has recovered and accepts events again")
         written = {topic: topic.on_committed() for topic in self._existing(changes.topics)}
         for topic, runs in written.items():
             self.size += sum(run.size for run in runs)
@@ -341,7 +367,9 @@ class TopicStore:
 
     def _on_commit_failed(self, changes: _Changes, error: StoreError) -> None:
         if str(error) != self.failure:
-            log.error("the store fails, so events of kept topics are not acknowledged for now: %s", error)
+            log.error(
+                "the store is failing, so events on durable topics are not acknowledged until it recovers: %s", error
+            )
         self.failure, self._due = str(error), None
         self.errors += 1
         for topic in self._existing(changes.topics):
@@ -359,16 +387,21 @@ class TopicStore:
         self.schedule_commit()
 
     def write_now(self) -> None:
-        """Blocks: for the hub's start, before the worker has any job. Raises StoreError."""
+        """Commit all changes synchronously. Use it only at startup, before the worker has any job. Raises
+        StoreError."""
         self._engine.write(self._build_batch())
         changes, self._writing = self._writing, _Changes()
         self._on_commit_succeeded(changes)
 
-    # -- reading
+    # Reading.
 
     def read(self, topic: str, index: int, then: Callable[[list[StoredRun]], object]) -> None:
-        """Some stored runs from a place on, or from the topic's ``first`` if that is later. Places that they jump over
-        are lost, and without any run so is all that was stored when this was asked."""
+        """Read one batch of a topic's stored runs from ``index`` on, or from its ``first`` if that is later, and pass
+        it to ``then``.
+
+        Indexes that the runs skip are lost. If there is no run, so is everything from ``index`` on that was stored at
+        the time of the call.
+        """
         one = self.topics.get(topic)
         begin, end = (index, index) if one is None else (max(index, one.first), one.stored)
 
@@ -392,7 +425,7 @@ class TopicStore:
             log.error("%s: %d stored events are missing or unreadable, and are reported as lost", topic, missing)
 
     def report_damaged(self, runs: list[StoredRun]) -> list[StoredRun]:
-        """Tells the operator of those that are damaged."""
+        """Count and log those of the runs that are damaged, and return all runs unchanged."""
         for run in runs:
             if not run.frames:
                 self.damaged += 1
@@ -400,22 +433,24 @@ class TopicStore:
         return runs
 
     def index_at(self, topic: str, time: float, then: Callable[[int], object]) -> None:
-        """The place of the first stored event that came at a time or later, by the system clock."""
+        """Find the index of a topic's first stored event that arrived at or after the system time ``time``, and pass it
+        to ``then``."""
         self.now()
         time -= self.now.jump
         first, end = (one.first, one.stored) if (one := self.topics.get(topic)) else (0, 0)
         self.query(lambda store: find_first_index(store, topic, first, end, lambda run: run.at >= time), then)
 
-    def query(self, question: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
-        """``question`` runs beside the loop, and again until it does not fail."""
-        self._queries.append((question, then))
+    def query(self, read: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
+        """Run ``read`` on the store's worker, retrying until it succeeds, and pass its result to ``then`` on the event
+        loop."""
+        self._queries.append((read, then))
         self._submit_queries()
 
     def _submit_queries(self) -> None:
         while self._queries and self._reads_in_flight < MAX_CONCURRENT_READS and not self._stopped:
             self._submit(*self._queries.popleft())
 
-    def _submit(self, question: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
+    def _submit(self, read: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
         def answered(answer: T | StoreError) -> None:
             self._reads_in_flight -= 1
             if self._stopped:
@@ -423,19 +458,19 @@ class TopicStore:
             self._submit_queries()
             if not isinstance(answer, StoreError):
                 then(answer)
-                self._touched()
+                self._after_callbacks()
                 return
             self.errors += 1
             if str(answer) != self._last_read_error:
                 self._last_read_error = str(answer)
                 log.error("the store cannot be read: %s", answer)
-            self._clock.call_later(RETRY_DELAY, self.query, question, then)
+            self._clock.call_later(RETRY_DELAY, self.query, read, then)
 
         self._reads_in_flight += 1
-        self._worker.submit(lambda: question(self._reader), answered)
+        self._worker.submit(lambda: read(self._reader), answered)
 
     def stop(self) -> None:
-        """What is not written by now never is."""
+        """Stop all commits and reads. Changes that have not been written by now are discarded."""
         self._stopped = True
         self._alarm.cancel()
         self.retention.alarm.cancel()
@@ -443,7 +478,7 @@ class TopicStore:
 
 
 class _Changes:
-    """What one commit is about."""
+    """The topics, records and callbacks that belong to one commit."""
 
     __slots__ = ("deleted", "freed", "records", "topics", "waiters")
 
@@ -463,7 +498,11 @@ class _Changes:
 
 
 def find_first_index(store: StoreReader, topic: str, low: int, high: int, reached: Callable[[StoredRun], bool]) -> int:
-    """Between two places, where the runs begin of which something holds that then holds of all later ones."""
+    """Find by binary search the topic index between ``low`` and ``high`` at which the runs begin to satisfy
+    ``reached``.
+
+    Once true for a run, ``reached`` must be true for all later runs.
+    """
     probe = low
     while low < high:
         runs = store.oldest(topic, probe, 1)

@@ -1,4 +1,4 @@
-"""Runs what blocks beside the loop, one job at a time and in order. Not here: what the jobs are (kept.py)."""
+"""Runs a storage engine's blocking calls outside the event loop, one at a time and in order."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ T = TypeVar("T")
 
 
 class StoreWorker(Protocol):
+    """Runs jobs on a storage engine one at a time, in the order in which they were submitted."""
+
     def submit(self, job: Callable[[], T], then: Callable[[T | StoreError], object]) -> None:
-        """``then`` is called on the loop, and never from in here."""
+        """Queue a job. ``then`` gets its result or StoreError later on the event loop, never from inside this call."""
 
 
 class LoopWorker:
-    """For an engine that never waits."""
+    """A `StoreWorker` that runs jobs on the event loop itself, for an engine that never blocks."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -36,7 +38,10 @@ class LoopWorker:
 
 
 class ThreadWorker:
-    """Its thread is a daemon: a disk that hangs does not keep the process from ending. Who submits bounds the queue."""
+    """A `StoreWorker` that runs jobs in a daemon thread, so that a hanging disk cannot keep the process from exiting.
+
+    Its queue is unbounded: callers must limit the jobs that they submit.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -47,7 +52,7 @@ class ThreadWorker:
         self._jobs.put((job, then))
 
     async def run(self, job: Callable[[], T]) -> T:
-        """The same for who can wait. Raises StoreError."""
+        """Run a job in the worker thread, and return its result. Raises StoreError if it fails."""
         done: asyncio.Future[T | StoreError] = self._loop.create_future()
         self.submit(job, lambda outcome: None if done.done() else done.set_result(outcome))
         if isinstance(outcome := await done, StoreError):
@@ -55,7 +60,7 @@ class ThreadWorker:
         return outcome
 
     def stop(self) -> None:
-        """After what was submitted."""
+        """End the worker thread after the jobs that have already been submitted."""
         self._jobs.put(None)
 
     def _work(self) -> None:
@@ -70,6 +75,6 @@ def _outcome(job: Callable[[], T]) -> T | StoreError:
         return job()
     except StoreError as error:
         return error
-    except Exception as error:  # a bug of ours, or a damaged row: who waits must hear of it all the same
-        log.exception("the store failed in an unforeseen way")
+    except Exception as error:  # a bug or a damaged row: the caller must still get a result
+        log.exception("a store operation failed with an unexpected error")
         return StoreError(repr(error))

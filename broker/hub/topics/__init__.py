@@ -1,11 +1,17 @@
-"""Topics in the hub.
+"""Publish/subscribe in the hub. Each module uses only those listed above it.
 
-messages       what spokes say about them
-topics         the table: one channel a topic
-fan_out        events go to those who keep up
-readers        those who are behind, fed from the ring
-reservations   for those whose connection broke
-marks          what subscribers are told, so that they guess nothing
+state          the state of one topic
+registry       the table of topics, their memory accounting and eviction
+fan_out        delivery to subscribers that keep up, and acknowledgements to publishers
+lagging        delivery to subscribers that are behind, from the topic's ring; repairs
+backlog        the same from the store, for events that have left the ring
+ingress        appends incoming events to the ring
+inherited      history that other hubs of the cluster no longer know
+watermarks     tells subscribers where sequences begin and how far they are up to date
 missing        topics whose events at other hubs do not reach this one
-datagrams      events without a number
+resends        events that a reconnected publisher is sending again
+reservations   backpressure on behalf of subscribers whose connection broke
+topics         the component that ties these together
+messages       validation and access checks of incoming messages
+datagrams      unreliable events, which have no sequence number
 """

@@ -1,7 +1,7 @@
-"""Readers of kept topics: what has left the ring comes from the store, for those who lag, come back or ask for a hole.
+"""Serves lagging subscribers and repair requests from the store, for events that have left a topic's ring.
 
-The store works for each connection on one thing at a time, in turn, and only while its queue has room. Not here: all
-that readers of any topic have (hub/topics/lagging.py).
+Each connection has at most one store read in flight. Its topics and gaps take turns, and only while its send queue has
+capacity. lagging.py has the part that is common to stored and unstored topics.
 """
 
 from __future__ import annotations
@@ -23,40 +23,45 @@ __all__ = ["Backlog"]
 T = TypeVar("T")
 
 MAX_QUEUED_GAPS: Final = 8_192
-"""Of one connection that wait for the store: one in each sequence of a topic. Further ones are asked for again."""
+"""Maximum number of one connection's repair requests that wait for the store: enough for one in each sequence of a
+topic. The subscriber repeats any further ones."""
 
 
 class _Gap(NamedTuple):
+    """A queued repair request for one sequence, up to the sequence number ``last``."""
+
     state: TopicState
-    source: RingSequence
+    sequence: RingSequence
     last: int
 
 
 @dataclass(slots=True)
 class _SeekTarget:
-    """Where a reader is to begin, in terms that only the store can turn into a place: the earliest counts."""
+    """A subscriber's start position that only the store can translate into a topic index. The earliest
+    candidate wins."""
 
     watermark: tuple[int, int] | None = None
-    """After this mark, which is not before this place."""
+    """A watermark to begin after, and the lowest topic index that it can correspond to."""
     first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
+    """The sequence number to begin at, by (publisher, epoch)."""
 
 
 @dataclass(slots=True)
 class _StoreReads:
-    """Of one connection."""
+    """The queued and running store reads of one connection."""
 
     queue: dict[TopicState | _Gap, int] = field(default_factory=dict)
-    """Topics to be read, and holes with their first number."""
+    """Topics to read, and gaps with their first sequence number, in the order in which they are served."""
     seeks: dict[TopicState, _SeekTarget] = field(default_factory=dict)
     seeking: TopicState | None = None
     last_read: TopicState | None = None
-    """The last that was read."""
+    """The topic that was last read from the store for this connection."""
     busy: bool = False
     queue_full: bool = False
 
 
 class Backlog(LaggingSubscribers):
-    """All readers of a hub."""
+    """Extends `LaggingSubscribers` to read from the store the events that have left the ring."""
 
     def __init__(self, store: TopicStore, *args: Any) -> None:
         super().__init__(*args)
@@ -64,25 +69,28 @@ class Backlog(LaggingSubscribers):
         self._reads: dict[int, _StoreReads] = {}
 
     def rewind_into_store(
-        self, state: TopicState, peer: int, since: RingSince, after: int | None, mark: int | None
+        self, state: TopicState, peer: int, since: RingSince, after: int | None, watermark: int | None
     ) -> None:
-        """A reader was placed in the ring by ``since``, or else at ``after``; it may have to begin before the ring.
-        With a ``mark``, ``after`` is only the earliest that it can be."""
+        """Move a subscriber's cursor back into the store if its start position lies before the ring.
+
+        The cursor was set in the ring by ``since``, or else at the topic index ``after``. With a ``watermark``,
+        ``after`` is only a lower bound.
+        """
         ring = state.ring
         if not ring.durable:
             return
-        if since == "start" or (since is None and mark is None):
+        if since == "start" or (since is None and watermark is None):
             ring.move_cursor(peer, after or 0, back=True)
         elif since is not None:
-            for source, had in ring.received_up_to(since).items():
-                if (first := max(had + 1, source.first)) <= source.removed:
+            for sequence, received in ring.received_up_to(since).items():
+                if (first := max(received + 1, sequence.first)) <= sequence.removed:
                     ring.move_cursor(peer, 0, back=True)
-                elif first < ring.oldest_seq(source):
-                    numbers, key = self._seek_target(state, peer).first_seqs, (source.publisher, source.epoch)
-                    numbers[key] = min(first, numbers.get(key, first))
-        elif mark is not None and after is not None and after < ring.first_index:
+                elif first < ring.oldest_seq(sequence):
+                    first_seqs, key = self._seek_target(state, peer).first_seqs, (sequence.publisher, sequence.epoch)
+                    first_seqs[key] = min(first, first_seqs.get(key, first))
+        elif watermark is not None and after is not None and after < ring.first_index:
             start = self._seek_target(state, peer)
-            start.watermark = min((mark, after), start.watermark or (mark, after))
+            start.watermark = min((watermark, after), start.watermark or (watermark, after))
 
     def _reads_of(self, peer: int) -> _StoreReads:
         return self._reads.get(peer) or self._reads.setdefault(peer, _StoreReads())
@@ -90,7 +98,7 @@ class Backlog(LaggingSubscribers):
     def _seek_target(self, state: TopicState, peer: int) -> _SeekTarget:
         return self._reads_of(peer).seeks.setdefault(state, _SeekTarget())
 
-    # -- what readers do
+    # Overrides of LaggingSubscribers.
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
         if state.stored:
@@ -101,132 +109,149 @@ class Backlog(LaggingSubscribers):
         if state.stored is None or peer not in state.lagging:
             return super().feed(state, peer)
         state.stored.expire(self._store.now())
-        errands = self._reads_of(peer)
-        unplaced = state in errands.seeks or state is errands.seeking
-        reads = unplaced or super().feed(state, peer)
-        if unplaced or state.ring.store_cursor(peer):
-            errands.queue.setdefault(state, 0)
+        reads = self._reads_of(peer)
+        is_seeking = state in reads.seeks or state is reads.seeking
+        still_lagging = is_seeking or super().feed(state, peer)
+        if is_seeking or state.ring.store_cursor(peer):
+            reads.queue.setdefault(state, 0)
         self._start_next_read(peer)
-        return reads
+        return still_lagging
 
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
         state = self._registry.by_name.get(topic)
-        if state and state.stored and (source := state.ring.sequences.get(publisher, epoch)):
+        if state and state.stored and (sequence := state.ring.sequences.get(publisher, epoch)):
             state.stored.expire(self._store.now())
-            if max(first, source.first) <= min(last, state.ring.oldest_seq(source) - 1):
-                turns = self._reads_of(peer).queue
-                if len(turns) >= MAX_QUEUED_GAPS:
+            if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
+                queue = self._reads_of(peer).queue
+                if len(queue) >= MAX_QUEUED_GAPS:
                     self._metrics.record_limit("repairs")
                     return
-                turns.setdefault(_Gap(state, source, last), first)  # who asks again while it comes gets it once
+                queue.setdefault(_Gap(state, sequence, last), first)  # a repeated request is answered once
                 self._start_next_read(peer)
                 return
         super()._repair(peer, topic, publisher, epoch, first, last)
 
     def _has_pending_repairs(self, peer: int) -> bool:
-        turns = self._reads[peer].queue if peer in self._reads else ()
-        return super()._has_pending_repairs(peer) or any(isinstance(turn, _Gap) for turn in turns)
+        queue = self._reads[peer].queue if peer in self._reads else ()
+        return super()._has_pending_repairs(peer) or any(isinstance(entry, _Gap) for entry in queue)
 
     def on_drained(self, peer: int) -> None:
         super().on_drained(peer)
-        if (errands := self._reads.get(peer)) is not None:
-            errands.queue_full = False
+        if (reads := self._reads.get(peer)) is not None:
+            reads.queue_full = False
             self._start_next_read(peer)
 
     def remove(self, state: TopicState, peer: int) -> None:
         super().remove(state, peer)
-        if (errands := self._reads.get(peer)) is not None:
-            errands.seeks.pop(state, None)
+        if (reads := self._reads.get(peer)) is not None:
+            reads.seeks.pop(state, None)
 
     def on_disconnected(self, peer: int) -> None:
         self._reads.pop(peer, None)
         super().on_disconnected(peer)
 
-    # -- errands
+    # Store reads.
 
     def _start_next_read(self, peer: int) -> None:
-        errands = self._reads[peer]
-        while errands.queue and not (errands.busy or errands.queue_full or self._has_unsent_batch(errands, peer)):
-            turn = next(iter(errands.queue))
-            state = turn.state if isinstance(turn, _Gap) else turn
+        """Start a connection's next queued store read, unless one is running or its send queue is full."""
+        reads = self._reads[peer]
+        while reads.queue and not (reads.busy or reads.queue_full or self._has_unsent_batch(reads, peer)):
+            entry = next(iter(reads.queue))
+            state = entry.state if isinstance(entry, _Gap) else entry
             topic = self._readable_topic(state, peer)
-            if topic and isinstance(turn, _Gap):
-                self._read_gap(errands, peer, topic, turn)
+            if topic and isinstance(entry, _Gap):
+                self._read_gap(reads, peer, topic, entry)
                 return
-            del errands.queue[turn]
-            if topic and state in errands.seeks:
-                self._seek(errands, peer, topic, state)
+            del reads.queue[entry]
+            if topic and state in reads.seeks:
+                self._seek(reads, peer, topic, state)
             elif topic and (cursor := state.ring.store_cursor(peer)) and state.lagging[peer] is None:
-                self._read(errands, peer, topic, state, cursor)
+                self._read(reads, peer, topic, state, cursor)
         self._answer_sync(peer)
 
     def _readable_topic(self, state: TopicState, peer: int) -> StoredTopic | None:
-        """None if it has ended, or the peer has paused it: then it asks again when it goes on."""
-        living = self._registry.by_name.get(state.topic) is state
-        return state.stored if living and peer not in state.paused else None
+        """Return the stored topic to read for a subscriber, or None if it was evicted or the subscriber has paused it.
+        A subscriber repeats its requests when it resumes."""
+        exists = self._registry.by_name.get(state.topic) is state
+        return state.stored if exists and peer not in state.paused else None
 
-    def _has_unsent_batch(self, errands: _StoreReads, peer: int) -> bool:
-        fed = errands.last_read
-        return bool(fed and fed not in errands.seeks and fed.lagging.get(peer) and self._readable_topic(fed, peer))
+    def _has_unsent_batch(self, reads: _StoreReads, peer: int) -> bool:
+        last_read = reads.last_read
+        return bool(
+            last_read
+            and last_read not in reads.seeks
+            and last_read.lagging.get(peer)
+            and self._readable_topic(last_read, peer)
+        )
 
-    def _track_read(self, errands: _StoreReads, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
+    def _track_read(self, reads: _StoreReads, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
+        """Mark a connection as busy, and return a callback that calls ``then`` and starts its next read if it is still
+        open."""
+
         def done(answer: T) -> None:
-            if self._reads.get(peer) is errands:
+            if self._reads.get(peer) is reads:
                 then(answer)
-                errands.busy = False
+                reads.busy = False
                 self._start_next_read(peer)
 
-        errands.busy = True
+        reads.busy = True
         return done
 
-    def _seek(self, errands: _StoreReads, peer: int, topic: StoredTopic, state: TopicState) -> None:
-        start, errands.seeking = errands.seeks.pop(state), state
+    def _seek(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState) -> None:
+        """Have the store translate a subscriber's start position into a topic index, and move its cursor there."""
+        start, reads.seeking = reads.seeks.pop(state), state
         name, end = topic.name, topic.stored
 
-        def place(store: StoreReader) -> int:
-            places = [end]
+        def find_index(store: StoreReader) -> int:
+            indexes = [end]
             if start.watermark is not None:
-                mark, low = start.watermark
-                places.append(find_first_index(store, name, low, end, lambda run: run.watermark >= mark))
+                watermark, low = start.watermark
+                indexes.append(find_first_index(store, name, low, end, lambda run: run.watermark >= watermark))
             for key, first in start.first_seqs.items():
-                places += [run.start + max(0, first - run.first) for run in store.find(name, *key, first, 1)]
-            return min(places)
+                indexes += [run.start + max(0, first - run.first) for run in store.find(name, *key, first, 1)]
+            return min(indexes)
 
         def found(index: int) -> None:
-            errands.seeking = None
+            reads.seeking = None
             if peer in state.lagging and self._registry.by_name.get(name) is state:
                 state.ring.move_cursor(peer, index, back=True)
                 self.feed(state, peer)
-            self.on_drained(peer)  # its other topics may have waited for this one
+            self.on_drained(peer)  # the connection's other topics may have waited for this one
 
-        self._store.query(place, self._track_read(errands, peer, found))
+        self._store.query(find_index, self._track_read(reads, peer, found))
 
-    def _read(self, errands: _StoreReads, peer: int, topic: StoredTopic, state: TopicState, cursor: Cursor) -> None:
+    def _read(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState, cursor: Cursor) -> None:
+        """Read the stored events at a subscriber's cursor, and send them."""
         index, end = cursor.index, state.ring.first_index
 
         def found(runs: list[StoredRun]) -> None:
             if not self._readable_topic(state, peer):
                 return
             if state.ring.store_cursor(peer) is cursor and cursor.index == index:
-                following = runs[-1].end if runs else max(end, topic.first)
+                next_index = runs[-1].end if runs else max(end, topic.first)
                 if (feed := self._batch_from_runs(state, peer, topic, cursor, runs)).frames:
-                    state.lagging[peer], errands.last_read = feed, state
-                state.ring.move_cursor(peer, following)
-                if following - max(index, topic.first) > sum(run.events for run in runs):
-                    self.send_heads(state, peer)  # the engine has lost some: holes, which it asks for
+                    state.lagging[peer], reads.last_read = feed, state
+                state.ring.move_cursor(peer, next_index)
+                if next_index - max(index, topic.first) > sum(run.events for run in runs):
+                    self.send_heads(state, peer)  # the engine has lost events: the subscriber will request the gaps
             self.feed(state, peer)
 
-        self._store.read(topic.name, index, self._track_read(errands, peer, found))
+        self._store.read(topic.name, index, self._track_read(reads, peer, found))
 
     def _batch_from_runs(
         self, state: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
     ) -> ReadBatch:
-        """Of what was removed ahead of it more is named than it missed, in doubt: what a subscriber has, it keeps."""
-        authors, now = state.ring.sequences, self._store.now()
+        """Build a subscriber's next batch from stored runs, with ``topic.lost`` for removed, expired and damaged
+        events.
+
+        In doubt, more removed events are reported than the subscriber missed. That is safe, because it ignores a loss
+        report for events that it has.
+        """
+        sequences, now = state.ring.sequences, self._store.now()
         frames: list[bytes] = []
         events = lost = 0
         if cursor.index < topic.first:
-            for one in authors.all():
+            for one in sequences.all():
                 first = max(one.first, cursor.skip.get(one, 0) + 1)
                 if one.newest_index >= cursor.index and first <= one.removed:
                     frames.append(
@@ -234,43 +259,44 @@ class Backlog(LaggingSubscribers):
                     )
                     lost = min(lost + one.removed - first + 1, topic.first - cursor.index)
         for run in runs:
-            source = authors.get(run.publisher, run.epoch)
-            first = max(run.first, cursor.skip.get(source, 0) + 1) if source else run.first
+            sequence = sequences.get(run.publisher, run.epoch)
+            first = max(run.first, cursor.skip.get(sequence, 0) + 1) if sequence else run.first
             if first > run.last:
                 continue
-            if why := run.loss_reason(now):
-                frames.append(lost_frame(topic.name, run.publisher, run.epoch, first, run.last, why))
+            if reason := run.loss_reason(now):
+                frames.append(lost_frame(topic.name, run.publisher, run.epoch, first, run.last, reason))
                 lost += run.last - first + 1
             else:
-                some, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
-                frames += some
-                events, lost = events + len(some) - too_large, lost + too_large
+                sendable, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
+                frames += sendable
+                events, lost = events + len(sendable) - too_large, lost + too_large
         self._count_lost(state, peer, lost)
         return ReadBatch(frames, events)
 
-    def _read_gap(self, errands: _StoreReads, peer: int, topic: StoredTopic, hole: _Gap) -> None:
-        state, source, _ = hole
-        where, first = (topic.name, source.publisher, source.epoch), errands.queue[hole]
-        begin, last = max(first, source.removed + 1), min(hole.last, state.ring.oldest_seq(source) - 1)
+    def _read_gap(self, reads: _StoreReads, peer: int, topic: StoredTopic, gap: _Gap) -> None:
+        """Answer one batch of a repair request from the store, and queue the rest."""
+        state, sequence, _ = gap
+        where, first = (topic.name, sequence.publisher, sequence.epoch), reads.queue[gap]
+        begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
 
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            kept = self._store
+            store = self._store
             frames, events = _frames_for_range(
-                topic, source, first, until, kept.report_damaged(runs), kept.now(), kept.max_frame_bytes
+                topic, sequence, first, until, store.report_damaged(runs), store.now(), store.max_frame_bytes
             )
-            if not self.try_send(peer, [*self._begin_frames(state, source.publisher, source.epoch, first), *frames]):
-                errands.queue_full = True
+            if not self.try_send(
+                peer, [*self._begin_frames(state, sequence.publisher, sequence.epoch, first), *frames]
+            ):
+                reads.queue_full = True
                 return
-            del errands.queue[hole]
+            del reads.queue[gap]
             self._count_read(state, events)
             self._count_lost(state, peer, until - first + 1 - events)
-            if until < hole.last:
-                self._repair(peer, *where, until + 1, hole.last)
+            if until < gap.last:
+                self._repair(peer, *where, until + 1, gap.last)
 
-        self._store.query(
-            lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(errands, peer, found)
-        )
+        self._store.query(lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(reads, peer, found))
 
     def _count_lost(self, state: TopicState, peer: int, count: int) -> None:
         state.counters.lost += count
@@ -292,26 +318,27 @@ def _sendable_frames(
 
 
 def _frames_for_range(
-    topic: StoredTopic, source: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
+    topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
 ) -> tuple[list[bytes], int]:
-    """Each number of a range as its event or named lost, in order; and how many are events."""
+    """Return frames that cover each sequence number of a range in order, as an event or as lost, and the number of
+    events among them."""
     frames: list[bytes] = []
     events = 0
 
-    def lose(until: int, why: str) -> None:
+    def lose(until: int, reason: str) -> None:
         nonlocal first
         if first <= (until := min(until, last)):
-            frames.append(lost_frame(topic.name, source.publisher, source.epoch, first, until, why))
+            frames.append(lost_frame(topic.name, sequence.publisher, sequence.epoch, first, until, reason))
             first = until + 1
 
-    lose(source.removed, topic.removal_reason)
+    lose(sequence.removed, topic.removal_reason)
     for run in runs:
         lose(run.first - 1, "")
-        if why := run.loss_reason(now):
-            lose(run.last, why)
+        if reason := run.loss_reason(now):
+            lose(run.last, reason)
         elif first <= last:
-            some, too_large = _sendable_frames(topic, run, first, last, max_bytes)
-            frames += some
-            first, events = first + len(some), events + len(some) - too_large
+            sendable, too_large = _sendable_frames(topic, run, first, last, max_bytes)
+            frames += sendable
+            first, events = first + len(sendable), events + len(sendable) - too_large
     lose(last, "")
     return frames, events

@@ -1,9 +1,9 @@
-"""Events that come as datagrams: checked like any other, passed on once, and forgotten.
+"""Forwards events that arrive as QUIC datagrams: each is checked like any other event, sent once, and forgotten.
 
-They have no number, no ring, no acknowledgement and no order, and take no part in anybody's verdict. Python works once
-an event; the extension hands the one buffer to every subscriber's QUIC. What cannot be passed on is counted by its
-reason, and nobody is told: an answer to each would cost more than it did. A bad one never ends its connection. Not
-here: events of a sequence (messages.py), and what happens between hubs, which pass on no datagrams.
+Datagrams have no sequence number, ring, acknowledgement or order, and do not affect verdicts. Python runs once per
+datagram, and the extension hands one shared buffer to every subscriber's connection. A refused datagram is counted by
+reason and gets no reply, which would cost more than the datagram did. A bad datagram never closes its connection.
+Hubs do not forward datagrams to each other.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from broker.transport import Group, Transport
 __all__ = ["DatagramForwarder"]
 
 MAX_ROUTES: Final = 1_000
-"""Topics whose subscribers are kept together; beyond it the one that was first goes, and is collected anew if need
-be."""
+"""Maximum number of topics whose datagram subscribers are cached. Beyond it the oldest entry is dropped, and rebuilt
+when needed."""
 REFUSAL_REASONS: Final = ("stranger", "bad", "reserved", "bad_topic", "denied", "over_rate")
+"""The reasons for refusing a datagram, as they appear in the metrics."""
 
 
 class _Route(NamedTuple):
-    """Where one topic's datagrams go. ``subscribers`` is the table's own answer, a new one after any change."""
+    """The cached recipients of one topic's datagrams. ``subscribers`` is the subscription table's own result, which is
+    a new object after any change, so an identity check shows whether the entry is current."""
 
     subscribers: Mapping[int, SubscribeOptions]
     group: Group
@@ -38,7 +40,7 @@ class _Route(NamedTuple):
 
 
 class DatagramForwarder(Component):
-    """All datagrams by way of a hub."""
+    """Checks the datagrams that spokes publish, and forwards them to the subscribers of their topics."""
 
     def __init__(
         self, transport: Transport, subscriptions: SubscriptionTable, limits: NodeLimits, metrics: HubMetrics
@@ -46,10 +48,10 @@ class DatagramForwarder(Component):
         self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
         self._routes: dict[str, _Route] = {}
         self.refused = dict.fromkeys(REFUSAL_REASONS, 0)
-        """What came and was not passed on, by reason."""
+        """Number of datagrams that were received and not forwarded, by reason."""
 
     def on_datagram(self, session: Session | None, payload: bytes) -> None:
-        """One datagram. ``session`` is None for a connection that is no session, or none any more."""
+        """Check and forward one datagram. ``session`` is None if its connection is not, or no longer, admitted."""
         if session is None or session.closing:
             self.refused["stranger"] += 1
             return
@@ -58,20 +60,21 @@ class DatagramForwarder(Component):
         except FrameError:
             self.refused["bad"] += 1
             return
-        if (fault := self._refusal_reason(session, message.type)) is not None:
-            self.refused[fault] += 1
+        if (reason := self._refusal_reason(session, message.type)) is not None:
+            self.refused[reason] += 1
             return
         route = self._route(message.type)
-        handed, left = (
+        delivered, dropped = (
             route.group.datagram(_stamp_publisher(session.node_id, message, payload)) if len(route.group) else (0, 0)
         )
         route.counters.published += 1
         route.counters.originated += 1
-        route.counters.delivered += handed
-        route.counters.dropped += left
+        route.counters.delivered += delivered
+        route.counters.dropped += dropped
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """A group would hold on to it until the topic's next datagram."""
+        """Clear the cached routes, which would otherwise keep the closed connection alive until the topic's next
+        datagram."""
         self._routes.clear()
 
     def stop(self) -> None:
@@ -104,7 +107,8 @@ class DatagramForwarder(Component):
 
 
 def _stamp_publisher(node_id: str, message: Message, payload: bytes) -> bytes:
-    """With its author, whoever it said that it was, and without a place in a sequence, which it has none in."""
+    """Return a datagram with its true publisher in the meta, whatever it claimed, and without epoch or
+    sequence number."""
     meta = message.meta or {}
     if meta.get("author") == node_id and "epoch" not in meta and "seq" not in meta:
         return payload

@@ -1,7 +1,8 @@
-"""Readers: subscribers that are behind, fed from a topic's ring as their queues drain.
+"""Delivery to lagging subscribers, which read from a topic's ring as their send queues drain.
 
-Resume, repair, late joiners and slow consumers are all readers. One that has caught up joins its topic's group again.
-Not here: what may be overwritten while they read (protocol/topics/ring.py), and who subscribes to what (topics.py).
+A subscriber lags when it is slow, joins late or resumes; once it has caught up, it rejoins the topic's fan-out set.
+Repair requests are served here too, and so are the control messages that must stay in order with the events.
+protocol/topics/ring.py decides which events may be overwritten while a subscriber lags.
 """
 
 from __future__ import annotations
@@ -25,28 +26,31 @@ from broker.transport import CALLS, TOPICS, Transport
 __all__ = ["LaggingSubscribers"]
 
 MAX_READ_EVENTS, MAX_READ_BYTES = 512, 262_144
-"""What a reader is fed at a time: a quarter of a connection's lane, so that the feeds of several topics fit in it."""
+"""Maximum size of one batch for a lagging subscriber: a quarter of a connection's lane, so that several topics fit."""
 
 MAX_PACKED_BATCHES = 16
-"""Feeds that are kept framed: 4 MiB, or as many frames if those are larger. They go when nobody is behind any more."""
+"""Maximum number of framed batches that are cached for sharing between lagging subscribers: 4 MiB, or as many frames if
+those are larger. The cache is cleared when no subscriber lags."""
 
 MAX_QUEUED_REPAIRS = 512
-"""Repairs of one peer that wait for room in its queue."""
+"""Maximum number of repair requests of one connection that wait for capacity in its send queue."""
 
 MAX_QUEUED_NOTICES = 1_000
-"""Words about sequences that do so. Who takes none of so many is disconnected: it comes back, and asks."""
+"""Maximum number of sequence announcements that wait for capacity in one connection's send queue. At the limit the
+connection is closed, and the spoke reconnects and subscribes again."""
 
 MAX_CACHED_REPAIRS = 64
-"""Answers to repairs that are kept, 16 MiB at the very worst."""
+"""Maximum number of repair replies in the cache: 16 MiB in the worst case."""
 REPAIR_CACHE_TTL = 0.6
-"""Seconds that they are kept: those who miss the same ask for it within the jitter of a spoke (GAP_PATIENCE of
-spoke/gossip/swarms.py, 0.5 s at most). They go with the next batch after that."""
+"""Seconds for which a repair reply is cached. Spokes that miss the same events ask within 0.5 s of each other
+(``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is dropped with the next batch."""
 
 _RepairReply = tuple[RangeResult, list[bytes]]
 
 
 class LaggingSubscribers:
-    """All readers of a hub."""
+    """Serves the subscribers that are behind on a topic, answers repair requests, and keeps control messages in order
+    with each connection's events."""
 
     def __init__(
         self,
@@ -63,29 +67,32 @@ class LaggingSubscribers:
         self.replies: dict[int, list[bytes]] = {}
         """Replies to subscribe requests, by connection, which must be sent before any newer event."""
         self.last_watermarks: dict[int, int] = {}
-        """Subscribers that are told where sequences begin, each with its last mark (marks.py). Others know heads."""
+        """The last watermark sent to each subscriber that understands ``topic.begin``. Others are sent
+        ``topic.head``."""
         self.supports_pending: set[int] = set()
         """Subscribers with the capability ``topic.pending``."""
         self._unread_topics: dict[int, set[str]] = {}
-        """Topics that have something for a peer."""
+        """By connection, the topics to feed when its send queue drains."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
-        """Repairs that a peer asked for and whose answer its queue did not take yet."""
+        """By connection, the repair requests whose replies did not fit in its send queue."""
         self._syncs: set[int] = set()
-        """Peers whose ``topic.sync`` is answered when their repairs are."""
+        """Connections whose ``topic.sync`` will be answered after their pending repairs."""
         self._notices: dict[int, deque[list[bytes]]] = {}
-        """What a peer is told of sequences when its queue has room."""
+        """By connection, the control messages that wait for capacity in its send queue."""
         self._repair_cache: dict[tuple[TopicState, str, str, int, int], tuple[float, _RepairReply]] = {}
-        """What was asked for of late, and until when it is kept."""
+        """Recent repair replies with their expiry times, by topic, publisher, epoch and range."""
         self._packed: dict[tuple[TopicState, int, int], ext.Frames] = {}
-        """By the place of the first and their number."""
+        """Framed batches that lagging subscribers share, by topic, first topic index and number of events."""
         self.topics: dict[TopicState, None] = {}
-        """Those that have readers: the ones to look after as time passes."""
+        """Topics that have lagging subscribers or reservations, whose backpressure budgets must be checked as time
+        passes."""
         self.behind: dict[int, set[TopicState]] = {}
-        """Who has something left to read, and where."""
+        """By connection, the topics on which it still has events to read."""
         self.progressed: dict[TopicState, None] = {}
-        """Those whose readers have read, or have gone, in this batch: what they held up is looked at once after it."""
+        """Topics whose lagging subscribers have read on or left in this batch. `release_acks` checks each once
+        afterwards."""
 
-    # Ordering of live events and control messages.
+    # Live events, and the control messages that are ordered with them.
 
     def flush_topic(self, state: TopicState) -> None:
         """Fan out a topic's pending events, after the replies and announcements that must precede them.
@@ -144,22 +151,24 @@ class LaggingSubscribers:
     # Subscribers that are behind.
 
     def on_fell_behind(self, state: TopicState, peers: Sequence[int], index: int) -> None:
-        """Members whose queue was full become readers, from the first event that they did not get."""
+        """Turn subscribers whose send queue was full into lagging ones, starting at the first topic index that they
+        missed."""
         for peer in self._start_lagging(state, peers, index):
             self._sessions.count_queue_full(peer)
 
     def _start_lagging(self, state: TopicState, peers: Sequence[int], index: int) -> list[int]:
-        """Makes readers of those peers that subscribe, and returns them."""
+        """Give a ring cursor at ``index`` to those of the connections that still subscribe to a topic, and
+        return them."""
         now, options = self._clock.monotonic(), self._subscriptions.match(state.topic)
-        readers = [peer for peer in peers if peer in options]
-        for peer in readers:
+        subscribed = [peer for peer in peers if peer in options]
+        for peer in subscribed:
             state.ring.start_lagging(peer, index, options[peer], now)
             self.add(state, peer)
             self._unread_topics.setdefault(peer, set()).add(state.topic)
-        return readers
+        return subscribed
 
     def hold_back(self, state: TopicState) -> None:
-        """Sends no events of a topic by stream until `let_go`, so that its swarm has the hub's uplink."""
+        """Stop streaming a topic until `end_hold_back`, so that its gossip swarm gets the hub's whole uplink."""
         self.flush_topic(state)
         state.swarm_first = True
         for peer in self._start_lagging(state, state.fan_out_set.members(), state.ring.next_index):
@@ -167,7 +176,8 @@ class LaggingSubscribers:
             state.held_back.add(peer)
 
     def end_hold_back(self, state: TopicState) -> None:
-        """Ends `hold_back`: the streams are served, and then the repairs."""
+        """Resume streaming a topic after `hold_back`: serve its lagging subscribers first, and then the waiting
+        repairs."""
         state.swarm_first = False
         for peer in list(state.lagging):  # also those whose queue was full: it may have drained meanwhile
             self.feed(state, peer)
@@ -175,7 +185,8 @@ class LaggingSubscribers:
             self.on_drained(peer)
 
     def sync(self, peer: int) -> None:
-        """Answers ``topic.sync`` behind the events that a peer was sent, as soon as its repairs are answered."""
+        """Answer a ``topic.sync`` in order after the events already sent to a connection, once its repairs are
+        answered."""
         self._syncs.add(peer)
         self._answer_sync(peer)
 
@@ -188,7 +199,8 @@ class LaggingSubscribers:
         return peer in self._repairs
 
     def on_drained(self, peer: int) -> None:
-        """A connection has room again: it hears what waited, its repairs are answered and its readers fed."""
+        """Use a connection's free queue capacity: send its waiting control messages, then repairs, then
+        unread events."""
         for frames in self._notices.pop(peer, ()):
             self.send_in_order(peer, frames)
         for repair in self._repairs.pop(peer, ()):
@@ -202,16 +214,18 @@ class LaggingSubscribers:
                 # A paused topic is fed when it resumes. The other topics must not wait for that.
                 self._unread_topics[peer].discard(topic)
             elif state.lagging.get(peer) and not state.swarm_first:
-                return  # its queue is full again
+                return  # the queue is full again
 
     def feed_all(self, state: TopicState) -> None:
+        """Send new events to those lagging subscribers of a topic that are neither paused nor waiting for queue
+        capacity."""
         for peer in list(state.lagging):
             if not state.lagging.get(peer) and peer not in state.paused:
                 self.feed(state, peer)
 
     def feed(self, state: TopicState, peer: int) -> bool:
-        """Hands a reader what it has not read, until its queue is full or it has caught up. False: no reader any
-        more."""
+        """Send a lagging subscriber its unread events until its queue is full or it has caught up. Return whether it
+        still lags."""
         if peer in state.paused or state.swarm_first or peer not in state.lagging:
             return peer in state.lagging
         self.flush_topic(state)
@@ -231,18 +245,21 @@ class LaggingSubscribers:
             if caught_up:
                 self.rejoin(state, peer)
             elif not feed.frames:
-                break  # the ring has nothing for it now
+                break  # the ring has nothing for this subscriber now
         self.progressed[state] = None
         return peer in state.lagging
 
     def _pack_batch(self, state: TopicState, peer: int, batch: ReadResult) -> ReadBatch:
-        """Many read the same when the publishers are faster than the connections: it is framed once for all of them,
-        and they share the buffer."""
+        """Turn the result of a ring read into a batch to send.
+
+        When publishers outrun the connections, many subscribers read the same events. Those are framed once, and the
+        subscribers share the buffer.
+        """
         frames, events = batch.frames, len(batch.frames)
         if batch.lost:
             return ReadBatch([*self._lost_frames(state, peer, batch.lost), *frames], events)
         if not events or batch.indexes[-1] - batch.indexes[0] >= events:
-            return ReadBatch(frames, events)  # it has some of it already: nobody else's feed
+            return ReadBatch(frames, events)  # events were skipped, so the batch cannot be shared
         key = (state, batch.indexes[0], events)
         if (packed := self._packed.get(key)) is None:
             while len(self._packed) >= MAX_PACKED_BATCHES:
@@ -255,11 +272,13 @@ class LaggingSubscribers:
         state.counters.repaired += events if repaired else 0
 
     def add(self, state: TopicState, peer: int) -> None:
+        """Register a subscriber as lagging on a topic. The caller has already given it a cursor in the ring."""
         state.lagging.setdefault(peer, None)
         self.behind.setdefault(peer, set()).add(state)
         self.topics[state] = None
 
     def remove(self, state: TopicState, peer: int) -> None:
+        """Drop the ring cursor and lagging state of a subscriber or reservation on a topic."""
         state.ring.remove_cursor(peer)
         state.paused.discard(peer)
         state.held_back.discard(peer)
@@ -269,7 +288,7 @@ class LaggingSubscribers:
             self.topics.pop(state, None)
 
     def on_topic_evicted(self, state: TopicState) -> None:
-        """The topic has ended."""
+        """Forget the lagging subscribers of a topic that was evicted."""
         self.topics.pop(state, None)
         self.progressed.pop(state, None)
         for peer in state.lagging:
@@ -282,6 +301,8 @@ class LaggingSubscribers:
                 del self.behind[peer]
 
     def rejoin(self, state: TopicState, peer: int) -> None:
+        """Return a subscriber that has caught up to live delivery, and tell it which announced events are still to
+        come."""
         self.remove(state, peer)
         self.join(state, peer)
         if state.announced:
@@ -290,23 +311,26 @@ class LaggingSubscribers:
             topics.discard(state.topic)
 
     def join(self, state: TopicState, peer: int) -> None:
-        """From here on the fan-out feeds it; or the swarm, if it hears that: then it is told how far all are, so that
-        it misses nothing between the two."""
+        """Add a subscriber to a topic's fan-out set. If it receives the topic by gossip, send it the newest sequence
+        numbers instead, so that it misses nothing in the changeover."""
         if peer not in state.gossip_subscribers:
             state.fan_out_set.add(peer)
             return
         self.send_heads(state, peer)
 
     def send_heads(self, state: TopicState, peer: int) -> None:
-        """How far every publisher is: what of it the peer does not have is a hole to it."""
+        """Send a subscriber the newest sequence number of every publisher on a topic, so that it sees what it lacks as
+        a gap."""
         self.send_ranges(state, [peer], state.beginnings("start"), with_baseline=False)
 
     def send_ranges(
         self, state: TopicState, peers: Iterable[int], rows: Sequence[SequenceStart], *, with_baseline: bool = True
     ) -> None:
-        """Where sequences begin and how far they are, ahead of what these peers have yet to read from the ring, and
-        after what they have been sent: that may be from before such a beginning. ``begins``: they may not know these
-        sequences."""
+        """Tell subscribers where sequences begin and how far they extend.
+
+        The message goes ahead of what they have yet to read from the ring, but after what they have been sent, which
+        may predate such a beginning. ``with_baseline`` means that they may not know these sequences yet.
+        """
         if not rows:
             return
         topic, sent = state.topic, state.without_unsent(rows)
@@ -317,12 +341,14 @@ class LaggingSubscribers:
             self.send_in_order(peer, frames if peer in self.last_watermarks else heads)
 
     def rows_for(self, state: TopicState, peer: int, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
-        """Return rows as a subscriber is sent them. One without ``topic.pending`` would give up an event that is slow
-        to reach the hub, so it is not told of events that have never left their publisher."""
+        """Return sequence ranges as they should be sent to one subscriber. A subscriber without ``topic.pending`` would
+        give up an event that is slow to reach the hub, so it is not told of events that have never left their
+        publisher."""
         return rows if peer in self.supports_pending else state.without_unsent(rows)
 
     def _lost_frames(self, state: TopicState, peer: int, ranges: Sequence[tuple[str, str, int, int]]) -> list[bytes]:
-        """What names to a reader the ranges that it will not get. They travel in order with the events."""
+        """Count the ranges that a lagging subscriber will not get, and return the ``topic.lost`` frames that report
+        them."""
         frames = []
         for publisher, epoch, first, last in ranges:
             count = last - first + 1
@@ -332,36 +358,42 @@ class LaggingSubscribers:
         return frames
 
     def try_send(self, peer: int, frames: list[bytes]) -> bool:
-        """Sends in order with the events. False: its queue is full."""
+        """Send frames to a connection in order with its events. Return False if its queue is full."""
         return not frames or (peer not in self._notices and self._transport.send(peer, frames, TOPICS))
 
     def send_in_order(self, peer: int, frames: list[bytes]) -> None:
-        """The same, or when its queue has room."""
+        """Send frames to a connection in order with its events, waiting for queue capacity if necessary."""
         if self.try_send(peer, frames):
             return
         waiting = self._notices.setdefault(peer, deque(maxlen=MAX_QUEUED_NOTICES))
         waiting.append(frames)
         if len(waiting) == MAX_QUEUED_NOTICES:
-            self._sessions.close_slow_consumer(peer, f"{MAX_QUEUED_NOTICES} words about sequences behind")
+            self._sessions.close_slow_consumer(peer, f"{MAX_QUEUED_NOTICES} sequence announcements behind")
 
     def send_now(self, peer: int, frames: list[bytes]) -> None:
-        """The same, or when its queue of events is full, ahead of them. Never later: it is about what comes next."""
+        """Send frames in order with a connection's events or, if that queue is full, ahead of them in the CALLS lane.
+
+        The frames describe the events that follow, so they must never arrive after those.
+        """
         if not self.try_send(peer, frames) and not self._transport.send(peer, frames, CALLS):
             for frame in frames:
                 self._sessions.queue(peer, frame)
 
     def pause(self, state: TopicState, peer: int) -> None:
+        """Stop sending a topic to a subscriber, keeping its position in the ring."""
         state.fan_out_set.remove(peer)
         state.ring.pause(peer)
         state.paused.add(peer)
         self.add(state, peer)
 
     def leave(self, state: TopicState, peer: int) -> None:
+        """Stop all delivery of a topic to a subscriber, live or lagging."""
         state.fan_out_set.remove(peer)
         self.remove(state, peer)
 
     def repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
-        """A hole that a subscriber saw: what is in the ring is sent, the rest is named lost."""
+        """Answer a subscriber's request for the events ``first..last``: send those that the hub has, and report those
+        that it no longer has as lost."""
         state = self._registry.by_name.get(topic)
         if state is not None:
             state.ingress.on_repair_requested()
@@ -370,14 +402,14 @@ class LaggingSubscribers:
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
         state = self._registry.by_name.get(topic)
         if state is None:
-            return  # its publisher may yet come back and refill; the subscriber asks again, and gives up in the end
+            return  # the publisher may still reconnect and resend; the subscriber retries and finally gives up
         self.flush_topic(state)
         while first <= last:
-            (frames, missing, following), told = self._build_repair_reply(state, publisher, epoch, first, last)
-            if not told:
+            (frames, missing, next_seq), reply = self._build_repair_reply(state, publisher, epoch, first, last)
+            if not reply:
                 return
-            if state.swarm_first or not self.try_send(peer, told):
-                # Its queue is full: answered when it has room. What overflows here is asked for again.
+            if state.swarm_first or not self.try_send(peer, reply):
+                # Answer when the queue has capacity. The subscriber repeats any request that overflows here.
                 waiting = self._repairs.setdefault(peer, deque(maxlen=MAX_QUEUED_REPAIRS))
                 if len(waiting) == MAX_QUEUED_REPAIRS:
                     self._metrics.record_limit("repairs")
@@ -390,33 +422,38 @@ class LaggingSubscribers:
             lost = sum(b - a + 1 for a, b in missing)
             state.counters.lost += lost
             self._sessions.count_lost(peer, lost)
-            first = following
+            first = next_seq
 
     def _build_repair_reply(self, state: TopicState, publisher: str, epoch: str, first: int, last: int) -> _RepairReply:
-        """What can be answered at a time, and the frames that say so. Many ask for the same when gossip lost something:
-        it is looked up once."""
+        """Return the first batch of a requested range, with the frames of the reply.
+
+        Many subscribers request the same range when gossip loses a message, so replies are cached.
+        """
         key = (state, publisher, epoch, first, last)
-        if (known := self._repair_cache.get(key)) is not None:
+        if (cached := self._repair_cache.get(key)) is not None:
             state.ingress.on_repair_cache_hit()
-            return known[1]
-        frames, missing, _ = span = self._read_range(state, publisher, epoch, first, last)
-        gone = [lost_frame(state.topic, publisher, epoch, a, b) for a, b in missing]
-        answer = (span, [*self._begin_frames(state, publisher, epoch, first), *frames, *gone])
-        if frames or missing:  # what is not there yet may be there in a moment
+            return cached[1]
+        frames, missing, _ = result = self._read_range(state, publisher, epoch, first, last)
+        lost_frames = [lost_frame(state.topic, publisher, epoch, a, b) for a, b in missing]
+        reply = (result, [*self._begin_frames(state, publisher, epoch, first), *frames, *lost_frames])
+        if frames or missing:  # do not cache an empty reply: the events may arrive in a moment
             while len(self._repair_cache) >= MAX_CACHED_REPAIRS:
                 del self._repair_cache[next(iter(self._repair_cache))]
-            self._repair_cache[key] = self._clock.monotonic() + REPAIR_CACHE_TTL, answer
-        return answer
+            self._repair_cache[key] = self._clock.monotonic() + REPAIR_CACHE_TTL, reply
+        return reply
 
     def _begin_frames(self, state: TopicState, publisher: str, epoch: str, asked: int) -> list[bytes]:
-        """Who asks for what was before a sequence's beginning may have taken it for a hole."""
-        source = state.ring.sequences.get(publisher, epoch)
-        if source is None or source.first <= asked:
+        """Return a ``topic.begin`` if a repair request starts before its sequence does, because the subscriber has then
+        mistaken the sequence's beginning for a gap."""
+        sequence = state.ring.sequences.get(publisher, epoch)
+        if sequence is None or sequence.first <= asked:
             return []
-        return [begin_frame(state.topic, [SequenceStart(publisher, epoch, source.first, source.newest)], asked=True)]
+        return [
+            begin_frame(state.topic, [SequenceStart(publisher, epoch, sequence.first, sequence.newest)], asked=True)
+        ]
 
     def expire_caches(self) -> None:
-        """The batch is over: answers that were kept long enough go, the oldest first, and feeds that nobody needs."""
+        """Drop expired repair replies, and all shared batches if no subscriber lags. Called after each batch."""
         if not self.topics:
             self._packed.clear()
         now = self._clock.monotonic() if self._repair_cache else 0.0
@@ -424,14 +461,16 @@ class LaggingSubscribers:
             del self._repair_cache[oldest]
 
     def release_acks(self) -> None:
-        """After the batch: what its readers held up goes on. To find that out takes a step for each reader of a topic,
-        so it must not be asked after each that reads."""
-        moved, self.progressed = self.progressed, {}
-        for state in moved:
+        """Release the acknowledgements that lagging subscribers no longer block.
+
+        The check visits every lagging subscriber of a topic, so it runs once per batch rather than after each read.
+        """
+        progressed, self.progressed = self.progressed, {}
+        for state in progressed:
             self._fan_out.release_acks(state)
 
     def _read_range(self, state: TopicState, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """What can be answered at a time."""
+        """Read the start of a range of sequence numbers, up to the size of one batch."""
         frames, missing = state.ring.read_range(publisher, epoch, first, last, MAX_READ_EVENTS)
         if not frames and not missing:
             return state.ingress.read_beyond_ring(publisher, epoch, first, last)
@@ -444,7 +483,7 @@ class LaggingSubscribers:
         return frames, missing, first + len(frames) + sum(b - a + 1 for a, b in missing)
 
     def on_disconnected(self, peer: int) -> None:
-        """A connection ended; the extension has taken it out of its groups already."""
+        """Discard the state of a closed connection. The extension has already removed it from all fan-out sets."""
         self._unread_topics.pop(peer, None)
         self.last_watermarks.pop(peer, None)
         self.supports_pending.discard(peer)
@@ -459,9 +498,9 @@ class LaggingSubscribers:
 
     @property
     def count(self) -> int:
-        """Subscribers that are read from a ring now, counted once a topic."""
+        """Number of lagging subscribers, each counted once for every topic on which it lags."""
         return sum(len(state.lagging) for state in self.topics)
 
     def lag_of(self, peer: int) -> int:
-        """How many events this peer is behind, in all topics."""
+        """Return how many events a connection is behind, summed over all topics."""
         return sum(state.ring.lag_of(peer) for state in self.topics if peer in state.lagging)

@@ -1,7 +1,4 @@
-"""Messages about topics: events, subscriptions, pauses, repairs and heads, checked and handed to the hub's topics.
-
-Not here: what a topic is (topics.py).
-"""
+"""Validates incoming events and topic control messages, checks access, and passes them to the hub's `Topics`."""
 
 from __future__ import annotations
 
@@ -34,12 +31,14 @@ from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
 __all__ = ["TopicMessages"]
 
 MAX_ASSIGNED_SEQUENCES = 1_000
-"""Topics of one publisher for which the hub counts; who comes back to a forgotten one begins a new epoch."""
+"""Maximum number of topics per connection for which the hub assigns sequence numbers. A publisher that returns to a
+forgotten topic starts a new epoch."""
 POLICIES = ("block", "drop_oldest", "disconnect")
+"""The slow-consumer policies that a subscriber can request."""
 
 
 class GossipListener(Protocol):
-    """Who hears what of these messages concerns swarms (gossip/messages.py)."""
+    """Receives the topic messages that concern gossip swarms. gossip/messages.py implements it."""
 
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None: ...
     def unsubscribed(self, peer: int) -> None: ...
@@ -48,8 +47,14 @@ class GossipListener(Protocol):
 
 
 class TopicMessages(Component):
-    """What spokes say about topics. ``patience`` is what a subscriber gets that asks for none.
-    ``on_subscribe`` is called when a spoke subscribes, and ``on_unsubscribe`` with the patterns that it gives up."""
+    """Handles the events, subscriptions, pauses, repair requests and ``topic.head`` messages that spokes send.
+
+    Args:
+        throttle: Takes a topic's events instead of its ingress handler when the topic has used up its credit.
+        default_max_block: Backpressure budget, in seconds, of a subscriber that requests none.
+        on_subscribe: Called after a spoke has subscribed.
+        on_unsubscribe: Called with the patterns that a spoke has unsubscribed from.
+    """
 
     def __init__(
         self,
@@ -83,19 +88,20 @@ class TopicMessages(Component):
         self.topics.schedule_flush()
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """What it had begun and may not hear any more ends."""
+        """Remove the subscriptions that the given connections are no longer allowed to have."""
         for session in sessions:
-            held = self.topics.subscriptions.patterns(session.peer)
-            if lost := set(held).difference(self.allowed_patterns(session, held)):
-                self.topics.unsubscribe(session.peer, list(lost))
+            patterns = self.topics.subscriptions.patterns(session.peer)
+            if revoked := set(patterns).difference(self.allowed_patterns(session, patterns)):
+                self.topics.unsubscribe(session.peer, list(revoked))
 
     def on_event(self, session: Session, message: Message, frame: bytes) -> None:
+        """Check a published event and pass it to its topic, or answer with a ``hub.error``."""
         topic = message.type
         if topic.startswith(RESERVED_PREFIXES):
             code = "UNKNOWN_TYPE" if not topic.startswith("__") else "RESERVED_TOPIC"
             name = topic[:MAX_ABOUT_CHARS]
             self._sessions.send_error(
-                session.peer, code, f"{name!r} is reserved and not a message of this version", name
+                session.peer, code, f"{name!r} is a reserved name, and not a message type that this hub knows", name
             )
             return
         if not session.grant.everything and not session.grant.may("publish", topic):
@@ -114,38 +120,42 @@ class TopicMessages(Component):
             if meta is not None and meta.get("author") == session.node_id and _has_sequence_number(meta):
                 state = self.topics.by_name.get(topic) or self.topics.open(topic)
                 state.credit -= len(frame)
-                intake = state.ingress if state.credit >= 0 else self._throttle
-                intake.ingest(state, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
+                ingress = state.ingress if state.credit >= 0 else self._throttle
+                ingress.ingest(state, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
             else:
                 self._publish_unsequenced(session, message)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
 
     def _admit_to_store(self, session: Session, topic: str, meta: dict[str, Any] | None) -> bool:
-        """An event with a time to live, for which its topic has to be kept; or any while the store is far behind."""
+        """Return whether to accept an event that has a ttl, or that arrives while the store's write backlog is full.
+
+        A ttl makes its topic stored if the rules allow that. A full backlog closes the connection that publishes to a
+        stored topic.
+        """
         state, expires = self.topics.get_or_open(topic), ttl_of(meta or {}) is not None
         if self.topics.ensure_stored(state, required=expires):
             if self._store.full:
-                why = "the hub's store is behind by more than store.waiting_bytes; send again later"
-                self._sessions.close(session.peer, CloseCode.LIMIT, why)
+                reason = "the hub's store is behind by more than store.waiting_bytes; send again later"
+                self._sessions.close(session.peer, CloseCode.LIMIT, reason)
                 return False
         elif expires and session.peer not in self._warned_about_ttl:
             self._warned_about_ttl.add(session.peer)
-            why = f"{topic} is not kept (topics.keep): its events are delivered, and their ttl does nothing"
-            self._sessions.send_error(session.peer, "NOT_KEPT", why, topic, "publish")
+            reason = f"{topic} is not stored (topics.retention): its events are delivered, but their ttl is ignored"
+            self._sessions.send_error(session.peer, "NOT_KEPT", reason, topic, "publish")
         return True
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._warned_about_ttl.discard(session.peer)
 
     def charge_rate_limit(self, session: Session) -> None:
-        """The events of one batch count towards their publisher's rate."""
+        """Charge the events that a connection sent in this batch to its publisher's rate limit."""
         count, session.batch_events = session.batch_events, 0
         self._limits.on_published(session, count)
 
     def _publish_unsequenced(self, session: Session, message: Message) -> None:
-        """An publisher that sends no place in a sequence gets one in the order of arrival; a false publisher is
-        overwritten."""
+        """Publish an event that lacks a valid sequence number or names a false publisher. The hub sets the true
+        publisher, and numbers such events in their order of arrival."""
         topic = message.type
         known = session.assigned_sequences.pop(topic) if topic in session.assigned_sequences else None
         epoch, seq = known or (self._rng.randbytes(8).hex(), 0)
@@ -155,7 +165,7 @@ class TopicMessages(Component):
             self._sessions.send_error(
                 session.peer,
                 "LIMIT",
-                f"an event of {len(frame)} bytes with its meta, the limit is {self._sessions.max_frame_bytes}",
+                f"the event has {len(frame)} bytes with its meta; the limit is {self._sessions.max_frame_bytes}",
                 topic,
                 "publish",
             )
@@ -168,44 +178,46 @@ class TopicMessages(Component):
             session.assigned_sequences[topic] = (epoch, seq)
 
     def on_subscribe(self, session: Session, detail: Any) -> None:
-        said = SubscribeMessage.read(detail)
-        patterns, policy, patience = (
-            said.topics,
-            said.policy,
-            self.default_max_block if said.patience is None else said.patience,
+        request = SubscribeMessage.read(detail)
+        patterns, policy, max_block = (
+            request.topics,
+            request.policy,
+            self.default_max_block if request.patience is None else request.patience,
         )
-        if policy not in POLICIES or type(patience) not in (int, float) or not 0 <= patience <= MAX_BLOCK_SECONDS:
+        if policy not in POLICIES or type(max_block) not in (int, float) or not 0 <= max_block <= MAX_BLOCK_SECONDS:
             self._sessions.send_error(
                 session.peer,
                 "BAD_PATTERN",
-                f"policy is one of {', '.join(POLICIES)}; patience is 0 to {MAX_BLOCK_SECONDS:g} s",
+                f"policy must be one of {', '.join(POLICIES)}, and patience (max_block) must be 0 to "
+                f"{MAX_BLOCK_SECONDS:g} seconds",
                 patterns[0],
             )
             return
-        since, tag = parse_since(said.since), said.tag
-        options = SubscribeOptions(policy=policy, max_block=float(patience))
+        since, tag = parse_since(request.since), request.tag
+        options = SubscribeOptions(policy=policy, max_block=float(max_block))
         patterns = self._limits.filter_subscriptions(session, self.allowed_patterns(session, patterns))
-        begins, again = BEGIN in session.registration.capabilities, said.again
+        supports_begin, again = BEGIN in session.registration.capabilities, request.again
         if PENDING in session.registration.capabilities:
             self.topics.lagging.supports_pending.add(session.peer)
-        taken = self.topics.subscribe(
+        refused = self.topics.subscribe(
             session.peer,
             patterns,
             options,
             since,
             tag,
-            supports_begin=begins,
+            supports_begin=supports_begin,
             resubscribe=again,
-            denied=len(patterns) < len(said.topics),
+            denied=len(patterns) < len(request.topics),
         )
-        for pattern, error in taken:
+        for pattern, error in refused:
             self._sessions.send_error(session.peer, error.code, str(error), pattern)
         self._gossip.subscribed(session, patterns)
         self._after_subscribe()
         self.topics.reservations.on_resubscribed(session.node_id)
 
     def allowed_patterns(self, session: Session, patterns: list[str]) -> list[str]:
-        """Those that it may subscribe to; it is told of the others."""
+        """Return the patterns that a connection may subscribe to, and send it ``ACCESS_DENIED`` for each of
+        the others."""
         if session.grant.everything:
             return patterns
         allowed = [pattern for pattern in patterns if session.grant.may("subscribe", pattern)]
@@ -222,38 +234,41 @@ class TopicMessages(Component):
         self.topics.pause(session.peer, PauseMessage.read(detail).topics)
 
     def on_resume(self, session: Session, detail: Any) -> None:
-        said = ResumeMessage.read(detail)
-        self.topics.resume(session.peer, said.topics, said.tag)
+        request = ResumeMessage.read(detail)
+        self.topics.resume(session.peer, request.topics, request.tag)
 
     def on_repair(self, session: Session, detail: Any) -> None:
-        hole = RepairMessage.read(detail).range
-        if session.grant.may("subscribe", hole.topic):
-            self.topics.lagging.repair(session.peer, *hole)
-            self.topics.resends.answer(session.peer, hole)
+        gap = RepairMessage.read(detail).range
+        if session.grant.may("subscribe", gap.topic):
+            self.topics.lagging.repair(session.peer, *gap)
+            self.topics.resends.answer(session.peer, gap)
         else:
-            self._sessions.deny(session, "subscribe", hole.topic)
+            self._sessions.deny(session, "subscribe", gap.topic)
 
     def on_sync(self, session: Session, detail: Any) -> None:
         SyncMessage.read(detail)
         self.topics.lagging.sync(session.peer)
 
     def on_head(self, session: Session, detail: Any) -> None:
-        said = ProgressMessage.read(detail)
-        topic, epoch, seq = said.topic, said.epoch, said.seq
-        hears_its_own = session.registration.supports_gossip and "first" not in detail
-        if said.author is not None and (said.author != session.node_id or hears_its_own):
-            self._gossip.reported(session, topic, said.author, epoch, seq)
+        """Handle a ``topic.head``: either a publisher's announcement of its own events, or a gossip member's report of
+        what it has received."""
+        request = ProgressMessage.read(detail)
+        topic, epoch, seq = request.topic, request.epoch, request.seq
+        receives_own_events = session.registration.supports_gossip and "first" not in detail
+        if request.author is not None and (request.author != session.node_id or receives_own_events):
+            self._gossip.reported(session, topic, request.author, epoch, seq)
         elif not session.grant.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
         else:
             try:
-                self.topics.on_publisher_head(session.peer, session.node_id, said)
+                self.topics.on_publisher_head(session.peer, session.node_id, request)
             except TopicError as error:
                 self._sessions.send_error(session.peer, error.code, str(error), topic)
 
 
 def _has_sequence_number(meta: dict[str, Any]) -> bool:
-    """Whether an event's meta has a place in its publisher's sequence. It runs once an event, so it calls nothing."""
+    """Return whether an event's meta has a valid epoch and sequence number. This runs for every event, so it calls no
+    other Python function."""
     seq, epoch = meta.get("seq"), meta.get("epoch")
     if type(seq) is not int or not 0 < seq < 2**53:
         return False

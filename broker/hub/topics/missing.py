@@ -1,7 +1,7 @@
 """Topics whose events exist at another hub of the cluster and do not reach this one.
 
 A subscription that matches such a topic cannot be complete, so its spoke is sent a ``gap`` and the verdict becomes
-``unknown``. Not here: how the hub finds out (gossip/unshared.py, realm/links.py, sharing/copying.py).
+``unknown``. gossip/unshared.py, cluster/links.py and replication/replicator.py detect these topics.
 """
 
 from __future__ import annotations
@@ -25,38 +25,43 @@ __all__ = ["LOG_INTERVAL", "REASONS", "MissingTopics", "Reason"]
 log = logging.getLogger("broker.hub")
 
 Reason = Literal["no_gossip", "no_swarm", "not_copied"]
-"""Sent to subscribers as the ``gap`` of ``topic.begin``."""
+"""The code for why another hub's events are missing, sent to subscribers as the ``gap`` of ``topic.begin``."""
 
 REASONS: Final[dict[Reason, str]] = {
     "no_gossip": "one of the two hubs has gossip.enabled = false, or their gossip.message_bytes differ",
     "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
-    "not_copied": "it is not copied from Redis (topics.most_topics is reached here, or topics.keep leaves it out)",
+    "not_copied": "it is not copied from Redis (topics.max_topics is reached here, or topics.retention excludes it)",
 }
+"""The explanation of each reason code, for the hub's log."""
 MAX_MISSING_TOPICS: Final = 50_000
-"""Topics remembered by name, 13 MB of names at most. Beyond it, all topics of the reporting hub count as missing."""
+"""Maximum number of missing topics remembered by name (13 MB of names at most). Beyond it, all topics of the reporting
+hub count as missing."""
 LOG_INTERVAL: Final = 60.0
 """Seconds between warnings about single topics."""
 
 
 class MissingTopics:
-    """The missing topics of one hub. ``max_frame_bytes`` limits a message to a subscriber."""
+    """Tracks the topics whose events at other hubs do not reach this hub, and notifies their subscribers.
+
+    ``max_frame_bytes`` limits each message to a subscriber.
+    """
 
     def __init__(
         self,
-        readers: LaggingSubscribers,
+        lagging: LaggingSubscribers,
         subscriptions: SubscriptionTable,
-        realm: Cluster,
-        kept: TopicStore,
+        cluster: Cluster,
+        store: TopicStore,
         clock: Clock,
         max_frame_bytes: int,
     ) -> None:
-        self._lagging, self._subscriptions, self._cluster, self._store = readers, subscriptions, realm, kept
+        self._lagging, self._subscriptions, self._cluster, self._store = lagging, subscriptions, cluster, store
         self._clock, self._max_frame_bytes = clock, max_frame_bytes
         self._topics: dict[tuple[Reason, str], set[str]] = {}
         """By reason and topic, the hubs whose events are missing."""
         self._indexes = {reason: TopicTrie() for reason in REASONS}
         self._hubs: dict[str, Reason] = {}
-        """Hubs of which any topic may be missing."""
+        """Hubs from which the events of any topic may be missing, each with the reason."""
         self._log_after = clock.monotonic()
 
     def reason(self, patterns: Sequence[str]) -> Reason | None:
@@ -70,7 +75,7 @@ class MissingTopics:
         return bool(self._topics) and any(map(self._indexes[reason].topics_matching, patterns))
 
     def has_hub(self, reason: Reason) -> bool:
-        """Return whether a reason concerns a whole hub."""
+        """Return whether all topics of some other hub may be missing for the given reason."""
         return reason in self._hubs.values()
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:

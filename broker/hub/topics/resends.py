@@ -1,8 +1,8 @@
 """Events that a reconnected publisher has announced and the hub has not received yet.
 
 A subscriber gives up a gap that the hub does not answer for. So the hub answers ``topic.pending`` while the publisher
-is sending the events, and ``topic.lost`` if the publisher no longer has them. Not here: repairs from the ring
-(readers.py) and from the store (hub/topics/backlog.py).
+is sending the events, and ``topic.lost`` if the publisher no longer has them. lagging.py and backlog.py answer for the
+events that the hub has received.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ RESEND_TIMEOUT: Final = 3_600.0
 
 
 class Resends:
-    """Records what publishers announce, and answers repair requests for it."""
+    """Records the events that reconnected publishers announce, and answers repair requests for those that have not
+    arrived."""
 
     def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
         self._registry, self._lagging, self._sessions, self._clock = registry, lagging, sessions, clock

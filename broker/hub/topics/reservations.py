@@ -1,8 +1,7 @@
-"""Reservations for subscribers whose connection broke: for their patience, publishers wait as for a slow one.
+"""Reservations, which make publishers wait for a subscriber whose connection broke as they would for a slow one.
 
-A reservation is a paused reader of each ring, under an id of its own. A hub that was restarted keeps one in every topic
-for everybody, since its subscribers come back within moments. Not here: what a paused reader holds up
-(protocol/topics/ring.py).
+A reservation is a paused cursor in each ring, under an id of its own, and lasts for the subscriber's backpressure
+budget. A restarted hub holds one in every topic on behalf of all subscribers, since they reconnect within moments.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from broker.runtime.clock import Clock
 __all__ = ["Reservations"]
 
 MAX_RESERVATIONS = 1_000
-"""Reservations kept for subscribers whose connection broke; beyond it the oldest is given up."""
+"""Maximum number of reservations for disconnected subscribers. Beyond it, the oldest is released."""
 
 
 class _Reservation(NamedTuple):
-    """Where somebody stood."""
+    """The ring cursors held for one disconnected subscriber, until the monotonic time ``until``."""
 
     node_id: str
-    """Empty for the reservations that a restarted hub keeps for everybody."""
+    """The subscriber's NodeId; empty for the reservations that a restarted hub holds for all subscribers."""
     until: float
     topics: dict[str, float]
-    """What is left of its patience on each."""
+    """The subscriber's remaining backpressure budget on each topic, in seconds."""
 
 
 class Reservations(Component):
-    """All reservations that are kept."""
+    """Holds ring positions for disconnected subscribers, so that events are not overwritten before they reconnect."""
 
     def __init__(
         self,
@@ -54,33 +53,34 @@ class Reservations(Component):
         self._registry, self._metrics = registry, metrics
         self._reservations: dict[int, _Reservation] = {}
         self._ids = count(-1, -1)
-        """Below every peer's id."""
+        """Source of reservation ids, which are negative so that they never equal a connection id."""
         self._expected_until = 0.0
 
     def __len__(self) -> int:
         return len(self._reservations)
 
     def expect_reconnects(self, seconds: float) -> None:
-        """The hub was restarted: its subscribers come back within moments, and its memory is empty. Until then the
-        rings do not overwrite what authors refill."""
+        """Reserve every topic that opens within ``seconds`` after a restart, so that the events that publishers resend
+        are not overwritten before the subscribers have reconnected."""
         self._expected_until = self._clock.monotonic() + seconds
 
     def on_topic_opened(self, state: TopicState, now: float) -> None:
-        """A topic's first event."""
+        """Reserve a new topic if subscribers are still expected to reconnect after a restart."""
         if now < self._expected_until:
             self._add(_Reservation("", self._expected_until, {state.topic: self._expected_until - now}), now)
 
     def reserve(self, peer: int, node_id: str) -> None:
-        """A connection broke. Who had used up its patience before has no more of it for having gone."""
+        """Reserve the topics of a subscriber whose connection broke, for what is left of its backpressure budget on
+        each. Disconnecting does not renew a budget."""
         topics: dict[str, float] = {}
         for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
             options = self._subscriptions.match(state.topic).get(peer)
             if peer in state.gossip_subscribers:
-                continue  # it goes on hearing the others
+                continue  # it still receives the topic from the other members of the swarm
             if options is not None and options.policy == "block":
-                left = state.ring.budget_left(peer, options.max_block)
-                if left:
-                    topics[state.topic] = left
+                budget = state.ring.budget_left(peer, options.max_block)
+                if budget:
+                    topics[state.topic] = budget
         if topics:
             now = self._clock.monotonic()
             self._add(_Reservation(node_id, now + max(topics.values()), topics), now)
@@ -92,8 +92,8 @@ class Reservations(Component):
         self._scheduler.schedule_flush(self)
         id = next(self._ids)
         self._reservations[id] = reservation
-        for topic, patience in reservation.topics.items():
-            ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=patience)
+        for topic, budget in reservation.topics.items():
+            ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=budget)
             # Reserve from the ring's oldest event: whatever was in flight was lost with the connection.
             ring.start_lagging(id, ring.first_index, options, now)
             ring.pause(id)
@@ -106,12 +106,14 @@ class Reservations(Component):
                 self._fan_out.release_acks(state)
 
     def on_resubscribed(self, node_id: str) -> None:
-        """It has subscribed again; its connection stands for it now."""
+        """Release the reservations of a spoke that has subscribed again. Its new connection applies backpressure from
+        now on."""
         for id in [id for id, reservation in self._reservations.items() if reservation.node_id == node_id]:
             self._release(id)
 
     def tick(self, now: float) -> None:
-        """Gives up the reservations whose time has come. Other readers may be the ones that are waited for then."""
+        """Release expired reservations, and have the topics flushed, because other subscribers may now be the blocking
+        ones."""
         self._scheduler.schedule_flush(self._topics)
         for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
             self._release(id)

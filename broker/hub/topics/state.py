@@ -1,5 +1,7 @@
-"""One concrete topic in the hub: its ring, its group and what is between them. Values only; fan_out.py, readers.py and
-topics.py change them."""
+"""The hub's state for one topic, the interface for handlers of its incoming events, and frames about its sequences.
+
+A sequence is the events of one publisher and epoch on one topic, numbered from 1.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +32,15 @@ __all__ = [
 
 
 class ReadBatch(NamedTuple):
-    """What was read for a reader. ``events`` of the frames are no ``topic.lost``."""
+    """Frames read for a lagging subscriber. ``events`` counts those that are events rather than ``topic.lost``."""
 
     frames: list[bytes] | ext.Frames
     events: int
 
 
 RangeResult = tuple[list[bytes], list[tuple[int, int]], int]
-"""Events of a range, what of it is gone, and where to go on."""
+"""The result of reading a range of sequence numbers: the frames found, the ranges that are lost, and the sequence
+number at which to continue."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -52,22 +55,23 @@ class Resend:
     gossiped: int
     """The newest sequence number that the publisher has given to a swarm."""
     only_source: bool
-    """Whether nobody else can supply the events before ``first``."""
+    """Whether the publisher was the only possible source of the events before ``first``, which are then lost."""
     received: int
     """The hub's newest sequence number when ``deadline`` was set."""
     deadline: float
 
 
 class IngressHandler:
-    """Who takes the events of a topic: its ring (fan_out.py), unless `Topics.install` has put another before it."""
+    """Receives a topic's incoming events. The default appends them to the ring (ingress.py); `Topics.set_ingress`
+    installs a gossip swarm in front of it."""
 
     name = "stream"
-    """The carrier, as metrics and listings call it."""
+    """The topic's delivery mode, as shown in metrics and listings."""
     is_direct = False
     """Whether events go straight to the ring, with no swarm in between."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        """An event that came over its publisher's connection. TopicError refuses it."""
+        """Accept an event that arrived on its publisher's connection, or refuse it by raising TopicError."""
         raise NotImplementedError
 
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
@@ -75,35 +79,40 @@ class IngressHandler:
         ``gossiped`` to a swarm."""
 
     def on_events_expected(self, key: tuple[str, str], seq: int) -> None:
-        """A sequence goes further than the ring has it."""
+        """Handle the news that the sequence ``key`` extends to ``seq``, beyond the ring's newest event."""
 
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
-        """The newest numbers of sequences of which it knows more than the ring."""
+        """Return the newest known sequence number of each (publisher, epoch) for which the handler knows of events that
+        the ring lacks."""
         return {}
 
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """What it has of a range that has not come to the ring."""
+        """Return the events of a range that the handler holds and has not yet passed to the ring."""
         return [], [], first
 
     def on_acknowledged(self, events: int) -> None:
-        """So many are about to be."""
+        """Handle the news that this number of events is about to be acknowledged."""
 
     def window(self, key: tuple[str, str], seq: int) -> int | None:
-        """How far an publisher may go beyond what it is acknowledged; None: as far as it can."""
+        """Return how many events a publisher may send beyond the acknowledged ``seq``, or None for no limit."""
         return None
 
     def on_repair_requested(self) -> None:
-        """Somebody has asked for a repair."""
+        """Count a subscriber's request for missing events."""
 
     def on_repair_sent(self, peer: int, size: int) -> None:
-        """A subscriber was sent so many bytes as a repair."""
+        """Count ``size`` bytes of missing events that were sent to a subscriber."""
 
     def on_repair_cache_hit(self) -> None:
-        """The answer was there, since somebody had asked for the same."""
+        """Count a repair request that was answered from the cache of recent replies."""
 
 
 class TopicState:
-    """One concrete topic."""
+    """The hub's state for one topic: its ring of recent events, its subscribers and its publishers.
+
+    The fan-out set holds the subscribers that receive events live by stream. The other modules of this package change
+    the fields.
+    """
 
     __slots__ = (
         "accounted_bytes",
@@ -139,89 +148,98 @@ class TopicState:
     ) -> None:
         self.topic, self.ring, self.fan_out_set, self.counters = topic, ring, fan_out_set, counters
         self.accounted_bytes = 0
-        """Bytes of the ring that the hub's total has."""
+        """The ring's size in bytes as last added to the registry's total."""
         self.accounted_forgotten = 0
-        """Authors of the ring, of those that the hub's count has."""
+        """The ring's count of forgotten sequences as last seen by the registry."""
         self.published = self.published_bytes = 0
         self.gossip_bytes = 0
         """Bytes that subscribers report as received by gossip alone."""
         self.replicated = 0
         """Pending events whose publisher is connected to another hub."""
         self.unacked = 0
-        """Events since the last acknowledgements."""
+        """Number of events received since acknowledgements were last sent."""
         self.pending: list[bytes] = []
-        """Appended to the ring and not yet fanned out."""
+        """Frames that were appended to the ring and have not been fanned out yet."""
         self.lagging: dict[int, ReadBatch | None] = {}
-        """Readers, and what was read for each that its queue did not take."""
+        """The lagging subscribers, each with the batch that was read for it and did not fit in its queue, if any."""
         self.paused: set[int] = set()
         self.publishers: dict[tuple[str, str], int] = {}
-        """(publisher, epoch) -> the peer that last published under it: where acknowledgements go."""
+        """By (publisher, epoch), the connection that last published in that sequence, which gets its
+        acknowledgements."""
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
-        """(publisher, epoch) -> (had, acked, newest) of authors that came back and have not sent it all again. ``had``:
-        what subscribers that were here may be taken to have had."""
+        """By (publisher, epoch), the sequence numbers (assumed, acked, newest) of reconnected publishers that have not
+        resent all their events yet. Existing subscribers are assumed to have the events up to ``assumed``."""
         self.resends: dict[tuple[str, str], Resend] = {}
-        """By (publisher, epoch). An entry counts only while its key is in ``announced``."""
+        """The resends in progress, by (publisher, epoch). An entry is valid only while its key is in ``announced``."""
         self.ingress = ingress
         self.stored: StoredTopic | None = None
         self.durable = False
         """Whether acknowledged events are in a store that survives a restart."""
         self.credit = 0
-        """Bytes that the intake is given before somebody looks at the hub's ``line`` (gossip/valve.py)."""
+        """Bytes that may still go to the ingress handler before the throttle checks the hub's uplink
+        (gossip/throttle.py)."""
         self.uplink: UplinkEstimator | None = None
         self.gossip_subscribers: set[int] = set()
-        """Subscribers that hear the swarm: the group leaves them out."""
+        """Subscribers that receive the topic by gossip, and so are not in the fan-out set."""
         self.swarm_first = False
-        """The hub's uplink serves the swarm: lagging subscribers and repairs wait (`Readers.hold_back`)."""
+        """Whether the hub's uplink is reserved for the swarm, so that lagging subscribers and repairs wait. See
+        `LaggingSubscribers.hold_back`."""
         self.held_back: set[int] = set()
         """Subscribers that lag only because the swarm came first. What they read is not counted as repaired."""
         self.acks_withheld = False
-        """Gossip is full: no acknowledgements until it has room."""
+        """Whether acknowledgements are withheld because the topic's gossip queue is full."""
 
     def remember_publisher(self, key: tuple[str, str], peer: int) -> None:
-        """Record the connection to which a sequence's acknowledgements go. The table has an entry for every connection
-        that a hub allows, because a publisher without one would wait in vain."""
+        """Record the connection to which a sequence's acknowledgements go. The table is large enough for every
+        connection that a hub can have, because a publisher without an entry would wait in vain."""
         if len(self.publishers) >= MAX_LAGGING and key not in self.publishers:
             self.publishers.pop(next(iter(self.publishers)))
         self.publishers[key] = peer
 
     def expected_ranges(self) -> list[SequenceStart]:
-        """Of authors that came back, what is still to come. Of one that the hub knows nothing of, subscribers that do
-        not know it either begin after what they have had."""
+        """Return the ranges that reconnected publishers have announced and not fully sent, and forget the completed
+        ones.
+
+        A subscriber that does not know such a sequence begins after the events that it is assumed to have.
+        """
         newest = self.ring.newest
         for key in [key for key, (*_, seq) in self.announced.items() if newest(*key) >= seq]:
             del self.announced[key]
-        return [SequenceStart(*key, had + 1, seq) for key, (had, _, seq) in self.announced.items()]
+        return [SequenceStart(*key, received + 1, seq) for key, (received, _, seq) in self.announced.items()]
 
     def beginnings(
         self, since: RingSince, after: int | None = None, *, changed_only: bool = False
     ) -> list[SequenceStart]:
-        """Where a subscriber begins in each sequence. It knew all before the place ``after`` of the ring, except for
-        what ``since`` names; ``moved``: of sequences silent since then it need not hear again."""
-        ring, found = self.ring, dict[tuple[str, str], SequenceStart]()
-        ahead = self.ingress.heads_beyond_ring()
-        had = ring.received_up_to(since) if isinstance(since, dict) else {}
-        for source in ring.sequences.all():
-            key = source.publisher, source.epoch
-            if isinstance(since, dict) and (after is None or since.get(source.publisher, ("",))[0] == source.epoch):
-                first = had.get(source, source.newest) + 1
+        """Return where a subscriber begins in each sequence of the topic, and how far each sequence extends.
+
+        If ``after`` is given, the subscriber has all events before that topic index, except in sequences that ``since``
+        lists. ``changed_only`` omits the sequences that have had no event since then.
+        """
+        ring, rows = self.ring, dict[tuple[str, str], SequenceStart]()
+        heads = self.ingress.heads_beyond_ring()
+        received = ring.received_up_to(since) if isinstance(since, dict) else {}
+        for sequence in ring.sequences.all():
+            key = sequence.publisher, sequence.epoch
+            if isinstance(since, dict) and (after is None or since.get(sequence.publisher, ("",))[0] == sequence.epoch):
+                first = received.get(sequence, sequence.newest) + 1
             elif after is not None:
-                if changed_only and source.newest_index < after:
+                if changed_only and sequence.newest_index < after:
                     continue
-                first = ring.first_seq_from(source, after) if source.newest_index >= after else source.newest + 1
+                first = ring.first_seq_from(sequence, after) if sequence.newest_index >= after else sequence.newest + 1
             else:
-                first = source.newest + 1 if since is None else max(source.first, _first_seq(since))
-            found[key] = SequenceStart(*key, first, source.newest)
-        for key, (held, acked, seq) in self.announced.items():
+                first = sequence.newest + 1 if since is None else max(sequence.first, _first_seq(since))
+            rows[key] = SequenceStart(*key, first, sequence.newest)
+        for key, (assumed, acked, seq) in self.announced.items():
             newest = ring.newest(*key)
             if since is None and after is None:
                 first = max(newest, acked) + 1
             else:
-                first = found[key].first if key in found else max(held + 1, _first_seq(since))
-            found[key] = SequenceStart(*key, first, max(seq, newest))
-        for key, known in ahead.items():
-            begins, newest = found[key][2:] if key in found else (_first_seq(since), 0)
-            found[key] = SequenceStart(*key, begins, max(known, newest))
-        return list(found.values())
+                first = rows[key].first if key in rows else max(assumed + 1, _first_seq(since))
+            rows[key] = SequenceStart(*key, first, max(seq, newest))
+        for key, known in heads.items():
+            begins, newest = rows[key][2:] if key in rows else (_first_seq(since), 0)
+            rows[key] = SequenceStart(*key, begins, max(known, newest))
+        return list(rows.values())
 
     def without_unsent(self, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
         """Shorten rows by the announced events that have never left their publisher."""
@@ -237,7 +255,7 @@ class TopicState:
         return shortened
 
     def beginnings_from_last(self) -> list[SequenceStart]:
-        """The same for who begins with the topic's newest event."""
+        """Return where a subscriber begins in each sequence if it starts with the topic's newest event."""
         ring = self.ring
         last = {
             (one.publisher, one.epoch): one.newest
@@ -252,24 +270,27 @@ def _first_seq(since: object) -> int:
 
 
 def begin_frame(topic: str, rows: Iterable[SequenceStart], **more: Any) -> bytes:
-    """A ``topic.begin`` about one topic."""
+    """Encode a ``topic.begin`` message with the sequence ranges of one topic."""
     return encode("topic.begin", {"at": [[topic, *row] for row in rows], **more})
 
 
 def head_frames(
     topic: str, rows: Iterable[SequenceStart], *, with_baseline: bool, with_newest: bool, tag: str | None = None
 ) -> list[bytes]:
-    """The same for spokes that know heads alone: where they begin if they do not know a sequence (``begins``), and how
-    far it is, so that what they do not have is a hole (``comes``)."""
+    """Encode sequence ranges as ``topic.head`` messages, for older spokes that do not understand ``topic.begin``.
+
+    ``with_baseline`` says where to begin in a sequence that the spoke does not know. ``with_newest`` says how far each
+    sequence extends, so that the spoke sees what it lacks as a gap.
+    """
     frames: list[bytes] = []
     for publisher, epoch, first, newest in rows:
-        for seq, baseline in [(first - 1, True)] * with_baseline + [(newest, False)] * (
-            with_newest and newest >= first * with_baseline
-        ):
-            frames.append(HeadMessage(topic, publisher, epoch, seq, baseline, tag).frame())
+        if with_baseline:
+            frames.append(HeadMessage(topic, publisher, epoch, first - 1, True, tag).frame())
+        if with_newest and newest >= (first if with_baseline else 0):
+            frames.append(HeadMessage(topic, publisher, epoch, newest, False, tag).frame())
     return frames
 
 
 def lost_frame(topic: str, publisher: str, epoch: str, first: int, last: int, reason: str = "") -> bytes:
-    """A ``topic.lost`` to be sent in order with the events."""
+    """Encode a ``topic.lost`` message for the events ``first..last``. Send it in order with the events."""
     return LostMessage(topic, publisher, epoch, first, last, reason or None).frame()

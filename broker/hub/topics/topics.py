@@ -1,9 +1,7 @@
-"""Topics in the hub: what is kept of each and who gets it.
+"""The hub component that opens and evicts topics, accepts their events, and manages subscriptions.
 
-Each concrete topic has one state: a ring of its newest events (protocol/topics/ring.py) and a group in the extension
-of those that keep up. Fan-out is fan_out.py, those who lag are readers.py, those who are expected back reservations.py.
-Here events come in, topics begin and end, and subscriptions are made, paused and ended. Not here: decoding and access
-(messages.py), and how kept topics are stored (hub/store/).
+Each topic has a `TopicState` with a ring of its newest events (protocol/topics/ring.py) and a fan-out set of the
+subscribers that keep up. messages.py validates the input first, and hub/store/ stores durable topics.
 """
 
 from __future__ import annotations
@@ -49,10 +47,10 @@ __all__ = ["TopicListener", "Topics"]
 log = logging.getLogger("broker.hub")
 
 UNEXPECTED_CLOSE_CODES = (None, CloseCode.INTERNAL)
-"""Ends of a connection that nobody wanted: its spoke will be back."""
+"""Close codes of connections that ended unintentionally, so that their spoke is expected to reconnect."""
 
 NO_OPTIONS = SubscribeOptions()
-"""For tables of patterns alone."""
+"""Placeholder options for a subscription table that is used only as a set of patterns."""
 
 
 class TopicListener(Protocol):
@@ -69,10 +67,11 @@ class TopicListener(Protocol):
 
 
 class Topics(Component, StoreListener):
-    """All topics of a hub. Whoever uses it from outside calls :meth:`touch` too.
+    """Manages all topics and subscriptions of a hub.
 
-    ``send`` may hold acknowledgements back; ``on_open`` is told of each topic that has begun, ``on_close`` of each
-    that is about to end, ``on_events`` of each that has received events in a batch."""
+    Another component that changes a topic must also call :meth:`schedule_flush`. ``send`` sends one control message,
+    and may delay acknowledgements to enforce a rate limit.
+    """
 
     def __init__(
         self,
@@ -130,35 +129,40 @@ class Topics(Component, StoreListener):
 
     @property
     def ring_bytes(self) -> int:
-        """Of all rings."""
+        """Total size in bytes of the events in the rings of all topics."""
         return self._registry.bytes
 
     def schedule_flush(self) -> None:
-        """What has been done to it is settled."""
+        """Have pending events fanned out and acknowledged at the end of this batch."""
         self._scheduler.schedule_flush(self)
 
     def publish(self, peer: int, topic: str, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        """One event whose meta is checked."""
+        """Pass one event, whose meta has been validated, to its topic's ingress handler. Open the topic if
+        necessary."""
         state = self.by_name.get(topic) or self.open(topic)
         state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
 
     def publish_own(self, topic: str, epoch: str, seq: int, frame: bytes) -> None:
-        """An event of the hub's, on any topic. It is in the next commit, also in one that is being gathered."""
+        """Publish an event as the hub itself, also on an internal topic.
+
+        The event is included in the next commit, even if that commit is being assembled right now.
+        """
         self.get_or_open_internal(topic)
         self.publish(HUB, topic, self._transport.node_id, epoch, seq, frame)
-        if kept := self.by_name[topic].stored:
-            self.store.on_appended(kept)
+        if stored := self.by_name[topic].stored:
+            self.store.on_appended(stored)
         self.schedule_flush()
 
     def get_or_open_internal(self, topic: str) -> TopicState:
-        """As `state`, also of a topic that only hubs write."""
+        """Return a topic's state, opening the topic if necessary. Unlike `get_or_open`, allow topics that only hubs
+        write."""
         if topic not in self.by_name:
             self.ensure_capacity()
             self._open(topic, self._new_ring())
         return self.by_name[topic]
 
     def accept(self, state: TopicState, publisher: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
-        """Consecutive events that have passed their topic's intake."""
+        """Append consecutive events of one sequence to a topic's ring, bypassing the topic's ingress handler."""
         if state.stored is None and any_expires(frames):
             self.ensure_stored(state, required=True)
         replicated = self._cluster.has_other_hubs and not self._is_local(publisher)
@@ -170,59 +174,62 @@ class Topics(Component, StoreListener):
         return is_spoke or publisher == self._transport.node_id
 
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
-        """Handle the ``topic.head`` of a publisher that (re)connects: acknowledge what the hub has, and tell
-        subscribers what is to come. One that does not know the publisher begins after what some hub acknowledged."""
+        """Handle the ``topic.head`` of a (re)connected publisher: acknowledge what the hub has, and announce the rest
+        to subscribers. A subscriber that does not know the publisher begins after the events that some hub has
+        acknowledged."""
         topic, epoch, seq = head.topic, head.epoch, head.seq
-        # What is passed on must be right: a subscriber ends a connection that tells it nonsense.
+        # Clamp the value before passing it on: a subscriber closes a connection that sends it an invalid range.
         acked = seq if head.acked is None else min(head.acked, seq)
         state, key = self.get_or_open(topic), (publisher, epoch)
         state.ingress.on_publisher_announced(peer, publisher, epoch, head.first, head.gossip)
         state.remember_publisher(key, peer)
-        has, authors = state.ring.ackable(publisher, epoch), state.ring.sequences
+        ackable, sequences = state.ring.ackable(publisher, epoch), state.ring.sequences
         forgotten = (
             state.stored
-            and authors.newest_evicted_index >= 0
-            and not (authors.get(*key) or self._cluster.has_other_hubs)
+            and sequences.newest_evicted_index >= 0
+            and not (sequences.get(*key) or self._cluster.has_other_hubs)
         )
         if forgotten:
-            has = acked  # it is forgotten and its events are not: sent again they would be kept twice
-        self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": has})
+            ackable = acked  # the sequence is forgotten but its events are stored: a resend would store them twice
+        self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": ackable})
         state.announced.pop(key, None)
         self.resends.record(
-            state, peer, publisher, head, has, only_source=not (forgotten or self._cluster.has_other_hubs)
+            state, peer, publisher, head, ackable, only_source=not (forgotten or self._cluster.has_other_hubs)
         )
         if seq <= state.ring.newest(publisher, epoch):
             return
         self._record_announcement(state, key, acked, seq)
         state.ingress.on_events_expected(key, seq)
-        # Who does not know of it though the ring does has yet to read all of it.
-        known, (had, *_) = state.ring.sequences.get(publisher, epoch), state.announced[key]
+        # If the ring knows the sequence, a subscriber that does not know it still has to read all of it.
+        known, (received, *_) = state.ring.sequences.get(publisher, epoch), state.announced[key]
         self._flush_and_announce(
-            state, [SequenceStart(publisher, epoch, had + 1 if known is None else known.first, seq)]
+            state, [SequenceStart(publisher, epoch, received + 1 if known is None else known.first, seq)]
         )
 
     def _record_announcement(self, state: TopicState, key: tuple[str, str], acked: int, seq: int) -> None:
+        """Record that a sequence extends to ``seq``, of which some hub has acknowledged the events up to ``acked``."""
         state.announced.pop(key, None)
         if len(state.announced) >= state.ring.sequences.limits.current:
             state.announced.pop(next(iter(state.announced)))
-        # What another hub of the realm has acknowledged, subscribers of this one need not have had.
+        # Subscribers of this hub may not have received the events that another hub of the cluster acknowledged.
         state.announced[key] = (0 if self._cluster.has_other_hubs else acked, acked, seq)
 
     def begin_sequence(self, state: TopicState, publisher: str, epoch: str, start: int) -> None:
-        """A sequence of which nothing is in the ring yet begins at ``start``, and its first event comes later."""
+        """Record and announce that a sequence with no event in the ring yet begins at sequence number ``start``."""
         state.ring.sequences.admit(publisher, epoch, start)
         self._flush_and_announce(state, [SequenceStart(publisher, epoch, start, start - 1)])
 
     def skip_to(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
-        """How far a sequence is of which the ring has less: what is missing from it is given up."""
+        """Give up the events of a sequence between the ring's newest and ``seq``, and report them as lost to
+        subscribers."""
         first = state.ring.newest(publisher, epoch) + 1
         self._record_announcement(state, (publisher, epoch), seq, seq)
         self.lagging.flush_topic(state)
-        gone = [lost_frame(state.topic, publisher, epoch, first, seq)]
-        members = {*state.fan_out_set.members(), *state.lagging, *state.gossip_subscribers}
-        for peer in members:
-            self.lagging.send_now(peer, gone)
-        state.counters.lost += len(members) * (seq - first + 1)
+        frames = [lost_frame(state.topic, publisher, epoch, first, seq)]
+        subscribers = {*state.fan_out_set.members(), *state.lagging, *state.gossip_subscribers}
+        for peer in subscribers:
+            self.lagging.send_now(peer, frames)
+        state.counters.lost += len(subscribers) * (seq - first + 1)
 
     def _flush_and_announce(self, state: TopicState, rows: list[SequenceStart]) -> None:
         """Fan out a topic's pending events, and then send sequence ranges to all its subscribers."""
@@ -230,13 +237,20 @@ class Topics(Component, StoreListener):
         self.lagging.announce(state, rows)
 
     def open(self, topic: str) -> TopicState:
-        """A topic's first event: its subscribers so far become its group."""
+        """Create a topic, evicting another if the table is full. Existing matching subscribers join its fan-out set.
+
+        Raises:
+            TopicError: The name is invalid or reserved.
+        """
         check_topic(topic)
         self.ensure_capacity()
         return self._open(topic, self._new_ring())
 
     def ensure_capacity(self, is_evictable: Callable[[str], bool] | None = None) -> bool:
-        """For one more topic. With ``spare`` only by one of which that says so; False if there is none."""
+        """Evict a topic if the table is full, and return whether another can now be opened.
+
+        With ``is_evictable``, evict only a topic whose name it accepts.
+        """
         if not self._registry.is_full:
             return True
         victim = self._registry.choose_victim(is_evictable)
@@ -264,16 +278,21 @@ class Topics(Component, StoreListener):
         return state
 
     def _evict(self, victim: TopicState) -> None:
-        """Its readers are told how far it had come, so that what they did not get is a hole and not the end."""
+        """Delete a topic and its stored events. Its lagging and gossip subscribers are told how far each sequence went,
+        so that they see the events they lack as a gap."""
         members = set(victim.gossip_subscribers)
-        if victim.ring.next_index:  # it may have begun in this batch
+        if victim.ring.next_index:  # its first events may have come in this batch
             self._listener.on_events(victim)
         self._listener.on_topic_closed(victim)
         self.lagging.flush_topic(victim)
         self._fan_out.cancel_acks(victim)
         if victim.stored:
             if victim.stored.first < victim.stored.next:
-                log.warning("%s goes with its kept events, to make room: raise topics.most_topics", victim.topic)
+                log.warning(
+                    "topic %s and its stored events are deleted because the hub has too many topics: raise "
+                    "topics.max_topics",
+                    victim.topic,
+                )
             self.store.delete(victim.topic)
             # Acknowledge only when a crash can no longer hide that the topic was deleted.
             self.store.when_stored(lambda: self._send_final_acks(victim))
@@ -290,10 +309,14 @@ class Topics(Component, StoreListener):
         for head in state.ring.final_acks():
             self._fan_out.ack(state, *head)
 
-    # Kept topics.
+    # Stored topics.
 
     def restore(self, opened: OpenedStore, saved_state: HubState) -> None:
-        """Before anybody connects: goes on from what the store has, and the process before. Raises StoreError."""
+        """Restore topics and watermarks from the store and the previous run's state, before any spoke connects.
+
+        Raises:
+            StoreError: The first commit failed.
+        """
         if not self.store.persistent:
             if saved_state.port is not None:
                 self.watermarks.restart_without_store(saved_state.mark)
@@ -308,7 +331,9 @@ class Topics(Component, StoreListener):
             sequences.setdefault(topic, []).append((publisher, epoch, *one))
         for topic, row in saved.topics.items():
             if self.store.policy_for(topic) is None:
-                log.warning("%s is not kept any more: its %d events are removed", topic, row.next - row.first)
+                log.warning(
+                    "topics.retention now excludes %s: its %d stored events are deleted", topic, row.next - row.first
+                )
                 self.dropped_at_start[topic] = row.next
                 self.store.delete(topic)
                 continue
@@ -318,13 +343,18 @@ class Topics(Component, StoreListener):
         self.store.write_now()
 
     def ensure_stored(self, state: TopicState, row: TopicRow | None = None, *, required: bool = False) -> bool:
-        """Whether a topic is kept; from now on, if the rules say so, or let somebody who has ``wanted`` it decide."""
-        if state.stored is None and (keep := self.store.policy_for(state.topic, required=required)):
-            state.stored = self.store.add(state.topic, state.ring, keep, row)
+        """Start storing a topic if the retention rules call for it, and return whether it is stored.
+
+        ``required`` stores it even on the memory engine, unless a rule excludes it. ``row`` is the stored row from
+        which its ring was restored.
+        """
+        if state.stored is None and (policy := self.store.policy_for(state.topic, required=required)):
+            state.stored = self.store.add(state.topic, state.ring, policy, row)
             state.durable = self.store.persistent
         return state.stored is not None
 
     def on_pattern_required(self, pattern: str) -> None:
+        """Start storing the existing topics that match a pattern on which a consumer group now relies."""
         for state in self.matching([pattern]):
             self.ensure_stored(state)
 
@@ -336,7 +366,7 @@ class Topics(Component, StoreListener):
     def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
         state = self.by_name[topic]
         self._warned.clear()
-        state.unacked = state.unacked or 1  # so that what is withheld now is released later
+        state.unacked = state.unacked or 1  # so that acknowledgements withheld now are released later
         self._fan_out.release_acks(state)
         self._account(state)
 
@@ -363,7 +393,8 @@ class Topics(Component, StoreListener):
     # After each batch.
 
     def flush(self, now: float) -> float | None:
-        """Fans out what the batch brought, acknowledges it, and feeds readers of the topics that moved."""
+        """Fan out and acknowledge the events of this batch, feed the lagging subscribers of those topics, and enforce
+        the memory limit."""
         registry, lagging = self._registry, self.lagging
         if lagging.replies:
             lagging.send_replies()
@@ -371,7 +402,7 @@ class Topics(Component, StoreListener):
         if self._ingress.dirty:
             for state in self._ingress.take_dirty():
                 if self.by_name.get(state.topic) is not state:
-                    continue  # ended since, by topics that came later in the batch; what it had has been sent
+                    continue  # evicted later in the batch, which has already sent its events
                 self._listener.on_events(state)
                 lagging.flush_topic(state)
                 if state in lagging.topics:
@@ -407,10 +438,17 @@ class Topics(Component, StoreListener):
         resubscribe: bool = False,
         denied: bool = False,
     ) -> list[tuple[str, TopicError]]:
-        """Returns the patterns that were refused; the others count. ``tag`` comes back in the answer. ``begins``: the
-        subscriber wants to be told where sequences begin; ``again``: it knows those that were there at its mark;
-        ``denied``: it asked for more patterns than these."""
-        taken: list[str] = []
+        """Add a connection's patterns, and start delivery on the matching topics at the position ``since``.
+
+        Args:
+            tag: Echoed in the reply.
+            supports_begin: The subscriber understands ``topic.begin``. An older one is sent ``topic.head`` instead.
+            resubscribe: The subscriber already knows the sequences that existed at its watermark.
+            denied: The request had further patterns, which access control or a limit has refused.
+        Returns:
+            The invalid patterns with their errors. All other patterns are subscribed.
+        """
+        accepted: list[str] = []
         refused: list[tuple[str, TopicError]] = []
         for pattern in patterns:
             try:
@@ -419,17 +457,17 @@ class Topics(Component, StoreListener):
                 refused.append((pattern, error))
             else:
                 self._pauses.remove(peer, pattern)
-                taken.append(pattern)
-        covered = self.matching(taken)
-        for state in covered:
+                accepted.append(pattern)
+        states = self.matching(accepted)
+        for state in states:
             self.lagging.flush_topic(state)
         if supports_begin:
-            if gap := self.missing.reason(taken):  # as the first part of the answer
+            if gap := self.missing.reason(accepted):  # sent as the first chunk of the reply
                 self.lagging.queue_reply(peer, [encode("topic.begin", {"gap": gap, "tag": tag or "", "more": True})])
             self.watermarks.queue_subscribe_reply(
-                peer, covered, since, tag, resubscribe=resubscribe, patterns=taken, refused=denied or bool(refused)
+                peer, states, since, tag, resubscribe=resubscribe, patterns=accepted, refused=denied or bool(refused)
             )
-        for state in covered:
+        for state in states:
             start = self.watermarks.start_position(state, since)
             if not supports_begin:
                 starts = start.beginnings(state) if since == "last" else state.beginnings(start.since)
@@ -448,15 +486,15 @@ class Topics(Component, StoreListener):
         return refused
 
     def matching(self, patterns: Sequence[str]) -> list[TopicState]:
-        """The states that valid patterns match. Of many patterns each could match all topics: then one pass over the
-        topics finds them."""
+        """Return the existing topics that match any of the given valid patterns."""
         return self._registry.matching(patterns)
 
     def _start_subscriber(self, state: TopicState, peer: int, start: StartPosition) -> None:
-        """Where a subscriber begins on one topic. Who reads already never goes forward by it."""
+        """Start delivering one topic to a subscriber at a position. A subscriber that already lags is never moved
+        forward."""
         ring, now = state.ring, self._clock.monotonic()
-        since, after, fed, mark = start
-        if since is None and (after is None or not fed or after >= ring.next_index):
+        since, after, push, watermark = start
+        if since is None and (after is None or not push or after >= ring.next_index):
             if peer in state.lagging:
                 self._update_pause_state(state, peer)
             elif peer not in state.gossip_subscribers:
@@ -474,23 +512,24 @@ class Topics(Component, StoreListener):
             ring.seek(peer, since, options, now)
         if ring.is_lagging(peer):
             self.lagging.add(state, peer)
-            self.lagging.rewind_into_store(state, peer, since, after, mark)
+            self.lagging.rewind_into_store(state, peer, since, after, watermark)
             self.lagging.feed(state, peer)
         else:
             self.lagging.rejoin(state, peer)
             self._fan_out.release_acks(state)
 
-    # What a topic's swarm says about its subscribers (swarm.py).
+    # Calls from a topic's gossip swarm (gossip/swarm.py).
 
     def remove_from_fan_out(self, state: TopicState, peer: int) -> None:
-        """It hears the swarm: the fan-out leaves it out, now or when it has read what it is behind by."""
+        """Stop streaming a topic to a subscriber that now receives it by gossip. If it lags, it first reads what it
+        lacks."""
         self.lagging.flush_topic(state)
         state.gossip_subscribers.add(peer)
         if peer not in state.lagging and state.fan_out_set.remove(peer):
             self.lagging.join(state, peer)
 
     def return_to_fan_out(self, state: TopicState, peer: int) -> None:
-        """It does not hear the swarm any more."""
+        """Resume streaming a topic to a subscriber that no longer receives it by gossip."""
         state.gossip_subscribers.discard(peer)
         if peer in state.lagging or peer not in self.subscriptions.match(state.topic):
             return
@@ -499,42 +538,51 @@ class Topics(Component, StoreListener):
         self.lagging.send_heads(state, peer)
 
     def get_or_open(self, topic: str) -> TopicState:
-        """A topic's, which begins now if there is none. TopicError when it cannot be one, or is the hub's own."""
+        """Return a topic's state, opening the topic if necessary.
+
+        Raises:
+            TopicError: The name is invalid, or belongs to a topic that only hubs write.
+        """
         if topic.startswith(HUB_TOPIC_PREFIXES):
             check_topic(topic)
         return self.by_name.get(topic) or self.open(topic)
 
     def set_ingress(self, state: TopicState, ingress: IngressHandler | None) -> None:
-        """Who takes its events from now on; None: the ring. What came so far is fanned out, and counted, before."""
+        """Set the handler of a topic's incoming events; None restores the default, which appends them to the ring.
+
+        Pending events are first fanned out, and counted under the previous delivery mode.
+        """
         self.lagging.flush_topic(state)
         state.ingress = ingress or self._ingress
         state.counters = self._metrics.topic(state.topic, state.ingress.name)
 
     def send_window_update(self, state: TopicState, publisher: str, epoch: str) -> None:
-        """How far this publisher may go is another number now, whatever the hub has of it."""
+        """Repeat a publisher's acknowledgement so that it learns its new send window, unless acknowledgements are
+        withheld."""
         if not state.acks_withheld:
             self._fan_out.ack(state, publisher, epoch, state.ring.ackable(publisher, epoch))
 
     def release_acks(self, state: TopicState) -> None:
-        """Its acknowledgements are withheld no longer."""
+        """Send a topic's acknowledgements after its swarm has stopped withholding them."""
         self._fan_out.release_acks(state)
 
     def unsubscribe(self, peer: int, patterns: Sequence[str]) -> list[str]:
         """Remove a peer's patterns, and return those that it had."""
-        gone = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
-        for pattern in gone:
+        removed = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
+        for pattern in removed:
             self._pauses.remove(peer, pattern)
-        for state in self.matching(gone):
+        for state in self.matching(removed):
             self.lagging.flush_topic(state)
             if peer not in self.subscriptions.match(state.topic):
                 self.lagging.leave(state, peer)
                 self._fan_out.release_acks(state)
             else:
                 self._update_pause_state(state, peer)
-        return gone
+        return removed
 
     def pause(self, peer: int, patterns: Sequence[str]) -> None:
-        """The subscriber's own queue is full. A topic of which all its patterns are paused is read by it no more."""
+        """Pause patterns of a subscriber whose own queue is full. Delivery of a topic stops once all the subscriber's
+        patterns that match it are paused."""
         known = set(patterns).intersection(self.subscriptions.patterns(peer))
         for pattern in known:
             self._pauses.add(peer, pattern, NO_OPTIONS)
@@ -542,15 +590,15 @@ class Topics(Component, StoreListener):
             self._update_pause_state(state, peer)
 
     def resume(self, peer: int, patterns: Sequence[str], tag: str | None = None) -> None:
-        """It goes on from where it was. With a ``tag`` it is told when it has read what was held back."""
-        gone = [pattern for pattern in patterns if self._pauses.remove(peer, pattern)]
-        for state in self.matching(gone):
+        """Resume paused patterns where they stopped. With a ``tag``, notify the subscriber when it has caught up."""
+        resumed = [pattern for pattern in patterns if self._pauses.remove(peer, pattern)]
+        for state in self.matching(resumed):
             self._update_pause_state(state, peer)
         if tag is not None:
             self.watermarks.notify_when_caught_up(peer, tag)
 
     def _update_pause_state(self, state: TopicState, peer: int) -> None:
-        """Its patterns or its pauses have changed."""
+        """Pause or resume the delivery of one topic to a subscriber whose patterns or pauses have changed."""
         options = self.subscriptions.match(state.topic).get(peer)
         if options is None:
             return
@@ -562,13 +610,13 @@ class Topics(Component, StoreListener):
             self.lagging.pause(state, peer)
         elif not paused and peer in state.paused:
             state.paused.discard(peer)
-            # An index that is not behind its own moves nothing.
+            # This does not move the cursor, because the index is not behind it.
             state.ring.start_lagging(peer, state.ring.next_index, options, self._clock.monotonic())
             self.lagging.feed(state, peer)
 
     def _is_paused(self, peer: int, topic: str) -> bool:
-        """Whether every pattern of a peer that matches is paused: one subscription of a program does not hold up
-        another."""
+        """Return whether all patterns of a connection that match a topic are paused. One paused subscription must not
+        stall another of the same spoke."""
         paused = self._pauses.count_matching(peer, topic)
         return paused > 0 and paused == self.subscriptions.count_matching(peer, topic)
 
@@ -576,7 +624,7 @@ class Topics(Component, StoreListener):
         self.lagging.on_drained(conn)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """The transport has taken it out of its groups already."""
+        """Discard a closed connection's subscriptions. The transport has already removed it from all fan-out sets."""
         peer = session.peer
         if code in UNEXPECTED_CLOSE_CODES:
             self.reservations.reserve(peer, session.node_id)
@@ -587,6 +635,6 @@ class Topics(Component, StoreListener):
         self.watermarks.on_disconnected(peer)
 
     def tick(self, now: float) -> None:
-        """Patience that has run out, and acknowledgements that have waited."""
+        """Enforce expired backpressure budgets, and send the acknowledgements and watermarks that are due."""
         self._fan_out.tick(self.lagging.topics)
         self.watermarks.tick(now)

@@ -1,11 +1,15 @@
-"""What subscribers are told so that they guess nothing: where each sequence begins, and marks.
+"""Watermarks, which let a subscriber resume without guessing what it has missed.
 
-A mark is a number of this hub's. Who holds one knew of all that came before it: each subscribe is answered with one,
-and each second with events everybody gets one who has nothing left to read. So who comes back says its mark, and is
-told of what has spoken since; that the hub has forgotten some of it is told too, as a gap. A new life has new numbers:
-after a crash nobody can say what came last. With a store that lasts the life goes on however a process ends, and what
-is forgotten is the topics that were not kept. Not here: which events a subscriber reads (readers.py), and old spokes,
-which say their positions and are told heads (topics.py).
+A watermark is a hub-wide counter. A subscriber that holds one has been told of every event before it. The reply to each
+subscribe request carries one, and while events flow, every subscriber that is caught up gets a new one each second. A
+reconnecting subscriber sends its watermark and is told of the sequences that have had events since. If the hub has
+forgotten some of them, it reports unknown history (the ``gap`` field of ``topic.begin``).
+
+Watermarks are valid within one incarnation. Without a persistent store a crash starts a new incarnation, because nobody
+can say which events came last. With one, the incarnation survives any restart, and only the topics that were not stored
+are forgotten.
+
+Older spokes send their position in each sequence instead, and topics.py answers them with ``topic.head``.
 """
 
 from __future__ import annotations
@@ -36,28 +40,39 @@ __all__ = ["Watermarks"]
 log = logging.getLogger("broker.hub")
 
 WATERMARK_INTERVAL: Final = 1.0
-"""Seconds between marks: as much of a stream comes twice after a connection broke."""
+"""Seconds between watermarks. Up to this much of a stream is sent twice after a connection breaks."""
 INTERVALS_PER_SWARM_WATERMARK: Final = 10
-"""Every so many of them go to members of swarms too, with how far each sequence is there: the hub does not see what
-they heard."""
+"""Number of watermark intervals between watermarks for gossip subscribers. These also need each sequence's newest
+number, because the hub cannot see what they have received."""
 MAX_SWARM_ROWS: Final = 1_000
-"""Sequences that members are told of at a time; when more have spoken, they keep the mark that they have."""
+"""Maximum number of a topic's changed sequences that are sent with a watermark to gossip subscribers. If more have
+changed, those subscribers keep their old watermark."""
 MAX_EVICTED_TOPICS: Final = 4_096
-"""Topics ended for room that are remembered by name; of those beyond it everybody is taken to have missed something."""
+"""Maximum number of evicted topics remembered by name. When an older one is dropped, every subscriber with an earlier
+watermark is assumed to have missed events."""
 EVICTED_RECORDS: Final = "ended"
-"""In the store: one record, and a kind of them."""
+"""Kind of the stored records that list evicted topics."""
 RESTART_INCREMENT: Final = 2**32
-"""From the newest number in the store to the first of a process: more than the one before can have told since."""
+"""Amount added to the newest stored watermark at each start. It exceeds the number of watermarks that the previous
+process can have sent without storing them."""
 MAX_RULE_SETS: Final = 16
-"""Sets of keep rules that are remembered; under an older one nothing is taken to have been kept."""
+"""Maximum number of past sets of retention rules that are remembered. Under an older set, no topic is assumed to have
+been stored."""
 MAX_PENDING_TAGS: Final = 1_000
-"""Questions of one peer that wait until it has read everything. An older one is not asked any more."""
+"""Maximum number of one connection's tagged requests that wait for it to catch up. The oldest is dropped, since the
+spoke no longer waits for it."""
 
 
 class StartPosition(NamedTuple):
-    """Where a subscriber goes on in one topic: by the ring's own rules for ``since``, and, if ``after`` is given, where
-    it knew everything before that place of the ring. ``fed``: it is sent what came then, else it asks for it.
-    ``after`` stands for a ``mark``, or else is the place of the topic's last event."""
+    """The position at which a subscriber starts or resumes on one topic.
+
+    Attributes:
+        since: The position in the ring's own terms.
+        after: If given, a topic index before which the subscriber knows all events. It corresponds to ``watermark``, or
+            without one is the index of the topic's last event.
+        push: Whether the hub sends the events from ``after`` on. Otherwise the subscriber requests them.
+        watermark: The watermark that the subscriber resumes from.
+    """
 
     since: RingSince
     after: int | None = None
@@ -71,7 +86,11 @@ class StartPosition(NamedTuple):
 
 
 class Watermarks:
-    """All marks of a hub. ``most``: bytes of a frame for its subscribers."""
+    """Issues a hub's watermarks, builds the replies to subscribe requests, and tracks which history the hub has
+    forgotten.
+
+    ``max_frame_bytes`` limits each chunk of a reply.
+    """
 
     def __init__(
         self,
@@ -89,23 +108,27 @@ class Watermarks:
         self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
         self._store = store
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
-        """Keep rules, the present ones last, each with the mark up to which what it did not keep is forgotten."""
+        """Sets of retention rules, the current one last. Each has the watermark up to which the topics that it did not
+        store are forgotten."""
         self._evicted: dict[str, int] = {}
-        """The last mark before the newest event of topics that were ended for room."""
+        """For each evicted topic, the last watermark before its newest event."""
         self.inherited = InheritedHistory()
         self._evicting: dict[TopicState, list[SequenceStart]] = {}
         """Evicted topics whose deletion is not committed yet, with where their sequences end. A crash would bring their
         events back, so a new subscriber is told that it begins after them."""
         self.awaiting_catch_up: dict[int, dict[str, None]] = {}
-        """By peer, the tags of what it is told when it has read everything."""
+        """By connection, the request tags to answer with a watermark when it has caught up."""
         self._sent_at = self._clock.monotonic()
         self._intervals = 0
         self._any_stale = False
-        """Somebody has an old mark."""
+        """Whether some subscriber holds a watermark older than the current one."""
 
     def restart_without_store(self, last: tuple[str, int] | None) -> None:
-        """There was a process before this one. ``last``: its last mark, if it ended in order. The first mark of all, 1,
-        is that of a hub to which nothing ever came."""
+        """Continue after a restart without a persistent store, with all earlier events forgotten.
+
+        ``last`` is the previous run's incarnation id and final watermark, or None if it crashed. Watermark 1 means that
+        the hub has never received an event.
+        """
         if last is None:
             self._number = 2
         else:
@@ -113,8 +136,10 @@ class Watermarks:
         self._forgotten_through = self._number - 1 if self._number > 1 else -1
 
     def restore(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
-        """The same with a store that lasts, whose events go up to the mark ``newest``. Not ``alone``: other hubs have
-        taken events meanwhile."""
+        """Continue from a persistent store whose events go up to the watermark ``newest``.
+
+        If the hub is not ``alone``, other hubs of its cluster may have accepted events while it was down.
+        """
         kind, key = INCARNATION_RECORD
         record, rules = self._store.records(kind).get(key), self._store.rules
         self._evicted = dict(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
@@ -123,8 +148,8 @@ class Watermarks:
         if record and (saved_state.port is None or saved_state.life == record["life"]):
             self.incarnation, forgot = record["life"], (saved_state.mark[1] if saved_state.mark else self._number) - 1
             self._forgotten_through = record["forgot"] if alone else max(forgot, record["forgot"])
-            eras = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
-            self._rule_sets = [*((of, mark) for of, mark in eras if of != rules), (rules, forgot)]
+            rule_sets = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
+            self._rule_sets = [*((of, watermark) for of, watermark in rule_sets if of != rules), (rules, forgot)]
             if len(self._rule_sets) > MAX_RULE_SETS:
                 self._forgotten_through = max(self._forgotten_through, self._rule_sets.pop(0)[1])
         else:
@@ -133,15 +158,15 @@ class Watermarks:
             self._report_loss(saved_state, has_incarnation=bool(record), has_events=bool(newest))
         self._save()
 
-    def _report_loss(self, last: HubState, *, has_incarnation: bool, has_events: bool) -> None:
+    def _report_loss(self, saved_state: HubState, *, has_incarnation: bool, has_events: bool) -> None:
         """Record a loss if a store that does not continue the hub's last run lacks something; a first store does not.
         The record is committed together with the new incarnation id, so no restart can forget it."""
         has_groups = bool(self._store.records(GROUP_RECORDS))
         if not has_incarnation and (has_events or has_groups):
             cause = "was restored from a backup"
-        elif not has_incarnation and last.life:
+        elif not has_incarnation and saved_state.life:
             cause = "is empty, although the hub has had one before"
-        elif has_incarnation and (last.life or has_groups):
+        elif has_incarnation and (saved_state.life or has_groups):
             cause = "is not the one that the hub last ran with"
         else:
             return
@@ -157,13 +182,17 @@ class Watermarks:
 
     def unknown_history(self) -> UnknownHistory:
         """Return the topics of which this hub itself may have forgotten or lost events."""
-        crowded = [
+        with_forgotten_sequences = [
             topic for topic, one in self._registry.by_name.items() if one.ring.sequences.newest_evicted_index >= 0
         ]
         return UnknownHistory(
             all=self._forgotten_through >= 0,
             rules=[rules for rules, forgot in self._rule_sets if forgot >= 0 and not all(rules.values())],
-            topics=[topic for topic in (*self._evicted, *crowded) if not topic.startswith(HUB_TOPIC_PREFIXES)],
+            topics=[
+                topic
+                for topic in (*self._evicted, *with_forgotten_sequences)
+                if not topic.startswith(HUB_TOPIC_PREFIXES)
+            ],
         )
 
     def inherit(self, unknown: UnknownHistory) -> bool:
@@ -172,22 +201,24 @@ class Watermarks:
             self._save()
         return is_new
 
-    # -- numbers
+    # The counter.
 
     @property
     def number(self) -> int:
-        """The newest that anybody may have been told."""
+        """The newest watermark that any subscriber may have been sent."""
         return self._number
 
     def advance(self) -> int:
-        """The mark of this moment. What has not been fanned out yet comes after it."""
+        """Return the watermark for this moment, incrementing it if any topic has changed. Events that have not been
+        fanned out yet come after it."""
         if self._registry.changed:
             self._number += 1
             self._registry.add_watermark(self._number)
         return self._number
 
     def on_topic_evicted(self, state: TopicState) -> None:
-        """A topic is ended for room; maybe once more, and with nothing new in it."""
+        """Record that a topic's history is forgotten. The topic may have been evicted before, and have had no event
+        since."""
         self.advance()
         self._forget(state.topic, state.ring.last_watermark - 1)
         if state.stored:
@@ -195,20 +226,21 @@ class Watermarks:
             self._store.when_stored(lambda: self._evicting.pop(state, None))
 
     def record_missed(self, topic: str) -> None:
-        """Another hub had events of it that this one will never know."""
+        """Record that another hub had events on a topic that this hub will never receive."""
         self._number = self.advance() + 1
         self._forget(topic, self._number - 1)
 
     def record_missed_everywhere(self) -> None:
-        """The same may be so of any topic. Who is subscribed hears that at once."""
+        """Record that this hub may have missed events on any topic, and notify all subscribers immediately."""
         self._forgotten_through = self.advance()
         self._number += 1
         self._save()
         for peer in list(self._lagging.last_watermarks):
             self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])
 
-    def _forget(self, name: str, mark: int) -> None:
-        self._evicted[name] = max(self._evicted.pop(name, -1), mark)
+    def _forget(self, name: str, watermark: int) -> None:
+        """Record that a topic's history is unknown to subscribers whose watermark is not newer than the given one."""
+        self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
         changed = [name]
         if len(self._evicted) > MAX_EVICTED_TOPICS:
             changed.append(next(iter(self._evicted)))
@@ -219,19 +251,20 @@ class Watermarks:
                 self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
 
     def watermark_of(self, since: Any) -> int | None:
-        """The mark that a subscriber names, if it is one of ours. 0: it asks for all that ever was."""
+        """Return the watermark in a subscriber's ``since``: 0 if it has no watermarks and so asks for the whole
+        history, and None if it has none that this incarnation issued."""
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
-        life, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
-        return number if life == self.incarnation and number <= self._number else None
+        incarnation, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
+        return number if incarnation == self.incarnation and number <= self._number else None
 
-    # -- answers
+    # Replies to subscribers.
 
     def start_position(self, state: TopicState, since: Any) -> StartPosition:
-        """Where a subscriber with this ``since`` goes on."""
+        """Translate the ``since`` of a subscribe request into a start position on one topic."""
         if since == "last":
-            there = state.stored.has_last(self._store.now()) if state.stored else state.ring.next_index > 0
-            return StartPosition(None, state.ring.next_index - 1 if there else None)
+            has_last = state.stored.has_last(self._store.now()) if state.stored else state.ring.next_index > 0
+            return StartPosition(None, state.ring.next_index - 1 if has_last else None)
         if not isinstance(since, Mapping):
             return StartPosition(since)
         if WATERMARKS_KEY not in since:
@@ -252,10 +285,14 @@ class Watermarks:
         patterns: Sequence[str],
         refused: bool,
     ) -> None:
-        """Tells a subscriber where it begins in each sequence. ``again``: it knows those that were there at its
-        mark."""
+        """Queue the ``topic.begin`` that tells a subscriber where it begins in each sequence, and whether history is
+        unknown.
+
+        ``resubscribe`` means that it already knows the sequences that existed at its watermark. ``refused`` means that
+        some of its patterns were refused.
+        """
         number, known = self.advance(), self.watermark_of(since)
-        marked = self._lagging.last_watermarks.setdefault(peer, number)
+        last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         rows: list[list[Any]] = []
         for state in states:
             starts = self.start_position(state, since).beginnings(state, changed_only=resubscribe)
@@ -263,14 +300,14 @@ class Watermarks:
         for state, ends in self._evicting.items() if since is None else ():
             if peer in self._subscriptions.match(state.topic):
                 rows += [[state.topic, *one] for one in ends]
-        # Who asks about some topics again hears others by gossip, and keeps the mark that it has.
-        detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, marked if resubscribe else number]}
+        # A resubscribing spoke may receive other topics by gossip, so it keeps its current watermark.
+        detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, last_sent if resubscribe else number]}
         if tag is not None:
             detail["tag"] = tag
-        whole = () if since == "last" else states  # of a last value it does not matter who spoke before
-        if refused:  # the complaint takes another lane, and may come later
+        checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
+        if refused:  # the hub.error travels in another lane, and may arrive later
             detail["gap"] = "refused"
-        elif since is not None and (known is None or self._has_forgotten_since(peer, patterns, whole, known)):
+        elif since is not None and (known is None or self._has_forgotten_since(peer, patterns, checked, known)):
             detail["gap"] = "life" if known is None else "forgot"
         elif since is not None and known == 0 and (gap := self.inherited.unknown_history_reason(patterns)):
             detail["gap"] = gap
@@ -279,69 +316,86 @@ class Watermarks:
             peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
         )
 
-    def _has_forgotten_since(self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], mark: int) -> bool:
-        """Whether something may have come after this mark that nobody knows of any more."""
+    def _has_forgotten_since(
+        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
+    ) -> bool:
+        """Return whether a subscriber's patterns may have had events after a watermark that the hub no
+        longer knows of."""
         return (
-            self._forgotten_through >= mark
+            self._forgotten_through >= watermark
             or any(
-                not all_durable(rules, one) for rules, forgot in self._rule_sets if forgot >= mark for one in patterns
+                not all_durable(rules, one)
+                for rules, forgot in self._rule_sets
+                if forgot >= watermark
+                for one in patterns
             )
-            or any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(mark) for one in states)
-            or any(at >= mark and peer in self._subscriptions.match(topic) for topic, at in self._evicted.items())
+            or any(
+                one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states
+            )
+            or any(at >= watermark and peer in self._subscriptions.match(topic) for topic, at in self._evicted.items())
         )
 
     def notify_when_caught_up(self, peer: int, tag: str = "") -> None:
-        """It gets a mark when it has read everything; with a ``tag`` that answers its question."""
-        owed = self.awaiting_catch_up.setdefault(peer, {})
-        owed[tag] = None
-        if len(owed) > MAX_PENDING_TAGS:
-            del owed[next(iter(owed))]
+        """Arrange to send a subscriber a watermark when it has caught up. A ``tag`` identifies the request that this
+        answers."""
+        tags = self.awaiting_catch_up.setdefault(peer, {})
+        tags[tag] = None
+        if len(tags) > MAX_PENDING_TAGS:
+            del tags[next(iter(tags))]
 
     def notify_caught_up(self) -> None:
-        """Tells those who have read everything, with the mark that they have: of what came by gossip since then the hub
-        does not know whether they heard it."""
+        """Send the awaited notifications to subscribers that have caught up.
+
+        Each gets the watermark that it already holds, because the hub does not know what it has received by gossip
+        since.
+        """
         behind = self._lagging.behind
         for peer in [peer for peer in self.awaiting_catch_up if peer not in behind]:
-            owed, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
+            tags, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
             self._any_stale = self._any_stale or number < self._number
-            mark = [self.incarnation, number]
-            details = [{"mark": mark, "tag": tag} if tag else {"mark": mark} for tag in owed]
+            watermark = [self.incarnation, number]
+            details = [{"mark": watermark, "tag": tag} if tag else {"mark": watermark} for tag in tags]
             if self._lagging.try_send(peer, [encode("topic.begin", detail) for detail in details]):
                 del self.awaiting_catch_up[peer]
 
-    # -- time
+    # Periodic watermarks.
 
     def next_deadline(self) -> float | None:
+        """Return when the next periodic watermark is due, or None if all subscribers hold the current one."""
         return self._sent_at + WATERMARK_INTERVAL if self._registry.changed or self._any_stale else None
 
     def tick(self, now: float) -> None:
-        """Everybody who has nothing left to read gets a mark, members of swarms in some turns."""
+        """Broadcast a watermark if one is due. Gossip subscribers are included every `INTERVALS_PER_SWARM_WATERMARK`
+        times."""
         if (self._registry.changed or self._any_stale) and now >= self._sent_at + WATERMARK_INTERVAL:
             self._intervals += 1
             self.broadcast(swarms=self._intervals % INTERVALS_PER_SWARM_WATERMARK == 0)
             self._sent_at = now
 
     def broadcast(self, *, swarms: bool) -> tuple[str, int]:
-        """The same at once. Returns the mark."""
+        """Send the current watermark to every subscriber that is caught up, and return it with the incarnation id.
+
+        Gossip subscribers get it only if ``swarms`` is true.
+        """
         in_swarms = [state for state in self._registry.by_name.values() if state.gossip_subscribers]
-        number, left_out, marked = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
+        number, skipped, last_sent = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
         for state in in_swarms:
-            members = [peer for peer in state.gossip_subscribers if peer in marked and peer not in left_out]
-            after = state.ring.index_after_watermark(min((marked[peer] for peer in members), default=number))
+            members = [peer for peer in state.gossip_subscribers if peer in last_sent and peer not in skipped]
+            after = state.ring.index_after_watermark(min((last_sent[peer] for peer in members), default=number))
             rows = state.beginnings(None, after, changed_only=True) if swarms else []
             if not swarms or len(rows) > MAX_SWARM_ROWS:
-                left_out.update(members)
+                skipped.update(members)
             elif rows:
                 self._lagging.send_ranges(state, members, rows)
         frame = encode("topic.begin", {"mark": [self.incarnation, number]})
-        for peer in marked:
-            if peer not in left_out and self._lagging.try_send(peer, [frame]):
-                marked[peer] = number
-        self._any_stale = any(one < number for one in marked.values())
+        for peer in last_sent:
+            if peer not in skipped and self._lagging.try_send(peer, [frame]):
+                last_sent[peer] = number
+        self._any_stale = any(one < number for one in last_sent.values())
         return self.incarnation, number
 
     def checkpoint(self) -> tuple[str, int]:
-        """What the next process is to go on from."""
+        """Return the incarnation id and the current watermark, for the next run to continue from."""
         return self.incarnation, self.advance()
 
     def on_disconnected(self, peer: int) -> None:

@@ -16,7 +16,12 @@ class Rig:
     def __init__(self):
         self.clock = ManualClock()
         self.kept = TopicStore(
-            open_memory_store(self.clock), HubConfig(), self.clock, mark=int, touched=int, wanted=len
+            open_memory_store(self.clock),
+            HubConfig(),
+            self.clock,
+            get_watermark=int,
+            after_callbacks=int,
+            on_required=len,
         )
         self.topic = self.kept.add("t", Ring(capacity_events=100, capacity_bytes=100_000), RetentionPolicy())
 

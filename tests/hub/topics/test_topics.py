@@ -349,7 +349,7 @@ async def test_who_was_away_is_told_of_a_topic_that_was_ended_for_room() -> None
         assert "a" not in hub.router.topics.by_name
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         await until(lambda: events.verdict == "unknown")
-        assert "too many authors or topics" in events.why
+        assert "too many publishers or topics" in events.why
         await pub.publish("a", 3)  # the topic begins again
         assert details(await take(events, 1)) == [3]
         assert events.verdict == "lost([2, 2])"
