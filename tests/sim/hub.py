@@ -125,7 +125,7 @@ class SimHub(Process):
         recorded = recorders(self.world, self._checker)
         machines = Factories(
             partial(RecordedCalls, self._asks),
-            partial(recorded["Ring"], authors=self._authors),
+            partial(recorded["Ring"], sequence_limits=self._authors),
             recorded["Sequences"],
             open_batch,
             partial(RecordedMarks, self, self._checker),
