@@ -1,11 +1,18 @@
-"""Topics that travel from spoke to spoke, as machines without IO.
+"""Gossip delivery, in which subscribers forward a topic's events to each other, as state machines without I/O.
 
-carrier, line          which way a topic takes, and what the hub's line takes of it
-overlay, membership    who is in a swarm: at the hub, at a spoke
-pacing, holding        how far an author may be ahead, and what it gathers
-progress               which members lag, and whether gossip helps
-probe                  what streams would achieve instead
-failures               how long a topic stays on streams after gossip has not helped
-heartbeat              what is said so that silence is told from loss
-references             events that a signed batch only names
+A *swarm* is the set of nodes that forward one topic. Its *generation* changes, together with its secret id, when a
+member is banned. A *sequence* is the events of one publisher and epoch, and a *head* announces its newest number. A
+*legacy* spoke lacks the capability ``gossip/2``.
+
+mode         chooses stream or gossip delivery for a topic
+uplink       detects whether a topic's streams saturate the hub's uplink
+overlay      the hub's view of a swarm's members
+membership   a spoke's view of its own membership
+pacing       how far a publisher may run ahead of the hub and of the members
+batching     when a publisher delays a gossip message to collect more events
+progress     which members lag, and whether gossip helps
+probe        measures what streams would achieve instead
+failures     the backoff after gossip has not helped a topic
+heartbeat    the schedules of heartbeats and heads, which distinguish silence from loss
+references   verifies large events that a signed batch identifies only by size and hash
 """

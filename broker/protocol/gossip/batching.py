@@ -1,16 +1,16 @@
-"""When an author gathers events before it gives the swarm its next message: while the hub is late to hear the last.
+"""Decides when a publisher delays its next gossip message to collect more events: while the hub is late to acknowledge.
 
-A swarm that is slower than its author (busy machines) hears each message later than the one before. The next is under
-way before the last is over, which breaks iroh-gossip's tree, and what mends that is more work still. One message with
-what has gathered meanwhile costs little more than one with a single event.
+A swarm that is slower than its publisher (on busy machines) delivers each message later than the one before. Messages
+then overlap, which breaks iroh-gossip's broadcast tree, and repairing the tree adds more work. One message with all
+events that have accumulated costs little more than one with a single event.
 
 Rules:
-1. Late is what has not been acknowledged for twice as long as the quickest took, and `SLACK`. So a hub that is far away
-   is not taken for a late one.
-2. While something is late the next message waits, for `MOST` at most after the last one. It goes when the late one is
-   acknowledged. A message that is full has no reason to wait (its author looks at that).
+1. A message is late once it has been unacknowledged for twice the fastest acknowledgement time plus `ACK_SLACK`. A
+   distant hub is therefore not mistaken for a late one.
+2. While a message is late, the next one waits until that is acknowledged, but at most `MAX_DELAY` after the last one
+   was sent. A full message need not wait; the publisher checks that itself.
 
-Not here: how much an author may have under way at all (pacing.py), and the few ms in which a flood makes a batch
+The limit on unacknowledged events is in pacing.py. The extension also batches for a few milliseconds under load
 (gossip_ext/src/wire/pace.rs).
 """
 
@@ -23,15 +23,17 @@ from typing import Final
 __all__ = ["ACK_SLACK", "MAX_DELAY", "MAX_TRACKED_MESSAGES", "BatchDelay"]
 
 ACK_SLACK: Final = 0.005
-"""Seconds: what the hub's acknowledgements may gather for, and some of the machine's own unevenness."""
+"""Seconds of tolerance before an acknowledgement counts as late, for the hub's batching of them and for scheduling
+jitter."""
 MAX_DELAY: Final = 0.05
-"""Seconds: less than it takes iroh-gossip to notice that something is missing, so waiting is not taken for loss."""
+"""The most seconds that a gossip message is delayed. It is less than iroh-gossip takes to suspect a loss."""
 MAX_TRACKED_MESSAGES: Final = 64
-"""Messages under way whose time is known; whether one is late is asked of the oldest alone."""
+"""The most unacknowledged messages whose send time is remembered. Only the oldest is checked for lateness."""
 
 
 class BatchDelay:
-    """Of one author's sequence in the swarms of one topic. ``now`` is a clock that only goes forward, in seconds."""
+    """Computes how long a publisher delays its next gossip message on one topic. ``now`` is monotonic time
+    in seconds."""
 
     __slots__ = ("_in_flight", "_min_ack_time", "_sent_at")
 
@@ -41,26 +43,28 @@ class BatchDelay:
         self._min_ack_time = math.inf
 
     def on_sent(self, seq: int, now: float) -> None:
-        """The swarm has been given everything up to this number."""
+        """Record that all events up to ``seq`` have been sent into the swarm."""
         self._sent_at = now
         if len(self._in_flight) < MAX_TRACKED_MESSAGES:
             self._in_flight.append((seq, now))
 
     def on_ack(self, seq: int, now: float) -> None:
-        """The hub has everything up to this number."""
-        gave = None
+        """Record that the hub has acknowledged all events up to ``seq``."""
+        sent_at = None
         while self._in_flight and self._in_flight[0][0] <= seq:
-            gave = self._in_flight.popleft()[1]
-        if gave is not None:
-            self._min_ack_time = min(self._min_ack_time, now - gave)
+            sent_at = self._in_flight.popleft()[1]
+        if sent_at is not None:
+            self._min_ack_time = min(self._min_ack_time, now - sent_at)
 
     def reset(self) -> None:
-        """The way to the hub may be another, and what is under way will not be acknowledged as it was given."""
+        """Forget the messages in flight and the measured acknowledgement time, because the path to the hub may have
+        changed."""
         self._in_flight.clear()
         self._min_ack_time = math.inf
 
     def delay(self, now: float) -> float:
-        """Seconds for which the next message waits if nothing is acknowledged meanwhile; 0 when it need not."""
+        """Return the seconds that the next message should wait unless an acknowledgement arrives first; 0 to send it
+        now."""
         if not self._in_flight or now - self._in_flight[0][1] <= 2 * self._min_ack_time + ACK_SLACK:
             return 0.0
-        return min(MAX_DELAY, max(0.0, self._sent_at + MAX_DELAY - now))  # the sum is rounded, and may be a little more
+        return min(MAX_DELAY, max(0.0, self._sent_at + MAX_DELAY - now))  # rounding can exceed MAX_DELAY

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 __all__ = ["FailedMoves"]
 
 BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
-"""Seconds that a topic stays on streams after its first, second and later failures."""
+"""Seconds that a topic stays on streams after its first, second and later failed moves to gossip."""
 MAX_TOPICS: Final = 10_000
-"""Beyond it the topic that failed longest ago is forgotten."""
+"""The most topics whose failures are remembered. Beyond that, the one that failed longest ago is forgotten."""
 
 
 class _Failure(NamedTuple):
@@ -23,7 +23,7 @@ class _Failure(NamedTuple):
 
 
 class FailedMoves:
-    """The failed moves to gossip of one hub, by topic."""
+    """Remembers, by topic, the moves to gossip that turned out slower than streams, and when the next may be tried."""
 
     def __init__(self) -> None:
         self._topics: dict[str, _Failure] = {}
@@ -40,6 +40,7 @@ class FailedMoves:
         return BACKOFF[strikes]
 
     def rate(self, topic: str, now: float) -> float | None:
-        """Return the bytes a second that gossip achieved, or None if the topic may try gossip."""
+        """Return the bytes a second that gossip achieved in a topic's last failure, or None if it may try
+        gossip again."""
         last = self._topics.get(topic)
         return last.rate if last is not None and now < last.until else None

@@ -1,7 +1,7 @@
-"""When hub and authors say something into a swarm, so that silence is told from loss.
+"""Schedules the hub's heartbeats and a publisher's heads in a swarm, which let members distinguish silence from loss.
 
-A spoke counts heartbeats before it leaves the stream (membership.py), and they are what finds plumtree's tree: the
-first goes by all edges, and each member drops those that bring it twice. Not here: sending it.
+A spoke counts heartbeats before it leaves the stream (membership.py). Heartbeats also build Plumtree's broadcast tree:
+the first travels along all edges, and each member prunes those that deliver a duplicate.
 """
 
 from __future__ import annotations
@@ -12,25 +12,32 @@ from typing import Final
 __all__ = ["HEARTBEAT_INTERVAL", "MIN_INTERVAL", "HeadSchedule", "HeartbeatSchedule"]
 
 HEARTBEAT_INTERVAL: Final = 2.0
-"""Seconds: a spoke that hears nothing for five asks for fresh bootstrap."""
+"""Seconds between heartbeats in a converged swarm. A legacy spoke that receives nothing for five asks for new bootstrap
+peers."""
 HEARTBEAT_LINGER: Final = 2.5 * HEARTBEAT_INTERVAL
-"""Seconds for which heartbeats go on after a change, so that the tree has settled when the swarm falls quiet."""
+"""Seconds for which heartbeats continue after a change, so that the broadcast tree has converged before they stop."""
 MIN_INTERVAL: Final = 0.05
-"""Seconds while few spokes settle, and the grid on which all of them are sent: many swarms of one hub beat at once."""
+"""The shortest interval between heartbeats, in seconds. While swarms converge, their heartbeats are aligned to
+multiples of it, so that a hub sends those of many swarms together."""
 MAX_CONVERGING_INTERVAL: Final = 0.25
+"""The cap, in seconds, on the base interval between heartbeats while a swarm converges. It lets a heartbeat reach every
+member before the next, even where it had to be requested (gossip_ext/src/wire/tree.rs)."""
 CONVERGING_INTERVAL_PER_MEMBER: Final = 0.01
-"""Seconds while many settle, and what each member adds until then: a heartbeat is everywhere before the next, also
-where it had to be asked for (wire/tree.rs). A handful of members are each other's neighbours, and ask for nothing."""
+"""Seconds of base heartbeat interval for each member while a swarm converges. A handful of members are all each other's
+neighbours and request nothing, so their interval can be short."""
 EXTRA_INTERVAL_PER_MEMBER: Final = 0.002
-"""Seconds more for each member: on one machine with all of them the first takes that long."""
+"""Seconds added to the heartbeat interval for each member, without that cap. The first heartbeat takes this long if all
+members run on one machine."""
 
 FIRST_HEAD_DELAYS: Final = (1.0, 1.0, 2.0, 4.0)
-"""Seconds between an author's first heads: 1, 2, 4 and 8 s after the last event."""
+"""Seconds between a publisher's first heads, which are thus sent 1, 2, 4 and 8 s after its last event."""
 HEAD_INTERVAL: Final = 10.0
+"""Seconds between a publisher's heads once `FIRST_HEAD_DELAYS` are used up."""
 
 
 class HeartbeatSchedule:
-    """The hub's, in one swarm: often while spokes wait to hear it, now and then while it is needed, and else never."""
+    """Schedules the hub's heartbeats in one swarm: frequent while spokes are joining, slow after other changes, and
+    none in an idle swarm."""
 
     __slots__ = ("_next", "_until")
 
@@ -39,20 +46,22 @@ class HeartbeatSchedule:
 
     @property
     def due(self) -> float | None:
-        """When the next one is due; None in a quiet swarm."""
+        """The time of the next heartbeat, or None in an idle swarm."""
         return self._next if self._next <= self._until else None
 
     def extend(self, now: float) -> None:
-        """The members have changed, or one of them depends on heartbeats: they go on for `LINGER`."""
+        """Keep sending heartbeats for `HEARTBEAT_LINGER` seconds, because the members have changed or one depends on
+        them."""
         self._next, self._until = max(self._next, now) if self.due is None else self._next, now + HEARTBEAT_LINGER
 
     def on_invitation(self, now: float, members: int) -> None:
-        """A spoke was told of the swarm."""
+        """Bring the next heartbeat forward, because a spoke has been invited and is waiting for one."""
         self.extend(now)
         self._next = min(self._next, _next_while_converging(now, members))
 
     def tick(self, now: float, members: int, *, converging: bool) -> bool:
-        """Whether to send it now. ``settling``: somebody waits for the next."""
+        """Return whether a heartbeat is due, and if so schedule the next: soon if ``converging`` spokes are waiting for
+        it."""
         if self.due is None or now < self._next:
             return False
         self._next = _next_while_converging(now, members) if converging else now + HEARTBEAT_INTERVAL
@@ -69,26 +78,29 @@ def _next_while_converging(now: float, members: int) -> float:
 
 
 class HeadSchedule:
-    """When an author tells its newest number, since a last event that was lost is seen by nothing else: soon, then
-    ever more rarely, until the hub has acknowledged all and watches the members itself."""
+    """Schedules a publisher's heads, which announce its newest sequence number to the swarm.
+
+    Nothing else reveals that the last event was lost. Heads are sent soon after an event and then ever more rarely,
+    until the hub has acknowledged all events and watches the members itself.
+    """
 
     __slots__ = ("_sent", "due")
 
     def __init__(self) -> None:
         self.due: float | None = None
-        """None: nothing was published yet."""
+        """The time of the next head, or None if none is scheduled."""
         self._sent = 0
 
     def on_publish(self, now: float) -> None:
-        """The newest number is another one."""
+        """Restart the schedule after a new event."""
         self._sent, self.due = 0, now + FIRST_HEAD_DELAYS[0]
 
     def stop(self) -> None:
-        """Nothing more is to be told until the next event."""
+        """Send no more heads until the next event."""
         self.due = None
 
     def tick(self, now: float) -> bool:
-        """Whether to tell it now."""
+        """Return whether a head is due, and if so schedule the next."""
         if self.due is None or now < self.due:
             return False
         self._sent += 1

@@ -1,23 +1,24 @@
-"""A spoke's machine for the swarm of one topic: whether it is in it, whether it hears it, and what the hub is told.
+"""A spoke's state machine for one topic's swarm: when it joins, when it relies on gossip, and what it tells the hub.
 
 Rules:
-1. A spoke hears a swarm when it has a neighbour there, and has heard a hub's heartbeat `SETTLED` times since the last
-   neighbour came: the tree around it has settled then, and brings what is published at once. Only then it says
-   `joined`, upon which the hub stops feeding it by stream, and only then it publishes there.
-2. It takes that back when it has heard nothing for `SILENT`, no hub for `UNBEATEN` (what others send does not prove
-   that the hub's half of the swarm is heard), or had no neighbour for `ALONE`. It says so first and then subscribes
-   again with its positions, so that the stream begins where the swarm ended. Then it asks for fresh bootstrap.
-3. Another id is another generation. The old one is kept until the new one is heard, for `MOVE` at most.
-4. That it was overrun it says with its membership, once in `LAG_EVERY`: the hub narrows the authors' windows.
-5. While the hub is away nobody can be asked: the swarm goes on among whoever is there and is heard with the first word,
-   and peers heard of before are the bootstrap.
-6. Who hears the swarm and is told of it again (other authors, say) joins no more peers: each join moves the neighbours
-   of others, and what is sent meanwhile comes late. A hub that was away is joined, since nobody is its neighbour.
-7. A hub that names a `Told.mode` watches its members' progress, and sends no heartbeats in an idle swarm: silence means
-   nothing then. Unless such a hub is among the bootstrap, only other spokes count as neighbours.
-8. A spoke that is told to stay in reserve leaves the swarm, says so, and joins it only while the hub is away.
-
-Not here: the wire, addresses, what is sent in a swarm, and clocks. ``jitter`` draws from 0 to 1.
+1. A spoke counts as joined when it has a neighbour and has received `HEARTBEATS_TO_JOIN` hub heartbeats since the last
+   neighbour arrived. The broadcast tree around it has then converged and delivers without delay. Only then does it
+   report ``joined``, upon which the hub stops its stream, and only then does it publish into the swarm.
+2. It withdraws that report after `SILENCE_TIMEOUT` without any message, `HEARTBEAT_TIMEOUT` without a heartbeat
+   (messages from others do not prove a path to the hub's half of the swarm), or `ISOLATION_TIMEOUT` without a
+   neighbour. It first tells the hub and asks for new bootstrap peers. It then resubscribes with its positions, so that
+   the stream continues where gossip ended.
+3. A different swarm id is a different generation. The spoke stays in the old one until it has joined the new one, for
+   at most `MIGRATION_TIMEOUT`.
+4. It reports an overrun at most once in `OVERRUN_REPORT_INTERVAL`. The hub then shrinks the publishers' windows.
+5. While the hub is disconnected, the swarm continues among the remaining members. Any message then counts as having
+   joined, and the peers known from before serve as bootstrap.
+6. A joined spoke that is invited again (for example with a new publisher list) joins no further peers: each join
+   displaces others' neighbours and delays the events in flight. The exception is a hub that has reconnected, since it
+   is nobody's neighbour.
+7. A hub that sends `Invited.mode` watches its members' progress and sends no heartbeats in an idle swarm, so silence
+   means nothing. Unless such a hub is among the bootstrap peers, only other spokes count as neighbours.
+8. A spoke that is put in reserve leaves the swarm, reports that, and joins only while the hub is disconnected.
 """
 
 from __future__ import annotations
@@ -51,31 +52,42 @@ __all__ = [
 ]
 
 HEARTBEATS_TO_JOIN: Final = 2
-"""Heartbeats after the last neighbour: plumtree sends by all new neighbours and drops those that bring a thing for the
-second time. A flood in that moment drops too many, and then what comes is half a second late (docs/decisions/0006)."""
+"""The heartbeats that a spoke must receive after its last new neighbour before it counts as joined.
+
+Plumtree sends over all new edges and prunes those that deliver a duplicate. A burst at that moment prunes too many, and
+events then arrive half a second late (docs/decisions/0006).
+"""
 NEIGHBOUR_RESET_PERIOD: Final = 5.0
-"""Seconds of a swarm in which a new neighbour counts. A swarm that many join has never done with neighbours."""
+"""Seconds after joining in which a new neighbour restarts the count of heartbeats. Without this limit a spoke might
+never finish joining a swarm that many others are joining."""
 SILENCE_TIMEOUT: Final = 5.0
-"""Seconds without a word; the hub sends a heartbeat every two, and more while spokes join."""
+"""Seconds without any gossip message after which a spoke returns to the stream. A legacy hub sends a heartbeat every
+two."""
 HEARTBEAT_TIMEOUT: Final = 7.0
-"""Seconds without a heartbeat, while others are heard: three of them."""
+"""Seconds without a hub heartbeat (three of them) after which a spoke returns to the stream, even if other messages
+arrive."""
 ISOLATION_TIMEOUT: Final = 1.0
-"""Seconds without a neighbour: one that was lost is replaced in less."""
+"""Seconds without a neighbour after which a spoke returns to the stream. A lost neighbour is normally
+replaced sooner."""
 MIGRATION_TIMEOUT: Final = 3.0
-"""Seconds for a new generation to be heard, before the stream takes over."""
+"""Seconds that a spoke has to join a swarm's new generation before it returns to the stream."""
 BOOTSTRAP_REQUEST_INTERVAL: Final = 2.0
-"""Seconds between questions for bootstrap; up to a half more by jitter, since all are silent at once."""
+"""Seconds between a spoke's requests for bootstrap peers. Jitter adds up to half, since all spokes lose a swarm
+together."""
 OVERRUN_REPORT_INTERVAL: Final = 0.2
-"""Seconds between words that it was overrun: one wave counts as one (protocol/gossip/pacing.py)."""
+"""The minimum seconds between a spoke's reports of an overrun, so that one wave counts once (pacing.py)."""
 MAX_RETRY_CONTACTS: Final = 2
-"""The number of the hub's contacts that a spoke uses when it retries a join. Each join moves five neighbours."""
+"""The number of the hub's contacts that a spoke uses when it retries a join. Each join displaces five neighbours."""
 MAX_KNOWN_PEERS: Final = 32
-"""Peers to join by way of while the hub is away."""
+"""The most peers that a spoke remembers as bootstrap for the time when the hub is disconnected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Invited:
-    """``topic.swarm`` with an id: to be joined, or by a known id fresh bootstrap. Peers and hubs are NodeIds."""
+    """Input: the hub invites this spoke to a swarm, or sends new bootstrap peers for one it knows (``topic.swarm``).
+
+    ``bootstrap`` and ``hubs`` are NodeIds.
+    """
 
     id: str
     generation: int
@@ -87,22 +99,22 @@ class Invited:
 
 @dataclass(frozen=True, slots=True)
 class Dismissed:
-    """``topic.swarm`` without an id; or the program wants the topic by stream alone."""
+    """Input: the hub tells this spoke to leave the swarm, or the program wants the topic by stream only."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipRequested:
-    """The program wants this topic to have a swarm."""
+    """Input: the program asks for gossip delivery of this topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmRefused:
-    """The hub will have none for this topic."""
+    """Input: the hub refuses to open a swarm for this topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class NeighbourChanged:
-    """A neighbour has come or gone."""
+    """Input: a neighbour in the swarm ``id`` has connected (``up``) or disconnected."""
 
     id: str
     node_id: str
@@ -111,38 +123,38 @@ class NeighbourChanged:
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """Anything checked came from the swarm."""
+    """Input: a verified message has arrived from the swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A hub's heartbeat came."""
+    """Input: a hub's heartbeat has arrived from the swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Overrun:
-    """Gossip overran this program."""
+    """Input: messages from the swarm ``id`` were dropped because this program read them too slowly."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class HubUp:
-    """The connection to the hub is there, and the subscriptions are made."""
+    """Input: the spoke has connected to the hub and has sent its subscriptions."""
 
 
 @dataclass(frozen=True, slots=True)
 class HubDown:
-    """It is gone."""
+    """Input: the connection to the hub has closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipTick:
-    """Time has passed."""
+    """Input: the time returned by `Membership.next_due` has come."""
 
 
 Event = (
@@ -162,7 +174,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class JoinSwarm:
-    """Join the swarm ``id`` by way of these peers."""
+    """Effect: join the swarm ``id`` through the ``bootstrap`` peers."""
 
     id: str
     bootstrap: tuple[str, ...]
@@ -170,7 +182,7 @@ class JoinSwarm:
 
 @dataclass(frozen=True, slots=True)
 class JoinPeers:
-    """More peers of a swarm that was joined."""
+    """Effect: contact more peers of a swarm that the spoke is in already."""
 
     id: str
     bootstrap: tuple[str, ...]
@@ -178,14 +190,14 @@ class JoinPeers:
 
 @dataclass(frozen=True, slots=True)
 class LeaveSwarm:
-    """Leave it."""
+    """Effect: leave the swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class SendState:
-    """``topic.swarm`` to the hub."""
+    """Effect: send this spoke's membership state to the hub (``topic.swarm``)."""
 
     generation: int
     joined: bool
@@ -198,14 +210,14 @@ class SendState:
 
 @dataclass(frozen=True, slots=True)
 class Resubscribe:
-    """Subscribe again with positions: from here on the stream counts."""
+    """Effect: resubscribe from the current positions, so that the stream continues where gossip ended."""
 
 
 Effect = JoinSwarm | JoinPeers | LeaveSwarm | SendState | Resubscribe
 
 
 class _Generation:
-    """One generation."""
+    """A spoke's state in one generation of a swarm: its neighbours, known peers and the times of the last messages."""
 
     __slots__ = (
         "bootstrap",
@@ -227,30 +239,30 @@ class _Generation:
         self.bootstrap: tuple[str, ...] = ()
         self.hubs = invitation.hubs
         self.managed = self.needs_spoke = False
-        """Whether the hub watches its members, and whether it alone is no neighbour that counts (rule 7)."""
+        """Whether the hub watches its members' progress, and whether only spokes count as neighbours (rule 7)."""
         self.neighbours: dict[str, None] = {}
         self.since = now
         self.isolated_since: float | None = now
         self.received_at: float | None = None
         self.heartbeat_at = now
         self.heartbeats = 0
-        """Heartbeats since the last neighbour came."""
+        """The number of heartbeats received since the last new neighbour."""
         self.on_invitation(invitation, now)
 
     @property
     def linked(self) -> bool:
-        """Whether a neighbour is another spoke."""
+        """Whether at least one neighbour is another spoke rather than a hub."""
         return any(node_id not in self.hubs for node_id in self.neighbours)
 
     @property
     def is_isolated(self) -> bool:
-        """Whether it has no neighbour that counts."""
+        """Whether the spoke has no neighbour, not counting hubs if it `needs_spoke`."""
         return not (self.linked if self.needs_spoke else self.neighbours)
 
     def is_receiving(self, *, hub_connected: bool) -> bool:
-        """``hub``: whether it is there to send heartbeats."""
-        heard = self.heartbeats >= HEARTBEATS_TO_JOIN if hub_connected else self.received_at is not None
-        return heard and not self.is_isolated
+        """Return whether the swarm reliably reaches this spoke. Heartbeats are required only if ``hub_connected``."""
+        receiving = self.heartbeats >= HEARTBEATS_TO_JOIN if hub_connected else self.received_at is not None
+        return receiving and not self.is_isolated
 
     def on_heartbeat(self, now: float) -> None:
         self.heartbeat_at = now
@@ -281,16 +293,20 @@ class _Generation:
             self.isolated_since = now
 
     def expires_at(self) -> float | None:
-        """When it counts as not heard any more, if nothing happens."""
+        """Return the time at which the spoke must fall back to the stream unless a message or neighbour arrives."""
         dues = [] if self.isolated_since is None else [self.isolated_since + ISOLATION_TIMEOUT]
         if not self.managed:
-            heard = self.since if self.received_at is None else self.received_at
-            dues += [heard + SILENCE_TIMEOUT, self.heartbeat_at + HEARTBEAT_TIMEOUT]
+            received_at = self.since if self.received_at is None else self.received_at
+            dues += [received_at + SILENCE_TIMEOUT, self.heartbeat_at + HEARTBEAT_TIMEOUT]
         return min(dues, default=None)
 
 
 class Membership:
-    """See the module."""
+    """A spoke's state machine for one topic's swarm. Pass inputs to `handle` and carry out the effects that it returns.
+
+    Args:
+        jitter: Returns a random number from 0 to 1.
+    """
 
     def __init__(self, jitter: Callable[[], float]) -> None:
         self._jitter = jitter
@@ -300,20 +316,20 @@ class Membership:
         self._request_at = 0.0
         self._overrun_at = float("-inf")
         self._hub_returned = False
-        """The hub was away, and has not told of the swarm since."""
+        """Whether the hub has reconnected and has sent no invitation since."""
         self.joined = False
-        """The hub was told that the swarm is heard, and it is."""
+        """Whether the swarm reliably reaches this spoke, and a connected hub has been told so."""
         self.wanted = False
-        """A program asked for a swarm."""
+        """Whether the program has asked for gossip delivery of the topic."""
         self.mode: Mode | None = None
         """The swarm's mode, as the hub last announced it."""
         self._reserve: Invited | None = None
 
-    # -- what is known
+    # -- queries
 
     @property
     def idle(self) -> bool:
-        """Nothing is left to do: the machine can be thrown away."""
+        """Whether the spoke neither is in nor wants a swarm, so that this state machine can be discarded."""
         return self._current is None and not self.wanted and self._reserve is None
 
     @property
@@ -323,8 +339,11 @@ class Membership:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The swarms to publish in: the one that is heard, and the next generation if somebody is there already. While
-        the hub is away a neighbour is enough: there is no better way, and silence may have come from the hub's end."""
+        """The ids of the swarms to publish into: the joined generation, and the next one once it has a neighbour.
+
+        While the hub is disconnected a neighbour is enough: there is no better route, and the hub's absence may explain
+        the silence.
+        """
         if self._current is None or not self._current.neighbours or (self._hub_connected and not self.joined):
             return ()
         moving = self._next
@@ -336,11 +355,11 @@ class Membership:
 
     @property
     def _needs_bootstrap(self) -> bool:
-        """Whether the hub is asked for bootstrap from time to time."""
+        """Whether the spoke should periodically ask the hub for bootstrap peers."""
         return not self.joined and self._reserve is None and (self._current is not None or self.wanted)
 
     def next_due(self) -> float | None:
-        """When a `Tick` has something to do."""
+        """Return the next time at which a `MembershipTick` has work to do, or None."""
         if self._hub_connected:
             dues = [self._next.since + MIGRATION_TIMEOUT] if self._next is not None else []
             if self.joined and self._current is not None:
@@ -352,9 +371,10 @@ class Membership:
             return None
         return max(self._request_at, self._current.isolated_since + ISOLATION_TIMEOUT)
 
-    # -- what happens
+    # -- inputs
 
     def handle(self, event: Event, now: float) -> list[Effect]:
+        """Apply one input, and return the effects to carry out, in order."""
         match event:
             case MessageReceived(id):
                 return self._on_message(id, now, is_heartbeat=False)
@@ -389,7 +409,7 @@ class Membership:
         return self._check_joined(now)
 
     def _on_overrun(self, id: str, now: float) -> list[Effect]:
-        """Of a swarm that is not heard there is nothing to say: its events come by stream."""
+        """Report an overrun to the hub, unless the spoke has not joined and so gets the events by stream anyway."""
         known = self._current is not None and self._current.id == id
         if not (self._hub_connected and self.joined and known) or now < self._overrun_at + OVERRUN_REPORT_INTERVAL:
             return []
@@ -407,12 +427,13 @@ class Membership:
 
     @property
     def _linked(self) -> bool:
-        """Whether the newest generation has another spoke as a neighbour, for a hub that wants to know."""
+        """Whether the newest generation has another spoke as a neighbour. Always false for a legacy hub, which does not
+        ask."""
         swarm = self._next or self._current
         return swarm is not None and swarm.managed and swarm.linked
 
     def _check_joined(self, now: float) -> list[Effect]:
-        """Whether a swarm is heard now that was not."""
+        """Report to the hub if a generation has just begun to reach this spoke, and leave the previous one."""
         if self._next is not None and self._next.is_receiving(hub_connected=self._hub_connected):
             assert self._current is not None
             old, self._current, self._next = self._current, self._next, None
@@ -428,7 +449,7 @@ class Membership:
     def _report_joined(self, now: float) -> list[Effect]:
         assert self._current is not None
         self.joined = True
-        self._current.heartbeat_at = max(self._current.heartbeat_at, now)  # from here on heartbeats are due
+        self._current.heartbeat_at = max(self._current.heartbeat_at, now)  # the heartbeat timeout starts now
         return [self._state_message()] if self._hub_connected else []
 
     def _state_message(self, *, want: bool = False, lagged: bool = False) -> SendState:
@@ -440,7 +461,7 @@ class Membership:
         returned, self._hub_returned = (
             self._hub_returned and invitation.mode is None,
             False,
-        )  # a managing hub joins by itself
+        )  # only a legacy hub must be joined
         self.mode, self._reserve = invitation.mode, invitation if invitation.reserve else None
         if invitation.reserve:
             left = (
@@ -453,10 +474,10 @@ class Membership:
             if swarm is not None and swarm.id == invitation.id:
                 swarm.on_invitation(invitation, now)
                 swarm.generation = invitation.generation
-                there = self.joined and swarm is self._current and not swarm.is_isolated and not returned
+                established = self.joined and swarm is self._current and not swarm.is_isolated and not returned
                 peers: list[Effect] = (
                     []
-                    if there
+                    if established
                     else [
                         JoinPeers(
                             invitation.id,
@@ -465,35 +486,35 @@ class Membership:
                     ]
                 )
                 return peers + self._cancel_migration(swarm)
-        found: list[Effect] = []
+        effects: list[Effect] = []
         fresh = _Generation(invitation, now)
         if self.joined:
-            found += [LeaveSwarm(self._next.id)] if self._next is not None else []
+            effects += [LeaveSwarm(self._next.id)] if self._next is not None else []
             self._next = fresh
         else:
-            found += [LeaveSwarm(swarm.id) for swarm in (self._current, self._next) if swarm is not None]
+            effects += [LeaveSwarm(swarm.id) for swarm in (self._current, self._next) if swarm is not None]
             self._current, self._next = fresh, None
             self._schedule_request(now)
-        return [*found, JoinSwarm(invitation.id, invitation.bootstrap)]
+        return [*effects, JoinSwarm(invitation.id, invitation.bootstrap)]
 
     def _cancel_migration(self, swarm: _Generation) -> list[Effect]:
-        """The hub names the generation that is heard, so there is none to move to."""
+        """Abandon a migration to another generation if the hub has invited the spoke to its current one again."""
         if swarm is self._current and self._next is not None:
             other, self._next = self._next, None
             return [LeaveSwarm(other.id)]
         return []
 
     def _drop_swarms(self) -> list[Effect]:
-        """Leaves every generation; the stream goes on where the swarm ended."""
-        again: list[Effect] = [Resubscribe()] if self.joined and self._hub_connected else []
+        """Leave every generation, and resubscribe so that the stream continues where gossip ended."""
+        resubscribe: list[Effect] = [Resubscribe()] if self.joined and self._hub_connected else []
         left = [LeaveSwarm(swarm.id) for swarm in (self._current, self._next) if swarm is not None]
         self.joined, self._current, self._next = False, None, None
-        return [*again, *left]
+        return [*resubscribe, *left]
 
     def _on_dismissed(self) -> list[Effect]:
-        told = replace(self._state_message(), joined=False, linked=False, pin=False)
+        state = replace(self._state_message(), joined=False, linked=False, pin=False)
         self.mode = self._reserve = None
-        return [told, *self._drop_swarms()] if self._hub_connected else self._drop_swarms()
+        return [state, *self._drop_swarms()] if self._hub_connected else self._drop_swarms()
 
     def _on_gossip_requested(self, now: float) -> list[Effect]:
         self.wanted = True
@@ -526,7 +547,7 @@ class Membership:
         self.joined = self.joined and not self._current.is_isolated
         if not self.joined:
             return self._request_bootstrap(now)
-        self._current.heartbeat_at, self._current.received_at = now, now  # it was not there to be heard
+        self._current.heartbeat_at, self._current.received_at = now, now  # the hub could not send while it was away
         return [self._state_message()]
 
     def _on_tick(self, now: float) -> list[Effect]:
@@ -544,11 +565,11 @@ class Membership:
         return []
 
     def _fall_back_to_stream(self, now: float) -> list[Effect]:
-        """The swarm is not heard any more."""
+        """Stop relying on a swarm that no longer reaches this spoke: ask for new peers and resubscribe."""
         assert self._current is not None
-        was, self.joined = self.joined, False
+        was_joined, self.joined = self.joined, False
         self._current.received_at, self._current.heartbeats = None, 0
-        return [*self._request_bootstrap(now), Resubscribe()] if was else self._request_bootstrap(now)
+        return [*self._request_bootstrap(now), Resubscribe()] if was_joined else self._request_bootstrap(now)
 
     def _rejoin_without_hub(self, now: float) -> list[Effect]:
         swarm, due = self._current, self.next_due()

@@ -1,9 +1,9 @@
-"""Which way the events of one topic take: stream, from the hub to each subscriber, or gossip, among the subscribers.
+"""Chooses each topic's delivery mode: stream (from the hub to each subscriber) or gossip (among the subscribers).
 
-What the config or an author has settled is settled. Otherwise (``auto``) topics go by stream while that is cheap for
-the hub, all of them together: when their streams cost more than the hub's uplink or processor budget the dearest go by
-gossip, until the rest is within it. Between there and back stands a third of the budget for ten seconds, so that a
-topic at the border does not go back and forth. Not here: the move itself (overlay.py).
+The configuration or a program's request takes precedence. Otherwise (``auto``) topics use streams while all of them
+together fit the hub's uplink and CPU budget. Above the budget, the most expensive topics move to gossip until the rest
+fits. A topic moves back only after the cost has stayed below a third of the budget for ten seconds, so that it does not
+flap. The move itself is in overlay.py.
 """
 
 from __future__ import annotations
@@ -27,43 +27,47 @@ __all__ = [
 DeliverySetting = Literal["auto", "stream", "gossip"]
 
 MIN_SUBSCRIBERS: Final = 8
-"""Below it a swarm saves nothing: an author in it sends to five neighbours itself."""
+"""The fewest subscribers for which ``auto`` uses gossip. Below that it saves nothing, since a sender in a swarm serves
+five neighbours itself."""
 MIN_COST: Final = 0.01
-"""Part of the budget below which a topic is not worth a swarm, whatever the others cost."""
+"""The fraction of the stream budget below which a topic never moves to gossip, whatever the other topics cost."""
 RETURN_DIVISOR: Final = 3.0
-"""A topic goes back to the stream when its stream and the others' cost less than this part of the budget."""
+"""A topic returns from gossip to streams when all streams together would cost less than the budget divided by this."""
 RETURN_DELAY: Final = 10.0
-"""Seconds for which it must."""
+"""Seconds for which a gossip topic must stay cheap before it returns to streams."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamBudget:
-    """What streams of all topics may cost the hub."""
+    """The load that the streams of all topics together may put on the hub before topics move to gossip."""
 
     uplink_bytes: float
-    """Bytes a second."""
+    """The budget for outgoing bytes a second."""
     deliveries: float
-    """Events a second, counted once for each subscriber."""
+    """The budget for deliveries a second; an event counts once for each subscriber."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicLoad:
-    """What a topic has at the moment."""
+    """A topic's current traffic and number of subscribers."""
 
     subscribers: int
-    """Those that could gossip, or do."""
+    """The number of subscribers that can gossip, whether or not they do now."""
     events: float
-    """A second."""
+    """Events published a second."""
     bytes: float
-    """A second."""
+    """Bytes published a second."""
 
     def cost(self, budget: StreamBudget) -> float:
-        """What streams would cost, as a part of the budget."""
+        """Return the fraction of the budget that delivering this topic by stream would use."""
         return self.subscribers * max(self.bytes / budget.uplink_bytes, self.events / budget.deliveries)
 
 
 class ModeSelector:
-    """One topic's. ``choice`` is the config's; ``gossip`` what it is now; ``switches`` only grows."""
+    """Decides whether one topic is delivered by stream or by gossip.
+
+    ``setting`` is the configured mode, ``gossip`` is the current decision, and ``switches`` counts its changes.
+    """
 
     __slots__ = (
         "_budget",
@@ -89,19 +93,23 @@ class ModeSelector:
 
     @property
     def mode(self) -> Mode:
-        """What the topic's swarm carries. Publishers are members where the config, a program or another hub has asked
-        for gossip; where ``auto`` has chosen it they send one copy, to the hub."""
+        """The mode of the topic's swarm.
+
+        It is "standby" while streams deliver the topic. It is "gossip", with publishers as members, if the
+        configuration, a program or another hub asked for gossip. It is "hub" if ``auto`` chose gossip: publishers then
+        send one copy to the hub, which feeds the swarm.
+        """
         if not self.gossip:
             return "standby"
         return "gossip" if self._requested or self.setting == "gossip" else "hub"
 
     @property
     def uplink_limited(self) -> bool:
-        """Whether the topic was moved because of the hub's uplink (`narrow`)."""
+        """Whether the topic moved to gossip because of the hub's uplink (see `limit_uplink`)."""
         return self._budget is not self._configured_budget
 
     def pin(self, peer: int) -> bool:
-        """A spoke asks for gossip on this topic. False: the config says stream."""
+        """Keep the topic on gossip because a spoke asks for it. Return False if the topic is configured for streams."""
         if self.setting == "stream":
             return False
         self._pins.add(peer)
@@ -110,55 +118,62 @@ class ModeSelector:
         return True
 
     def unpin(self, peer: int) -> None:
-        """It is gone, or has gone back to the stream."""
+        """Withdraw the request for gossip of a connection that has closed or returned to the stream."""
         self._pins.discard(peer)
         self._sharing_hubs.discard(peer)
 
     def share_with_hub(self, peer: int | None) -> None:
-        """Another hub of the realm has the topic too: while it is here there is a swarm, whatever the config says of
-        spokes. None: no other hub is connected just now."""
+        """Keep the topic on gossip while another hub of the cluster has it too, whatever is configured for spokes.
+
+        Args:
+            peer: The other hub's connection, or None if no other hub is connected at the moment.
+        """
         if peer is not None:
             self._sharing_hubs.add(peer)
         self._requested = True
         self._switch(True)
 
     def start_gossip(self) -> None:
-        """The swarm is there already: a hub that was restarted finds its spokes in it."""
+        """Switch to gossip unless the topic is configured for streams, for example when a restarted hub finds its
+        spokes still in the swarm."""
         if self.setting != "stream":
             self._switch(True)
 
     def limit_uplink(self, bandwidth: float) -> None:
-        """Its streams have filled a line of so many bytes a second: it is by gossip until they would fit."""
+        """Switch to gossip until the topic's streams would fit an uplink of ``bandwidth`` bytes a second."""
         self._budget = replace(
             self._configured_budget, uplink_bytes=min(bandwidth, self._configured_budget.uplink_bytes)
         )
         self.start_gossip()
 
     def note_busy(self) -> None:
-        """A burst is on its way to the members: the topic is not quiet, however little is published."""
+        """Restart the delay before a return to streams, because a burst is still on its way to the members."""
         self._cheap_since = None
 
     def return_to_stream(self) -> None:
-        """Gossip has not helped: the topic goes by stream again."""
+        """Switch back to streams because gossip has not helped."""
         self._switch(False)
 
     def disable_gossip(self) -> None:
-        """No swarm can carry it: from now on it goes by stream, whatever it costs and whoever asks."""
+        """Switch to streams for good, whatever they cost and whoever asks for gossip."""
         self.setting = "stream"
         self._pins.clear()
         self._switch(False)
 
     def evaluate(self, load: TopicLoad, now: float, *, others: float = 0.0) -> bool:
-        """Once a second. True when the way is another one from now on. ``others``: what the streams of the other topics
-        cost, as a part of the budget."""
+        """Reconsider the delivery mode, and return whether it has changed. Call this once a second.
+
+        Args:
+            others: The fraction of the budget that the other topics' streams use.
+        """
         if self._sharing_hubs or self.setting == "gossip":
             return False
         if self.setting == "stream":
             return self._switch(False)
         cost = load.cost(self._budget)
         if not self.gossip:
-            dear = others + cost > 1.0 and cost >= MIN_COST
-            return self._switch(dear and load.subscribers >= MIN_SUBSCRIBERS)
+            expensive = others + cost > 1.0 and cost >= MIN_COST
+            return self._switch(expensive and load.subscribers >= MIN_SUBSCRIBERS)
         if self._pins or ((others + cost) * RETURN_DIVISOR >= 1.0 and cost * RETURN_DIVISOR >= MIN_COST):
             self._cheap_since = None
         elif self._cheap_since is None:
@@ -177,19 +192,21 @@ class ModeSelector:
 
 
 def select_modes(topics: Iterable[tuple[str, ModeSelector, TopicLoad]], budget: StreamBudget, now: float) -> list[str]:
-    """Once a second, all topics together: those whose way is another one from now on. The dearest leave the stream
-    first, and the cheapest come back first."""
+    """Reconsider the delivery modes of all topics together, and return the topics whose mode has changed.
+
+    The most expensive topics move to gossip first, and the cheapest return first. Call this once a second.
+    """
     by_cost = sorted(
-        ((load.cost(budget), topic, carrier, load) for topic, carrier, load in topics), key=lambda one: one[:2]
+        ((load.cost(budget), topic, selector, load) for topic, selector, load in topics), key=lambda entry: entry[:2]
     )
-    spent = sum(cost for cost, _, carrier, _ in by_cost if not carrier.gossip)
+    spent = sum(cost for cost, _, selector, _ in by_cost if not selector.gossip)
     moved: list[str] = []
-    for cost, topic, carrier, load in [one for one in reversed(by_cost) if not one[2].gossip]:
-        if carrier.evaluate(load, now, others=max(spent - cost, 0.0)):
+    for cost, topic, selector, load in [entry for entry in reversed(by_cost) if not entry[2].gossip]:
+        if selector.evaluate(load, now, others=max(spent - cost, 0.0)):
             spent -= cost
             moved.append(topic)
-    for cost, topic, carrier, load in [one for one in by_cost if one[2].gossip and one[1] not in moved]:
-        if carrier.evaluate(load, now, others=max(spent, 0.0)):
+    for cost, topic, selector, load in [entry for entry in by_cost if entry[2].gossip and entry[1] not in moved]:
+        if selector.evaluate(load, now, others=max(spent, 0.0)):
             spent += cost
             moved.append(topic)
     return moved

@@ -1,23 +1,24 @@
-"""A hub's machine for the swarm of one topic: who belongs to it, who hears it, and so whom the stream leaves out.
+"""The hub's state machine for one topic's swarm: who is invited, who has joined, and whose stream is therefore stopped.
 
 Rules:
-1. A spoke is told of the swarm (`Tell`) when it is admitted, when the generation rises, when the lists or the mode
-   change, and when it wants fresh bootstrap. It is told of `BOOTSTRAP` other spokes, by preference of joined ones. It
-   is told of the hub too while the swarm is `SMALL`, or if it is of a released version. Without the hub among its
-   bootstrap it joins only by way of another spoke, so that the hub's few neighbours are spokes that can forward.
-2. A spoke that says it hears the present generation goes on by stream for `OVERLAP` and is then taken out (`TakeOut`):
-   what is under way on one of the two is on the other too. It is put back the moment it says that it does not hear it.
-3. A ban raises the generation. Those taken out stay so while they move, for `MOVE` at most; who has not said by then
-   that it hears the new one is put back. The hub is in both generations meanwhile.
-4. When the topic goes back to streams (`Ended`) everybody is told to leave, and put back when it has, or after `MOVE`.
-5. A spoke that does not join in `ATTEMPTS`, or that lags (`Lagged`), is *in reserve*: the stream feeds it, and it joins
-   only while it has no hub. It is invited again after a `BACKOFF` that grows. A spoke that only publishes is in reserve
-   unless the mode is "gossip". In the mode "standby" nobody is taken out.
-6. A slow member is put back when it says that it has left, or after `MOVE`. It then subscribes from its position; newer
-   events sent before that would fill its narrow link ahead of those that it lacks.
+1. A spoke is sent an `Invite` when it is admitted, when the generation, the allow lists or the mode change, and when it
+   asks for bootstrap peers. The invitation names other spokes, preferably joined ones. It names the hub too while the
+   swarm has at most `SMALL_SWARM_SIZE` members, or if the spoke is a legacy one. Otherwise the spoke can join only
+   through another spoke, so that the hub's few neighbours are spokes that can forward.
+2. A spoke that reports having joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in
+   flight is missed; then `StopStream` follows. Its stream resumes as soon as it reports that it is no longer joined.
+3. A ban starts a new generation. Stopped streams stay stopped during the migration, for at most `MIGRATION_TIMEOUT`,
+   and resume for members that have not joined by then. Meanwhile the hub is in both generations.
+4. When the topic returns to streams (`EndSwarm`), every member is dismissed. Its stream resumes when it has left, or
+   after `MIGRATION_TIMEOUT`.
+5. A spoke that fails to join in `MAX_JOIN_ATTEMPTS`, or that lags (`MemberLagged`), is put *in reserve*: it is served
+   by stream and joins only while it has no hub. It is invited again after a growing `REJOIN_BACKOFF`. A spoke that only
+   publishes is in reserve unless the mode is "gossip". In the mode "standby" no stream is stopped.
+6. A slow member's stream resumes when it reports that it has left, or after `MIGRATION_TIMEOUT`. It then subscribes
+   from its position; newer events sent before that would fill its slow link ahead of those that it lacks.
 
-So a spoke that is taken out hears this generation, or heard a swarm a moment ago; every other is fed by stream.
-Peers are connections; a NodeId may have several. Not here: ids and secrets, sending, and what is published.
+Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
+other spoke is served by stream. A ``peer`` is a connection, and a NodeId may have several.
 """
 
 from __future__ import annotations
@@ -55,40 +56,50 @@ __all__ = [
 ]
 
 BOOTSTRAP_PEERS: Final = 2
-"""Members a spoke is told of besides the hub, and a hub comes in by. Each is asked to let it in, and has others let it
-in, who all let one go for it: with more, those who come together lose their neighbours faster than they find some
-(docs/decisions/0006)."""
+"""The number of members that an invitation names besides the hub, and through which the hub itself joins.
+
+Each one forwards the join to others, which all drop a neighbour for the newcomer. With more, spokes that arrive
+together lose neighbours faster than they find them (docs/decisions/0006).
+"""
 CANDIDATE_PEERS: Final = 5
-"""Spokes that a spoke is told of in place of the hub. It tries two, and the others when those fail."""
+"""The number of spokes in an invitation that does not name the hub. The spoke tries two, and the others if
+those fail."""
 BOOTSTRAP_POOL_SIZE: Final = 64
-"""The bootstrap is drawn from so many that said last that they hear the swarm."""
+"""The number of most recently joined members from which bootstrap peers are drawn."""
 STREAM_OVERLAP: Final = 0.5
-"""Seconds by both ways. A joiner's neighbours have it in their trees after some round trips."""
+"""Seconds for which a new member gets events by both stream and gossip. Its neighbours need some round trips to add it
+to their broadcast trees."""
 MIGRATION_TIMEOUT: Final = 10.0
-"""Seconds for a move to another generation or back to the stream; a spoke dials its new neighbours within 5."""
+"""Seconds that members have to move to a new generation or back to the stream. A spoke dials new neighbours
+within 5."""
 CONVERGENCE_TIMEOUT: Final = 10.0
-"""Seconds in which a spoke that was told of the swarm comes to hear it, if it can."""
+"""Seconds within which an invited spoke is expected to have joined, if it can join at all."""
 MIN_INVITATION_INTERVAL: Final = 1.0
-"""Seconds between answers to one spoke that wants bootstrap: it asks every two, and may not make the hub a mill."""
+"""The minimum seconds between answers to one spoke's requests for bootstrap peers. A correct spoke asks every two; this
+bounds the work that a faulty one can cause."""
 SMALL_SWARM_SIZE: Final = 3
-"""Spokes that can all be the hub's neighbours (gossip_ext/src/gossip/node.rs)."""
+"""The most members of a swarm in which all can be the hub's direct neighbours (gossip_ext/src/gossip/node.rs)."""
 MAX_JOIN_ATTEMPTS: Final = 3
-"""Invitations in a row before a spoke is in reserve for the first time; later it gets one."""
+"""The number of failed attempts to join after which a spoke is first left on the stream. After each backoff it gets
+one."""
 JOIN_ATTEMPT_TIME: Final = 3.0
-"""Seconds after an invitation in which a spoke is taken to be looking for neighbours."""
+"""Seconds after an invitation in which a spoke is assumed to be looking for neighbours."""
 READY_RATIO: Final = 10
-"""A swarm is ready when it has so many times as many members as are still joining."""
+"""A swarm counts as formed when it has this many joined members for each one that is still joining."""
 REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
-"""Seconds that a spoke waits on its stream before each attempt to rejoin. A slow member starts at the second value.
-A spoke that has been a member for as long as the last value starts again at the first."""
+"""Seconds that a spoke waits on its stream before each attempt to rejoin a swarm. A slow member starts at the second
+value. A spoke that has been a member for as long as the last value starts again at the first."""
 MAX_INFORMED_NODES: Final = 20_000
-"""NodeIds remembered as knowing this generation's id. Beyond it everybody counts as knowing it."""
+"""The most NodeIds remembered as knowing a generation's swarm id. Beyond that, every NodeId is assumed to know it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """This connection may hear the topic, and can gossip. ``reads``: it subscribes; else it only publishes.
-    ``kind``: a spoke without the capability ``gossip/2``, one with it, or another hub."""
+    """Input: a connection can gossip and may read the topic, so it should be invited to the swarm.
+
+    ``subscribes`` is false if it only publishes. ``kind`` is "released" for a legacy spoke (without the capability
+    ``gossip/2``), "spoke" for a current one, or "hub".
+    """
 
     peer: int
     node_id: str
@@ -98,14 +109,14 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Linked:
-    """A spoke says that it has a neighbour that is no hub."""
+    """Input: a spoke reports that it has another spoke as a neighbour."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLagged:
-    """A member is ``slow``, or receives nothing (progress.py)."""
+    """Input: a member is ``slow``, or else receives nothing from the swarm (progress.py)."""
 
     peer: int
     slow: bool
@@ -113,14 +124,14 @@ class MemberLagged:
 
 @dataclass(frozen=True, slots=True)
 class ModeChanged:
-    """The swarm carries something else from now on."""
+    """Input: the swarm's mode has changed to "standby", "hub" or "gossip"."""
 
     mode: Mode
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """It says that it hears the swarm of this generation."""
+    """Input: a connection reports that it receives this generation of the swarm."""
 
     peer: int
     generation: int
@@ -128,56 +139,56 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class NotJoined:
-    """It says that it does not hear the swarm."""
+    """Input: a connection reports that it does not receive the swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRequested:
-    """It wants fresh bootstrap."""
+    """Input: a connection asks for new peers through which to join the swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class Revoke:
-    """It has no more to do with the topic of its own will: it unsubscribed."""
+    """Input: a connection has unsubscribed from the topic, and should leave the swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDisconnected:
-    """Its connection ended. It may still be in the swarm."""
+    """Input: a member's connection to the hub has closed. The spoke may still be in the swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class Banned:
-    """These NodeIds must not hear the topic any more."""
+    """Input: these NodeIds must no longer receive the topic."""
 
     node_ids: frozenset[str]
     generation: int
-    """The next one, used if one of them knew the present one."""
+    """The next generation of the swarm. It is started only if a banned NodeId knew the current one."""
     agreed: bool = False
-    """The realm is at that generation already: it is used whoever knew what."""
+    """Whether the cluster is at that generation already, so that it is started in any case."""
 
 
 @dataclass(frozen=True, slots=True)
 class AllowListsChanged:
-    """Who may publish, or sign for others, is another list now."""
+    """Input: the list of allowed publishers, or of the hubs that may sign for others, has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndSwarm:
-    """The topic goes back to streams."""
+    """Input: the topic returns to streams, so all members should leave."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverlayTick:
-    """Time has passed."""
+    """Input: the time returned by `Overlay.next_due` has come."""
 
 
 Event = (
@@ -199,8 +210,10 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """``topic.swarm`` with the present id, to be joined by way of ``bootstrap`` (NodeIds); if ``reserve``,
-    only while the spoke has no hub."""
+    """Effect: invite a connection to the current generation, through the ``bootstrap`` NodeIds (``topic.swarm``).
+
+    With ``reserve`` the spoke joins only while it has no hub.
+    """
 
     peer: int
     bootstrap: tuple[str, ...]
@@ -209,48 +222,50 @@ class Invite:
 
 @dataclass(frozen=True, slots=True)
 class Dismiss:
-    """``topic.swarm`` without an id: leave."""
+    """Effect: tell a connection to leave the swarm (``topic.swarm`` without an id)."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class StopStream:
-    """The stream leaves it out from now on."""
+    """Effect: stop sending the topic to this connection by stream, since gossip now reaches it."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeStream:
-    """The stream feeds it again."""
+    """Effect: send the topic to this connection by stream again."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class JoinGeneration:
-    """The hub joins the swarm of this generation."""
+    """Effect: the hub joins this generation of the swarm."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveGeneration:
-    """The hub leaves it."""
+    """Effect: the hub leaves this generation of the swarm."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmFinished:
-    """Nobody is in it any more: the machine can be thrown away."""
+    """Effect: the swarm has ended and all members have left, so the state machine can be discarded."""
 
 
 Effect = Invite | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
 
 
 class _OverlayMember:
+    """The hub's record of one connection that has been admitted to a swarm."""
+
     __slots__ = (
         "attempts",
         "converges_by",
@@ -273,32 +288,38 @@ class _OverlayMember:
     def __init__(self, admit: Admit) -> None:
         self.node_id, self.subscribes, self.kind = admit.node_id, admit.subscribes, admit.kind
         self.linked = False
-        """Whether it has said that it has a neighbour that is no hub."""
+        """Whether the member has reported another spoke as its neighbour."""
         self.hub_in_bootstrap = False
-        """Whether the hub was among its last bootstrap."""
+        """Whether the member's last invitation named the hub as a bootstrap peer."""
         self.attempts = self.strikes = 0
-        """Invitations in vain since it last joined or was in reserve, and times that it was in reserve."""
+        """The member's failed attempts to join since it last joined, and the times that it was put in reserve."""
         self.retry_at: float | None = None
-        """When it is invited again, while it is in reserve for failing or lagging."""
+        """The time at which a member that is in reserve for failing or lagging is invited again."""
         self.joined_generation = 0
-        """The generation that it says it hears; 0: none."""
+        """The generation that the member reports having joined, or 0."""
         self.joined_at = 0.0
-        """When it last said so."""
+        """The time at which the member last reported having joined."""
         self.invited_at = float("-inf")
         self.invite_at: float | None = None
-        """It has been told a moment ago and wants more: then it is told again."""
+        """The time of a deferred invitation, for a member that asked again too soon after the last one."""
         self.converges_by: float | None = None
-        """Set when it is first told of a swarm that it does not hear. One that never comes to hear it is told again and
-        again, and may not keep the hub beating fast."""
+        """The time by which the member should have joined. Repeated invitations do not extend it, so a spoke that can
+        never join does not keep the heartbeats fast."""
         self.stream_stopped = False
         self.stop_stream_at: float | None = None
         self.resume_stream_at: float | None = None
-        """When a slow member is put back at the latest."""
+        """The latest time at which a slow member's stream resumes."""
 
 
 class Overlay:
-    """See the module. ``choose(among, most)`` draws without repeating; generations begin at 1. ``unsure``: the first
-    generation is from before this machine, and who knew it is not known."""
+    """The hub's state machine for one topic's swarm. Pass inputs to `handle` and carry out the effects that it returns.
+
+    Args:
+        hub: This hub's NodeId.
+        generation: The generation to start with, from 1.
+        choose: Draws up to a given number of NodeIds at random, without repetition.
+        inherited: Whether that generation was in use before, so that any NodeId may know its id.
+    """
 
     def __init__(
         self,
@@ -313,13 +334,13 @@ class Overlay:
         self._hub, self._choose = hub, choose
         self.generation = generation
         self.entered: list[int] = []
-        """Generations whose swarm the hub is in, the present one last."""
+        """The generations that the hub is in; the current one is last."""
         self.ending = False
         self._members: dict[int, _OverlayMember] = {}
         self._informed: set[str] = set()
         self._all_informed = inherited
         self._migration_deadline: float | None = None
-        """When the last move has to be over."""
+        """The time by which the current migration, or the end of the swarm, must be complete."""
 
     def __len__(self) -> int:
         return len(self._members)
@@ -327,82 +348,90 @@ class Overlay:
     def __contains__(self, peer: object) -> bool:
         return peer in self._members
 
-    # -- what is known
+    # -- queries
 
     def may_know_id(self, node_id: str) -> bool:
-        """Whether it may know the present id."""
+        """Return whether a NodeId may have been told the current generation's swarm id."""
         return self._all_informed or node_id in self._informed
 
     def is_stream_stopped(self, peer: int) -> bool:
-        """Whether the stream leaves it out."""
+        """Return whether a connection gets the topic by gossip only."""
         return (member := self._members.get(peer)) is not None and member.stream_stopped
 
     def members(self) -> list[int]:
+        """Return all admitted connections, whether or not they have joined."""
         return list(self._members)
 
     def joined(self) -> list[int]:
-        """Those that hear the present generation."""
-        return [peer for peer, one in self._members.items() if one.joined_generation == self.generation]
+        """Return the connections that have joined the current generation."""
+        return [peer for peer, member in self._members.items() if member.joined_generation == self.generation]
 
     @property
     def has_receivers(self) -> bool:
-        """Whether anybody hears a swarm of this topic: else what is put into it is in the way of heartbeats."""
-        return any(one.joined_generation or one.stream_stopped for one in self._members.values())
+        """Whether any member receives a generation of this swarm. If none does, events sent into it only delay
+        heartbeats."""
+        return any(member.joined_generation or member.stream_stopped for member in self._members.values())
 
     def kind(self, peer: int) -> str | None:
-        """The `Admit.kind` of a member; None for any other peer."""
+        """Return whether a member is a legacy spoke ("released"), a "spoke" or a "hub"; None if it is no member."""
         return None if (member := self._members.get(peer)) is None else member.kind
 
     def contacts(self) -> list[int]:
-        """The members that the hub should have a neighbour among: those that forward to other spokes, if any do."""
-        return [peer for peer, one in self._members.items() if one.linked] or self.joined()
+        """Return the members among which the hub should have a neighbour: those linked to other spokes, else all
+        joined."""
+        return [peer for peer, member in self._members.items() if member.linked] or self.joined()
 
     @property
     def has_legacy_members(self) -> bool:
-        """Whether a spoke of a released version has joined. It leaves again unless it hears heartbeats."""
-        return any(one.kind == "released" and one.joined_generation for one in self._members.values())
+        """Whether a spoke without ``gossip/2`` has joined. Such a spoke leaves unless it receives regular
+        heartbeats."""
+        return any(member.kind == "released" and member.joined_generation for member in self._members.values())
 
     def is_forming(self, now: float) -> bool:
-        """Whether enough subscribers are about to join that it is worth waiting for them: more than one in `FEW`."""
-        readers = [one for one in self._members.values() if one.subscribes]
-        waiting = (one for one in readers if not one.joined_generation and (one.linked or not one.attempts))
-        coming = sum(one.converges_by is not None and now < one.converges_by for one in waiting)
-        return coming * READY_RATIO > sum(bool(one.joined_generation) for one in readers)
+        """Return whether enough subscribers are still joining to be worth waiting for: more than one per `READY_RATIO`
+        joined."""
+        subscribers = [member for member in self._members.values() if member.subscribes]
+        waiting = (
+            member for member in subscribers if not member.joined_generation and (member.linked or not member.attempts)
+        )
+        joining = sum(member.converges_by is not None and now < member.converges_by for member in waiting)
+        return joining * READY_RATIO > sum(bool(member.joined_generation) for member in subscribers)
 
     def is_converging(self, now: float) -> bool:
-        """Whether somebody who was told a moment ago, and can hear them, waits for heartbeats."""
+        """Return whether a recently invited member that heartbeats can reach is waiting for them."""
         waiting = (
-            one
-            for one in self._members.values()
-            if one.joined_generation != self.generation and (one.linked or one.hub_in_bootstrap)
+            member
+            for member in self._members.values()
+            if member.joined_generation != self.generation and (member.linked or member.hub_in_bootstrap)
         )
-        return any(one.converges_by is not None and now < one.converges_by for one in waiting)
+        return any(member.converges_by is not None and now < member.converges_by for member in waiting)
 
     @property
     def subscriber_count(self) -> int:
-        """Members that subscribe: what the hub would have to send to by stream."""
-        return sum(one.subscribes for one in self._members.values())
+        """The number of members that subscribe, and that the hub would otherwise serve by stream."""
+        return sum(member.subscribes for member in self._members.values())
 
     def next_due(self) -> float | None:
-        """When a `Tick` has something to do."""
+        """Return the next time at which an `OverlayTick` has work to do, or None."""
         times = (
             at
-            for one in self._members.values()
-            for at in (one.stop_stream_at, one.resume_stream_at, one.invite_at, one.retry_at)
+            for member in self._members.values()
+            for at in (member.stop_stream_at, member.resume_stream_at, member.invite_at, member.retry_at)
         )
         dues = [at for at in times if at is not None]
         if self._migration_deadline is not None:
             dues.append(self._migration_deadline)
         return min(dues, default=None)
 
-    # -- what happens
+    # -- inputs
 
     def begin(self) -> list[Effect]:
-        """The hub enters the swarm."""
+        """Start the swarm, and return the effect by which the hub joins its first generation."""
         self.entered.append(self.generation)
         return [JoinGeneration(self.generation)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
+        """Apply one input, and return the effects to carry out, in order."""
         match event:
             case Admit():
                 return self.admit([event], now)
@@ -434,7 +463,7 @@ class Overlay:
                 return self._on_tick(now)
 
     def admit(self, admitted: Sequence[Admit], now: float) -> list[Effect]:
-        """Admits several at once, so that each can be the bootstrap of any other."""
+        """Admit several connections together, so that each can be a bootstrap peer of any other."""
         if self.ending:
             return []
         small, new = len(self._members) <= SMALL_SWARM_SIZE, list[int]()
@@ -448,10 +477,10 @@ class Overlay:
                 member.subscribes = True
                 if member.joined_generation == self.generation:
                     member.stop_stream_at = now + STREAM_OVERLAP
-        if (
-            small and len(self._members) > SMALL_SWARM_SIZE
-        ):  # they give up their place beside the hub unless they can forward
-            new += [peer for peer, one in self._members.items() if one.hub_in_bootstrap and one.kind == "spoke"]
+        if small and len(self._members) > SMALL_SWARM_SIZE:  # only those that forward may stay beside the hub
+            new += [
+                peer for peer, member in self._members.items() if member.hub_in_bootstrap and member.kind == "spoke"
+            ]
         return self._invite_all(new, now)
 
     def _on_joined(self, peer: int, generation: int, now: float) -> list[Effect]:
@@ -461,7 +490,7 @@ class Overlay:
         if generation != self.generation or self.ending:
             return [Dismiss(peer)] if self.ending else [self._invite(peer, now)]
         if not self.may_know_id(member.node_id):
-            return [self._invite(peer, now)]  # it cannot have learnt of it from us
+            return [self._invite(peer, now)]  # this hub has not told it the current id
         if self._in_reserve(member):
             return []
         fresh = member.joined_generation != generation
@@ -478,11 +507,11 @@ class Overlay:
         if member.joined_generation:
             member.converges_by = None
         member.joined_generation, member.stop_stream_at, member.linked = 0, None, False
-        found = self._resume_stream(peer, member)
+        effects = self._resume_stream(peer, member)
         if self.ending:
             del self._members[peer]
-            found += self._finish_if_empty()
-        return found
+            effects += self._finish_if_empty()
+        return effects
 
     def _on_bootstrap_requested(self, peer: int, now: float) -> list[Effect]:
         member = self._members.get(peer)
@@ -496,12 +525,13 @@ class Overlay:
             if member.attempts >= MAX_JOIN_ATTEMPTS:
                 return self._suspend(peer, now, slow=False)
         if member.kind == "spoke" and member.attempts:
-            # Its first candidates may still be answering. More that are as untried would only load the relay.
+            # Its first candidates may still answer. More untested ones would only add load on the relay.
             return [self._invitation(peer, self._bootstrap_pools(now)[:2], now)]
         return [self._invite(peer, now)]
 
     def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
-        """Puts a spoke in reserve. One of a released version knows no reserve, and is only left without an answer."""
+        """Put a spoke in reserve, on the stream. A legacy spoke has no reserve state, so its requests are
+        just ignored."""
         member = self._members[peer]
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
             member.strikes = 0
@@ -510,23 +540,25 @@ class Overlay:
         member.attempts, member.invite_at = MAX_JOIN_ATTEMPTS - 1, None
         if slow and member.stream_stopped and member.kind == "spoke":
             member.joined_generation, member.linked, member.resume_stream_at = 0, False, now + MIGRATION_TIMEOUT
-        found = self._on_not_joined(peer) if member.resume_stream_at is None else []
-        return [*found, *([self._invite(peer, now)] if member.kind == "spoke" else []), *self._check_migration()]
+        effects = self._on_not_joined(peer) if member.resume_stream_at is None else []
+        return [*effects, *([self._invite(peer, now)] if member.kind == "spoke" else []), *self._check_migration()]
 
     def _change_mode(self, mode: Mode, now: float) -> list[Effect]:
         was_standby, self.mode = self.mode == "standby", mode
-        found: list[Effect] = []
+        effects: list[Effect] = []
         if self.ending:
-            return found
+            return effects
         for peer, member in self._members.items():
             if mode == "standby":
-                found += self._resume_stream(peer, member)
+                effects += self._resume_stream(peer, member)
             elif was_standby and member.subscribes and member.joined_generation == self.generation:
                 member.stop_stream_at, member.stream_stopped = None, True
-                found.append(StopStream(peer))
+                effects.append(StopStream(peer))
             if self._in_reserve(member):
                 member.joined_generation, member.linked = 0, False
-        return found + self._invite_all([peer for peer, one in self._members.items() if one.kind == "spoke"], now)
+        return effects + self._invite_all(
+            [peer for peer, member in self._members.items() if member.kind == "spoke"], now
+        )
 
     def _revoke(self, peer: int) -> list[Effect]:
         member = self._members.pop(peer, None)
@@ -540,24 +572,24 @@ class Overlay:
         return self._check_migration()
 
     def _on_banned(self, node_ids: frozenset[str], generation: int, now: float, *, agreed: bool) -> list[Effect]:
-        found: list[Effect] = []
-        for peer in [peer for peer, one in self._members.items() if one.node_id in node_ids]:
+        effects: list[Effect] = []
+        for peer in [peer for peer, member in self._members.items() if member.node_id in node_ids]:
             member = self._members.pop(peer)
-            found += [*self._resume_stream(peer, member), Dismiss(peer)]
+            effects += [*self._resume_stream(peer, member), Dismiss(peer)]
         if self.ending or not (agreed or any(map(self.may_know_id, node_ids))):
-            return [*found, *self._check_migration()]
+            return [*effects, *self._check_migration()]
         self.generation = generation
         self._informed, self._all_informed = set(), False
         self._migration_deadline = now + MIGRATION_TIMEOUT
         self.entered.append(generation)
-        found.append(JoinGeneration(generation))
+        effects.append(JoinGeneration(generation))
         for member in self._members.values():
             member.stop_stream_at = member.converges_by = None
             member.invited_at, member.linked = now, False
-        found += self._invite_all(list(self._members), now)
+        effects += self._invite_all(list(self._members), now)
         while len(self.entered) > 2:
-            found.append(LeaveGeneration(self.entered.pop(0)))
-        return [*found, *self._check_migration()]
+            effects.append(LeaveGeneration(self.entered.pop(0)))
+        return [*effects, *self._check_migration()]
 
     def _end(self, now: float) -> list[Effect]:
         if self.ending:
@@ -568,25 +600,25 @@ class Overlay:
         return [*(Dismiss(peer) for peer in self._members), *self._finish_if_empty()]
 
     def _on_tick(self, now: float) -> list[Effect]:
-        found: list[Effect] = []
+        effects: list[Effect] = []
         due: list[int] = []
         for peer, member in self._members.items():
             if member.stop_stream_at is not None and member.stop_stream_at <= now:
                 member.stop_stream_at, member.stream_stopped = None, self.mode != "standby"
-                found += [StopStream(peer)] if member.stream_stopped else []
+                effects += [StopStream(peer)] if member.stream_stopped else []
             if member.resume_stream_at is not None and member.resume_stream_at <= now:
-                found += self._resume_stream(peer, member)
+                effects += self._resume_stream(peer, member)
             if member.retry_at is not None and member.retry_at <= now:
                 member.retry_at = member.converges_by = None
                 member.invited_at = member.invite_at = now
             if member.invite_at is not None and member.invite_at <= now:
                 due.append(peer)
-        found += self._invite_all(due, now)
+        effects += self._invite_all(due, now)
         if self._migration_deadline is not None and self._migration_deadline <= now:
-            found += self._finish_migration()
-        return found
+            effects += self._finish_migration()
+        return effects
 
-    # -- inside
+    # -- internals
 
     def _in_reserve(self, member: _OverlayMember) -> bool:
         only_publishes = not member.subscribes and self.mode != "gossip"
@@ -600,21 +632,24 @@ class Overlay:
         return [self._invitation(peer, pools, now) for peer in peers]
 
     def _bootstrap_pools(self, now: float) -> tuple[list[str], ...]:
-        """NodeIds to draw a bootstrap from, the best first: the members that joined last, spokes that have found each
-        other, and spokes that are looking for neighbours."""
-        spokes = [one for one in self._members.values() if one.kind != "hub" and not self._in_reserve(one)]
+        """Return the pools of NodeIds to draw bootstrap peers from, best first: recently joined members, spokes that
+        have found each other, and spokes that are looking for neighbours."""
+        spokes = [member for member in self._members.values() if member.kind != "hub" and not self._in_reserve(member)]
         joined = [
-            one
-            for one in spokes
-            if one.joined_generation == self.generation and (one.linked or len(self) <= SMALL_SWARM_SIZE)
+            member
+            for member in spokes
+            if member.joined_generation == self.generation and (member.linked or len(self) <= SMALL_SWARM_SIZE)
         ]
-        joined.sort(key=lambda one: (-one.joined_at, one.node_id))
-        linked = [one for one in spokes if one.linked and one.joined_generation != self.generation]
+        joined.sort(key=lambda member: (-member.joined_at, member.node_id))
+        linked = [member for member in spokes if member.linked and member.joined_generation != self.generation]
         looking = [
-            one for one in spokes if one.kind == "spoke" and not one.linked and now < one.invited_at + JOIN_ATTEMPT_TIME
+            member
+            for member in spokes
+            if member.kind == "spoke" and not member.linked and now < member.invited_at + JOIN_ATTEMPT_TIME
         ]
         return tuple(
-            list(dict.fromkeys(one.node_id for one in pool)) for pool in (joined[:BOOTSTRAP_POOL_SIZE], linked, looking)
+            list(dict.fromkeys(member.node_id for member in pool))
+            for pool in (joined[:BOOTSTRAP_POOL_SIZE], linked, looking)
         )
 
     def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> Invite:
@@ -631,11 +666,11 @@ class Overlay:
             self._informed.add(member.node_id)
         member.hub_in_bootstrap = not reserve and (member.kind != "spoke" or len(self) <= SMALL_SWARM_SIZE)
         count, others = BOOTSTRAP_PEERS if member.hub_in_bootstrap else CANDIDATE_PEERS, list[str]()
-        settled = member.joined_generation == self.generation and member.linked and member.kind == "spoke"
-        for pool in () if settled else pools[:1] if member.hub_in_bootstrap else pools:
+        established = member.joined_generation == self.generation and member.linked and member.kind == "spoke"
+        for pool in () if established else pools[:1] if member.hub_in_bootstrap else pools:
             if len(others) < count:
                 drawn = self._choose(pool, count + 1)
-                others += [one for one in drawn if one != member.node_id and one not in others]
+                others += [member for member in drawn if member != member.node_id and member not in others]
         return Invite(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
 
     def _resume_stream(self, peer: int, member: _OverlayMember) -> list[Effect]:
@@ -645,27 +680,27 @@ class Overlay:
         return [ResumeStream(peer)]
 
     def _check_migration(self) -> list[Effect]:
-        """Whether the move to the present generation, or the end, is over before its time."""
+        """Finish a migration, or the end of the swarm, early if no member is still moving."""
         if self.ending:
             return self._finish_if_empty()
-        moving = (one for one in self._members.values() if not self._in_reserve(one))
-        if self._migration_deadline is None or any(one.joined_generation != self.generation for one in moving):
+        moving = (member for member in self._members.values() if not self._in_reserve(member))
+        if self._migration_deadline is None or any(member.joined_generation != self.generation for member in moving):
             return []
         return self._finish_migration()
 
     def _finish_migration(self) -> list[Effect]:
         self._migration_deadline = None
-        found: list[Effect] = []
+        effects: list[Effect] = []
         for peer, member in self._members.items():
             if member.joined_generation != self.generation or self.ending:
                 member.joined_generation = 0
-                found += self._resume_stream(peer, member)
+                effects += self._resume_stream(peer, member)
         if self.ending:
             self._members.clear()
-            return [*found, *self._finish_if_empty()]
-        found += [LeaveGeneration(generation) for generation in self.entered[:-1]]
+            return [*effects, *self._finish_if_empty()]
+        effects += [LeaveGeneration(generation) for generation in self.entered[:-1]]
         del self.entered[:-1]
-        return found
+        return effects
 
     def _finish_if_empty(self) -> list[Effect]:
         if self._members or not self.entered:

@@ -1,21 +1,19 @@
-"""How far an author may be ahead in the swarm of one topic: of what the hub has, and of what its members have heard.
+"""Flow control for publishers in one topic's swarm: how far they may run ahead of the hub and of the members.
 
 Rules:
-1. Ahead of the hub by a window. It falls to half at most once in `CALM`, when members were overrun, and grows by an
-   eighth for each window that was acknowledged in quiet. That members ask for repairs says nothing of the pace: a swarm
-   that looks for its tree brings some messages late at any.
-2. Ahead of the slowest member by what all but a few hear in `QUEUE` seconds, between `LEAST_AHEAD` and `MOST`; by
-   `REPORT` and three windows where those are less. Members say each `REPORT` events how far they have heard a sequence.
-   Who has never said so is not waited for. So queues stay short, wherever on the way they are; the hub alone knows
-   nothing of them, since it is mostly the first to hear. How long an event was in them is how much later than the hub a
-   member said to have heard it, less the least that this ever took with it, which is the way. One word of a member that
-   is late says nothing of queues: it may have had to ask for a message that its tree did not bring. One in `FEW` does.
-3. A member is waited for as long as its patience. Time counts while an author is held up and the member is the slowest,
-   or would be next: many that hang together hold it up no longer than one. It is given back as it hears more, all of it
-   for `QUANTUM` events. Who has spent it is waited for no more until it is in sight of the newest that the hub has
-   again; what it misses it asks for.
-
-Not here: who asks for repairs, who reports, and what a publisher does with its window.
+1. A publisher may be one window ahead of the hub. When members are overrun the window halves, at most once in
+   `OVERRUN_COOLDOWN`. It grows by about an eighth for each window that is acknowledged without an overrun. Repair
+   requests do not affect it, since a swarm that is building its tree delivers some messages late at any rate.
+2. A publisher may lead the slowest member by what nearly all members receive in `MAX_QUEUE_DELAY`: from `MIN_LEAD` to
+   `MAX_WINDOW` events, or `REPORT_EVENTS` plus three windows if that is less. Members report their position every
+   `REPORT_EVENTS` events, and one that has never reported is not waited for. This keeps queues short all along the
+   path, which the hub cannot observe itself because it is usually the first to receive. An event's queueing delay is
+   how much later than the hub a member reports it, less that member's shortest such delay. One late report proves
+   nothing, as the member may have had to request a message that its tree missed; one in `LATE_REPORT_DIVISOR` does.
+3. A member may block a publisher for its backpressure budget (``max_block``). The budget is spent while the publisher
+   is blocked and the member is the slowest or would be next, so many members that stall together block it no longer
+   than one. It is refilled as the member advances, fully by `BUDGET_REFILL_EVENTS` events. A member that has spent it
+   is left behind until it is close to the hub's newest event again, and requests repairs for what it misses.
 """
 
 from __future__ import annotations
@@ -44,38 +42,50 @@ __all__ = [
 ]  # fmt: skip
 
 INITIAL_WINDOW: Final = 512
-"""Events: at 256 B, 35 messages of 4 KiB or 5 of 32, well within the 256 slots of a gossip topic."""
+"""A gossip publisher's initial window, in events. At 256 B each that is 35 messages of 4 KiB or 5 of 32 KiB, well
+within the 256 slots of a gossip topic."""
 MIN_WINDOW: Final = 64
-"""A few messages: enough that a round trip of 10 ms still allows some thousand events a second."""
+"""A gossip publisher's smallest window, in events. With a round trip of 10 ms it still allows some thousand
+a second."""
 MAX_WINDOW: Final = 4_096
-"""What an author keeps unacknowledged at most (protocol/topics/publication.py)."""
+"""A gossip publisher's largest window: the most unacknowledged events that it keeps
+(protocol/topics/publication.py)."""
 OVERRUN_COOLDOWN: Final = 0.2
-"""Seconds after an overrun in which the window does not grow; all of one wave count as one."""
+"""Seconds after an overrun in which the window neither grows nor shrinks again, so that one wave counts once."""
 GROWTH_FACTOR: Final = 1.12
+"""The factor by which the window grows, and by which a publisher's lead grows or shrinks, in one step."""
 REPORT_EVENTS: Final = 512
-"""Events between two words of a member: some 0.1 us of the hub's an event and member, where a stream costs it 1."""
+"""The number of events between a member's position reports. They cost the hub about 0.1 us for each event and member,
+where a stream costs 1 us."""
 MAX_QUEUE_DELAY: Final = 0.1
-"""Seconds: less than iroh-gossip waits before it asks for a message (wire/tree.rs), or it would ask for
-what is in a queue."""
+"""The most seconds that events should spend in a swarm's queues. It is less than iroh-gossip waits before it requests a
+message (gossip_ext/src/wire/tree.rs), which would otherwise request what is merely queued."""
 LATE_REPORT_DIVISOR: Final = 4
-"""With one in two, members heard a quarter of the messages twice in some floods: they asked for what was in queues."""
+"""A publisher's lead shrinks when one in this many member reports is late. With one in two, members requested queued
+messages and received a quarter of all messages twice in some floods."""
 MIN_LEAD: Final = 2 * REPORT_EVENTS
-"""Events: one report is always on its way, so nobody waits for one to be heard before the next is due."""
+"""The smallest number of events that a publisher may lead its slowest member by. It is two reports' worth, so that the
+publisher need not wait while one is in transit."""
 MAX_ACK_TIMES: Final = 64
-"""Times at which the hub had so much of a sequence. Who is behind all of them counts as late as the oldest."""
+"""The most acknowledgement times that are remembered for a sequence. A member behind all of them is measured against
+the oldest."""
 BUDGET_REFILL_EVENTS: Final = 4_096
-"""Events that give all patience back: who hears fewer than so many in its patience is left behind."""
+"""The number of received events that fully refill a member's backpressure budget. A member that receives fewer within
+its budget is left behind."""
 CHECK_INTERVAL: Final = 0.25
-"""Seconds between looks at who holds an author up."""
+"""Seconds between checks of the members that are blocking a publisher."""
 MAX_SEQUENCES: Final = 64
-"""Of one topic, those that were reported last. Authors beyond them are not held up by members."""
+"""The most sequences of one topic that are paced by members: those reported most recently. Members block no others."""
 
 Key = tuple[str, str]
-"""Author and epoch."""
+"""A publisher's NodeId and epoch, which identify a sequence."""
 
 
 class _PacedMember:
-    """What one member has heard of a sequence. ``way``: seconds, the least that it was later than the hub."""
+    """One member's position in a sequence, and how much of its backpressure budget it has ``spent``.
+
+    ``path_delay`` is the fewest seconds by which it has reported an event later than the hub received it.
+    """
 
     __slots__ = ("left_behind", "max_block", "path_delay", "seq", "spent")
 
@@ -87,10 +97,16 @@ class _PacedMember:
 
 
 class _PacedSequence:
-    """One author's, and who follows it. ``least`` is the slowest's number, which ``count`` members have in common;
-    ``held_at``: since when they hold the author up; ``ahead``: how many events it may be ahead of them; ``marks``: when
-    the hub had how much, from ``least`` on; ``words``: how often members came on since ``ahead`` was looked at, and
-    ``late``: how often after more than `QUEUE`."""
+    """The members' positions in one publisher's sequence, and how far the publisher may lead them.
+
+    Attributes:
+        slowest_seq: The position of the slowest member, which ``slowest_count`` members share.
+        blocked_since: The time since which those members have blocked the publisher.
+        max_lead: The number of events by which the publisher may lead them.
+        ack_times: Pairs of sequence number and the time when the hub had it, from ``slowest_seq`` on.
+        reports: The number of member reports since ``max_lead`` was last reconsidered.
+        late_reports: How many of those showed a queueing delay above `MAX_QUEUE_DELAY`.
+    """
 
     __slots__ = (
         "ack_times",
@@ -115,37 +131,37 @@ class _PacedSequence:
         self.reports = self.late_reports = 0
 
     def on_ack(self, acked: int, now: float) -> None:
-        """The hub has so much of it."""
+        """Record the time at which the hub had the sequence up to ``acked``."""
         self.newest = max(self.newest, acked)
         if not self.ack_times or acked > self.ack_times[-1][0]:
             self.ack_times.append((acked, now))
 
     def find_slowest(self) -> None:
-        followed = [one.seq for one in self.members.values() if not one.left_behind]
-        self.slowest_seq = min(followed, default=None)
-        self.slowest_count = followed.count(self.slowest_seq) if self.slowest_seq is not None else 0
+        positions = [member.seq for member in self.members.values() if not member.left_behind]
+        self.slowest_seq = min(positions, default=None)
+        self.slowest_count = positions.count(self.slowest_seq) if self.slowest_seq is not None else 0
 
     def on_report(self, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """Whether the slowest is another one now."""
-        one = self.members.get(peer)
-        if one is None:
+        """Record a member's position, and return whether the slowest position has advanced."""
+        member = self.members.get(peer)
+        if member is None:
             self.members[peer] = _PacedMember(seq, max_block)
             self.find_slowest()
             return False
-        before, one.max_block = one.seq, max_block
+        before, member.max_block = member.seq, max_block
         if seq <= before:
             return False
-        if self.blocked_since is not None and before == self.slowest_seq and not one.left_behind:
-            one.spent += now - self.blocked_since
-        one.spent = max(0.0, one.spent - max_block * (seq - before) / BUDGET_REFILL_EVENTS)
-        one.seq = seq
-        if one.left_behind:
+        if self.blocked_since is not None and before == self.slowest_seq and not member.left_behind:
+            member.spent += now - self.blocked_since
+        member.spent = max(0.0, member.spent - max_block * (seq - before) / BUDGET_REFILL_EVENTS)
+        member.seq = seq
+        if member.left_behind:
             if seq < self.newest - REPORT_EVENTS:
                 return False
-            one.left_behind, one.spent = False, 0.0
+            member.left_behind, member.spent = False, 0.0
             self.find_slowest()
             return False
-        self._adjust_lead(one, now)
+        self._adjust_lead(member, now)
         return before == self.slowest_seq and self._on_slowest_advanced(now)
 
     def _on_slowest_advanced(self, now: float) -> bool:
@@ -159,15 +175,16 @@ class _PacedSequence:
             self.blocked_since = now
         return True
 
-    def _adjust_lead(self, one: _PacedMember, now: float) -> None:
-        """A member has come on. When as many have as there are members, their words together say what is next."""
-        at = bisect_left(self.ack_times, one.seq, key=_acked)
-        if at == len(self.ack_times):  # the hub has not heard it
+    def _adjust_lead(self, member: _PacedMember, now: float) -> None:
+        """Measure the queueing delay of a member's report. After as many reports as there are members,
+        adjust the lead."""
+        index = bisect_left(self.ack_times, member.seq, key=_acked)
+        if index == len(self.ack_times):  # the hub does not have this event yet
             return
-        took = now - self.ack_times[at][1]
-        one.path_delay = min(one.path_delay, took)
+        delay = now - self.ack_times[index][1]
+        member.path_delay = min(member.path_delay, delay)
         self.reports += 1
-        self.late_reports += took - one.path_delay > MAX_QUEUE_DELAY
+        self.late_reports += delay - member.path_delay > MAX_QUEUE_DELAY
         if self.reports < len(self.members):
             return
         if LATE_REPORT_DIVISOR * self.late_reports >= self.reports:
@@ -177,25 +194,28 @@ class _PacedSequence:
         self.reports = self.late_reports = 0
 
     def leave_behind(self, now: float) -> list[Peer]:
-        """Those who are behind and whose patience is spent, from now on not waited for."""
+        """Stop waiting for the blocking members that have spent their backpressure budget, and return them."""
         assert self.blocked_since is not None
-        held = now - self.blocked_since
+        blocked_for = now - self.blocked_since
         behind = max(self.slowest_seq or 0, self.newest - REPORT_EVENTS)
-        gone = [
+        exhausted = [
             peer
-            for peer, one in self.members.items()
-            if not one.left_behind and one.seq <= behind and one.spent + held >= one.max_block
+            for peer, member in self.members.items()
+            if not member.left_behind and member.seq <= behind and member.spent + blocked_for >= member.max_block
         ]
-        for peer in gone:
+        for peer in exhausted:
             self.members[peer].left_behind = True
-        if gone:
+        if exhausted:
             self.blocked_since = now
             self.find_slowest()
-        return gone
+        return exhausted
 
 
 class Pacing:
-    """See the module. ``left_behind`` only grows: so often was a member's patience spent."""
+    """Computes the send window of each publisher in one topic's swarm, from the hub's and the members' progress.
+
+    ``left_behind`` counts how often a member has spent its backpressure budget.
+    """
 
     def __init__(self) -> None:
         self._size = float(INITIAL_WINDOW)
@@ -208,11 +228,11 @@ class Pacing:
 
     @property
     def size(self) -> int:
-        """The window in events, members left out of account."""
+        """The publishers' window in events, before it is limited by slow members."""
         return int(self._size)
 
     def on_overrun(self, now: float) -> None:
-        """A member was: its queue was full, and what came is gone there."""
+        """Halve the window because a member's queue overflowed and lost messages."""
         self._overrun_at = now
         if now - self._shrunk_at >= OVERRUN_COOLDOWN:
             self._shrunk_at = now
@@ -220,7 +240,7 @@ class Pacing:
             self._acknowledged = 0
 
     def on_ack(self, events: int, now: float) -> None:
-        """So many events more are with the hub."""
+        """Grow the window now that the hub has received ``events`` more events."""
         if now - self._overrun_at < OVERRUN_COOLDOWN:
             return
         self._acknowledged += events
@@ -229,74 +249,85 @@ class Pacing:
             self._size = min(float(MAX_WINDOW), self._size * GROWTH_FACTOR)
 
     def window(self, key: Key, acked: int, now: float) -> int:
-        """How many events after ``acked`` an author may have sent. With less than `size` it waits for members."""
-        size, one = self.size, self._sequences.get(key)
-        if one is None:
+        """Return how many events after ``acked`` a publisher may send. Less than `size` means that members are blocking
+        it."""
+        size, sequence = self.size, self._sequences.get(key)
+        if sequence is None:
             return size
-        one.on_ack(acked, now)
-        room = size if one.slowest_seq is None else max(0, one.slowest_seq + self.max_lead(key) - acked)
-        if room >= size:
-            one.blocked_since = None
+        sequence.on_ack(acked, now)
+        capacity = size if sequence.slowest_seq is None else max(0, sequence.slowest_seq + self.max_lead(key) - acked)
+        if capacity >= size:
+            sequence.blocked_since = None
             self._blocked.discard(key)
             return size
-        if one.blocked_since is None:
-            one.blocked_since = now
+        if sequence.blocked_since is None:
+            sequence.blocked_since = now
         if not self._blocked:
             self._due = now + CHECK_INTERVAL
         self._blocked.add(key)
-        return room
+        return capacity
 
     def max_lead(self, key: Key) -> int:
-        """By how many events an author may be ahead of its slowest member."""
-        one = self._sequences.get(key)
-        return min(MIN_LEAD if one is None else int(one.max_lead), REPORT_EVENTS + 3 * self.size)
+        """Return the number of events by which a publisher may lead its slowest member."""
+        sequence = self._sequences.get(key)
+        return min(MIN_LEAD if sequence is None else int(sequence.max_lead), REPORT_EVENTS + 3 * self.size)
 
     # -- members
 
     def on_report(self, key: Key, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """A member says how far it has heard a sequence: beyond what the hub has of it, if the hub was away. True: its
-        author waits, and may go on (`window`)."""
-        one = self._sequences.pop(key, None) or _PacedSequence()
+        """Record a member's position in a sequence, and return whether a blocked publisher should be sent a new
+        `window`.
+
+        The position can be beyond the hub's own if the hub was disconnected.
+        """
+        sequence = self._sequences.pop(key, None) or _PacedSequence()
         while len(self._sequences) >= MAX_SEQUENCES:
             del self._sequences[next(iter(self._sequences))]
-        self._sequences[key] = one  # in the order of the last word
-        return one.on_report(peer, seq, max_block, now) and key in self._blocked
+        self._sequences[key] = sequence  # most recently reported last
+        return sequence.on_report(peer, seq, max_block, now) and key in self._blocked
 
     def member_positions(self, key: Key) -> dict[Peer, int]:
-        """How far those have heard it that are waited for."""
-        one = self._sequences.get(key)
+        """Return the positions in a sequence of the members that its publisher waits for."""
+        sequence = self._sequences.get(key)
         return (
-            {} if one is None else {peer: member.seq for peer, member in one.members.items() if not member.left_behind}
+            {}
+            if sequence is None
+            else {peer: member.seq for peer, member in sequence.members.items() if not member.left_behind}
         )
 
     def forget(self, key: Key) -> None:
-        """Its author comes back. It went on in the swarm without the hub, which took no member's word on that: they
-        have said all that they had to say, and would be waited for in vain."""
+        """Discard the members' positions in a sequence whose publisher has reconnected.
+
+        The publisher continued in the swarm without the hub, which did not record the members' reports meanwhile. They
+        will not repeat those, and would be waited for in vain.
+        """
         self._sequences.pop(key, None)
 
     def remove_member(self, peer: Peer) -> None:
-        """It is no member any more. Whom it held up may go on at the next `look`."""
-        for one in self._sequences.values():
-            if one.members.pop(peer, None) is not None:
-                one.find_slowest()
+        """Stop waiting for a member that has left. Publishers that it blocked continue at the next `check`."""
+        for sequence in self._sequences.values():
+            if sequence.members.pop(peer, None) is not None:
+                sequence.find_slowest()
 
     def next_due(self) -> float | None:
         return self._due if self._blocked else None
 
     def check(self, now: float) -> list[Key]:
-        """At `next_due`: leaves behind whose patience is spent. Returns the sequences whose authors wait: each is to
-        be told its `window` again."""
+        """Leave behind the members whose budget is spent, and return the blocked sequences. Call this at `next_due`.
+
+        The publisher of each returned sequence should be sent its `window` again.
+        """
         if not self._blocked or now < self._due:
             return []
         self._due = now + CHECK_INTERVAL
         for key in self._blocked:
-            one = self._sequences.get(key)
-            if one is not None and one.blocked_since is not None:
-                self.left_behind += len(one.leave_behind(now))
-        found = list(self._blocked)
-        self._blocked = {key for key in found if key in self._sequences}
-        return found
+            sequence = self._sequences.get(key)
+            if sequence is not None and sequence.blocked_since is not None:
+                self.left_behind += len(sequence.leave_behind(now))
+        blocked = list(self._blocked)
+        self._blocked = {key for key in blocked if key in self._sequences}
+        return blocked
 
 
-def _acked(mark: tuple[int, float]) -> int:
-    return mark[0]
+def _acked(ack_time: tuple[int, float]) -> int:
+    return ack_time[0]

@@ -1,8 +1,8 @@
 """Measures what streams would achieve, before a topic leaves a swarm that seems too slow.
 
-A slow swarm does not show how wide the hub's uplink is. So a part of its members is served by stream for a moment, and
-their best combined rate is a lower bound of the uplink. Streams are better if that rate, shared by all subscribers,
-clearly exceeds the swarm's.
+A slow swarm does not reveal the bandwidth of the hub's uplink. Some of its members are therefore served by stream for a
+moment, and their best combined rate is a lower bound on that bandwidth. Streams are better if that rate, shared by all
+subscribers, clearly exceeds the swarm's.
 """
 
 from __future__ import annotations
@@ -13,25 +13,28 @@ from typing import Final
 __all__ = ["StreamProbe"]
 
 SAMPLE_STRIDE: Final = 4
-"""One member in so many is moved to the stream."""
+"""One in this many swarm members is moved to the stream for a measurement."""
 INTERVAL: Final = 0.5
+"""Seconds between the readings of a stream measurement."""
 SAMPLES: Final = 4
-"""Seconds between readings, and their number: the members subscribe again, and their connections start slowly."""
+"""The number of readings in a stream measurement. Several are needed because the members must resubscribe and their
+connections start slowly."""
 MARGIN: Final = 1.5
-"""How many times as fast streams must be. The swarm's rate includes its slow start."""
+"""The factor by which streams must be faster than gossip to replace it. It allows for the swarm's slow start."""
 
 
 class StreamProbe:
-    """One measurement, among ``members`` to which gossip delivers ``gossip_rate`` bytes a second."""
+    """Measures stream throughput to a sample of a swarm's ``members``, to compare it with ``gossip_rate`` (bytes a
+    second)."""
 
     def __init__(self, members: Sequence[int], gossip_rate: float, now: float) -> None:
         self.peers = list(members[::SAMPLE_STRIDE])
-        """The members that are served by stream."""
+        """The members that are served by stream during the measurement."""
         self.gossip_rate = gossip_rate
         self.uplink = 0.0
-        """The most bytes a second that they have received together."""
+        """The highest combined rate that the sampled members have received, in bytes a second."""
         self.due = now
-        """When the next reading is due."""
+        """The time of the next reading."""
         self._members, self._samples_left = len(members), SAMPLES
         self._last: tuple[int, float] | None = None
 
@@ -40,7 +43,7 @@ class StreamProbe:
         return self.uplink > MARGIN * self.gossip_rate * self._members
 
     def add_reading(self, delivered: int, now: float) -> bool:
-        """Takes the bytes that `peers` have received so far. Returns whether the measurement is over."""
+        """Record the total bytes that `peers` have received so far, and return whether the measurement is complete."""
         if self._last is not None:
             self.uplink = max(self.uplink, (delivered - self._last[0]) / (now - self._last[1]))
             self._samples_left -= 1

@@ -1,16 +1,16 @@
-"""How far the members of one swarm have received what the swarm carries, as the hub sees it.
+"""Tracks, at the hub, how much of a swarm's traffic each member has received.
 
-The hub records the swarm's events in checkpoints, and each member reports the newest sequence number that the swarm has
-brought it of each publisher. From that follow:
+The hub groups the swarm's events into checkpoints, and each member reports the newest sequence number that it has
+received from the swarm for each publisher. This yields:
 
-1. The window: the hub puts no more than `WINDOW` bytes into the swarm ahead of its slowest member.
-2. Lagging members, which go back to the stream. A member is *slow* when it has not confirmed a checkpoint `MAX_LAG`
-   after half of the members did, or twice the time that those needed. It is *cut off* when neither it nor another
-   member has confirmed the checkpoint for `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`. A checkpoint
-   that is still spreading shows a slow swarm, which 3 judges as a whole.
-3. Whether gossip helps. It does not when half of the members are later than streams would be, unless the hub's own
-   neighbours are late too, which shows that the hub's uplink is the limit. Nor does it when half of the members fetch
-   most bytes from the hub as repairs. One member among several cannot decide either.
+1. The window. The hub sends at most `WINDOW_BYTES` into the swarm ahead of its slowest member.
+2. Lagging members, which return to the stream. A member is *slow* if it has not confirmed a checkpoint `MAX_LAG` after
+   half of the members did, or in twice the time that those needed if that is later. It is *cut off* if neither it nor
+   another member has confirmed the checkpoint for `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`. A
+   checkpoint that is still spreading indicates a slow swarm, which point 3 judges as a whole.
+3. Whether gossip helps. It does not if half of the members are later than streams would be, unless the hub's own
+   neighbours are late too, which shows that the hub's uplink is the limit. Nor does it if half of the members fetch
+   most bytes from the hub as repairs. One member among several cannot decide either case.
 """
 
 from __future__ import annotations
@@ -26,42 +26,46 @@ Key = tuple[str, str]
 """A publisher's NodeId and epoch."""
 
 WINDOW_BYTES: Final = 2 * 1024 * 1024
-"""Bytes; what a member can queue for one neighbour (gossip_ext/src/gossip/link.rs)."""
+"""The most bytes that the hub sends into a swarm ahead of its slowest member. It equals what a member can queue for one
+neighbour (gossip_ext/src/gossip/link.rs)."""
 REPORT_BYTES: Final = WINDOW_BYTES // 4
-"""A member reports at once when it has received so many bytes since its last report."""
+"""The number of unreported bytes from a swarm at which a member reports its progress immediately."""
 REPORT_DELAY: Final = 0.25
-"""Seconds after which a member reports `BURST_BYTES` or more; also the time between the hub's checks."""
+"""Seconds after which a member reports its progress in a burst, and between the hub's checks of that progress."""
 QUIET_REPORT_DELAY: Final = 1.0
-"""Seconds after which a member reports less than that."""
+"""Seconds after which a member reports its progress if it has received less than `BURST_BYTES`."""
 BURST_BYTES: Final = 16_384
+"""The number of bytes from which a swarm's traffic counts as a burst for progress reports."""
 CHECKPOINT_BYTES: Final = 65_536
+"""The size at which a checkpoint is closed and the next one begins."""
 MAX_CHECKPOINTS: Final = 4_096
-"""Beyond it the newest checkpoint grows."""
+"""The most unconfirmed checkpoints of one swarm. Beyond that, the newest checkpoint keeps growing."""
 MAX_SEQUENCES: Final = 1_024
-"""Positions of one member that match no checkpoint yet. One that is forgotten makes the member look late."""
+"""The most reported positions of one member that match no checkpoint yet. Evicting one makes the member look late."""
 MAX_LAG: Final = 3.0
-"""Seconds. Programs that pause for 2 s are usual."""
+"""Seconds that a member may lag behind half of the swarm before it returns to the stream. Pauses of 2 s are common."""
 MAX_SILENCE: Final = 5.0
+"""Seconds without any confirmation of a checkpoint after which the members that lack it count as cut off."""
 MIN_RATE: Final = 25_000.0
-"""Bytes a second."""
+"""The lowest link speed that the swarm's timeouts allow for, in bytes a second."""
 LEADERS: Final = 2
-"""The first so many members to confirm a checkpoint stand for the hub's neighbours."""
+"""The number of members that confirm a checkpoint first and are taken to be the hub's neighbours."""
 SLACK: Final = 1.5
-"""Seconds that gossip may fall further behind streams than it was at the beginning of a burst."""
+"""Seconds by which gossip may fall further behind streams than it was at the start of a burst."""
 BACKLOG_SLACK_SHARE: Final = 0.15
-"""The part of what streams would still need that is added to that: the more there is, the more a wrong verdict
-costs."""
+"""The fraction of the time that streams would still need for a burst that is added to `SLACK`. The more data remains,
+the more a wrong return to streams costs."""
 SLACK_FACTOR: Final = 1.5
-"""How many times as long as the leaders half of the members may need where the hub's uplink is the limit."""
+"""How many times longer than the `LEADERS` half of the members may take, where the hub's uplink is the limit."""
 
 
 def report_due(since: float, unreported_bytes: int) -> float:
-    """Returns when a member reports what it has been receiving since the time ``since``."""
+    """Return the time at which a member should report the bytes that it has been receiving since the time ``since``."""
     return since + (REPORT_DELAY if unreported_bytes >= BURST_BYTES else QUIET_REPORT_DELAY)
 
 
 class Lagging(NamedTuple):
-    """A member that goes back to the stream: it is slower than the others (``slow``), or receives nothing."""
+    """A swarm member that should return to the stream, because it is ``slow`` or else receives nothing."""
 
     peer: int
     slow: bool
@@ -69,10 +73,11 @@ class Lagging(NamedTuple):
 
 @dataclass(slots=True)
 class _Checkpoint:
-    """Events that entered the swarm at about the time ``at``, after ``offset`` bytes of earlier ones.
+    """A group of events that entered the swarm at about the time ``at``, after ``offset`` bytes of earlier events.
 
-    ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when so many members
-    had confirmed them, and ``spread_at`` is the last confirmation."""
+    ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when `LEADERS` members
+    and half of the members had confirmed them, and ``spread_at`` is the time of the last confirmation.
+    """
 
     at: float
     offset: int
@@ -86,7 +91,7 @@ class _Checkpoint:
     half_at: float | None = None
 
     def update_times(self, now: float) -> None:
-        """Notes the times at which enough members have confirmed."""
+        """Set ``leaders_at`` and ``half_at`` if enough members have now confirmed this checkpoint."""
         if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
             self.leaders_at = now
         if self.half_at is None and self.confirmed >= self.waiting:
@@ -95,8 +100,11 @@ class _Checkpoint:
 
 @dataclass(slots=True)
 class _MemberProgress:
-    """``next`` is the number of the first checkpoint that the member has not confirmed, ``moved_at`` when it last
-    confirmed one, and ``repaired`` the bytes that it fetched as repairs since the swarm was last idle."""
+    """One swarm member's progress through the checkpoints.
+
+    ``next`` is the number of its first unconfirmed checkpoint, ``moved_at`` is when it last confirmed one, and
+    ``repaired`` is the bytes that it has fetched as repairs since the swarm was last idle.
+    """
 
     node_id: str
     next: int
@@ -106,59 +114,62 @@ class _MemberProgress:
 
 
 class SwarmProgress:
-    """The progress of the members of one swarm. ``uplink`` is the hub's, in bytes a second."""
+    """Tracks which events the members of one swarm have confirmed. ``uplink`` is the hub's bandwidth in
+    bytes a second."""
 
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
         self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
-        """Positions reported by members that are not followed yet. They do not report the same number again."""
+        """Positions reported by members that are not followed yet. They are kept because members never
+        repeat a report."""
         self._closed: deque[_Checkpoint] = deque()
         self._first = 0
-        """The number of the first of ``_closed``."""
+        """The number of the oldest checkpoint in ``_closed``."""
         self._open: _Checkpoint | None = None
         self._bytes = 0
         self._busy_offset = 0
         self._busy_since = 0.0
-        """``_bytes`` and the time when the swarm was last idle."""
+        """The time at which the current burst began; ``_busy_offset`` is the value of ``_bytes`` then."""
         self._path_delay: float | None = None
-        """How late the beginning of the present burst was. Every hop starts slowly, which says nothing of the rate."""
+        """Seconds by which the start of the current burst was late. That reflects the slow start of each hop, not the
+        rate."""
         self._streams_at = 0.0
         self._due = 0.0
 
-    # -- what is known
+    # -- queries
 
     @property
     def idle(self) -> bool:
-        """Whether every member has confirmed everything."""
+        """Whether every member has confirmed every event that entered the swarm."""
         return self._open is None and not self._closed
 
     @property
     def capacity(self) -> int:
-        """Bytes that may enter the swarm now."""
+        """The number of bytes that may enter the swarm now without exceeding the window."""
         oldest = self._closed[0] if self._closed else self._open
         return WINDOW_BYTES if oldest is None else WINDOW_BYTES - (self._bytes - oldest.offset)
 
     @property
     def unsent(self) -> int:
-        """Bytes that the leading members have not confirmed, and that may still be crossing the hub's uplink."""
-        oldest = next((one for one in self._closed if one.leaders_at is None), self._open)
+        """The bytes that the leading members have not confirmed, and that may still be crossing the hub's uplink."""
+        oldest = next((checkpoint for checkpoint in self._closed if checkpoint.leaders_at is None), self._open)
         return 0 if oldest is None else self._bytes - oldest.offset
 
     @property
     def mostly_repairs(self) -> bool:
-        """Whether most members have fetched most of the present burst from the hub."""
+        """Whether most members have fetched most of the current burst from the hub as repairs."""
         carried = self._bytes - self._busy_offset
         return 2 * sum(2 * member.repaired > carried for member in self._members.values()) > len(self._members)
 
     def next_due(self) -> float | None:
-        """When `check` has something to do."""
+        """Return the next time at which `check` has work to do, or None."""
         return None if self.idle else self._due
 
     # -- members
 
     def follow(self, peer: int, node_id: str, now: float) -> None:
-        """Expects a member to receive everything that enters the swarm from now on."""
+        """Expect a member to confirm all events that enter the swarm from now on."""
         if peer not in self._members:
             self._close()
             self._members[peer] = _MemberProgress(
@@ -166,7 +177,7 @@ class SwarmProgress:
             )
 
     def unfollow(self, peer: int, now: float) -> None:
-        """Expects nothing more of a member."""
+        """Stop waiting for a member's confirmations."""
         self._early.pop(peer, None)
         if (member := self._members.pop(peer, None)) is None:
             return
@@ -178,7 +189,8 @@ class SwarmProgress:
         self._forget_confirmed()
 
     def on_report(self, peer: int, key: Key, seq: int, now: float) -> None:
-        """Records the newest number of a sequence that the swarm has brought a member. It is kept until `unfollow`."""
+        """Record the newest number of a sequence that a member has received from the swarm, even if it is not followed
+        yet."""
         member = self._members.get(peer)
         positions = self._early.setdefault(peer, {}) if member is None else member.positions
         positions.pop(key, None)
@@ -190,14 +202,14 @@ class SwarmProgress:
             self._forget_confirmed()
 
     def on_repair(self, peer: int, size: int) -> None:
-        """Records that the hub has sent a member so many bytes as a repair."""
+        """Record that the hub has sent a member ``size`` bytes as a repair."""
         if (member := self._members.get(peer)) is not None:
             member.repaired += size
 
     # -- events
 
     def add(self, key: Key, seq: int, size: int, now: float) -> None:
-        """Records that the events of a sequence up to ``seq``, of ``size`` bytes together, have entered the swarm."""
+        """Record that a sequence's events up to ``seq``, of ``size`` bytes in total, have entered the swarm."""
         if not self._members:
             return
         if self.idle:
@@ -214,7 +226,8 @@ class SwarmProgress:
             self._close()
 
     def set_uplink(self, uplink: float) -> None:
-        """Corrects the uplink, and with it when streams would have delivered the present burst."""
+        """Correct the uplink's bandwidth, and with it the times at which streams would have delivered the current
+        burst."""
         scale, self.uplink = self.uplink / uplink, uplink
         for checkpoint in (*self._closed, *filter(None, [self._open])):
             checkpoint.streams_at = self._busy_since + (checkpoint.streams_at - self._busy_since) * scale
@@ -223,7 +236,7 @@ class SwarmProgress:
     # -- time
 
     def check(self, now: float) -> list[Lagging]:
-        """Returns the members that lag. The caller unfollows them."""
+        """Return the members that are lagging. The caller must `unfollow` them."""
         if self.idle or now < self._due:
             return []
         self._due = now + REPORT_DELAY
@@ -234,21 +247,22 @@ class SwarmProgress:
         return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now))]
 
     def failing_rate(self, now: float) -> float | None:
-        """Returns the bytes a second that gossip achieves if it does not help, else None."""
-        late = next((one for one in self._closed if one.half_at is None), None)
+        """Return gossip's throughput in bytes a second if it is worse than streams would be, else None."""
+        late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
         expected = self._expected(late)
-        at_stake = BACKLOG_SLACK_SHARE * max(self._streams_at - now, 0.0)
-        deadline = expected + at_stake + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
+        backlog_slack = BACKLOG_SLACK_SHARE * max(self._streams_at - now, 0.0)
+        deadline = expected + backlog_slack + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
         if now < deadline and not self.mostly_repairs:
             return None
         return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
 
-    # -- inside
+    # -- internals
 
     def _expected(self, checkpoint: _Checkpoint) -> float:
-        """When streams would have delivered a checkpoint, or later if the hub's uplink is narrower than assumed."""
+        """Return when streams would have delivered a checkpoint, or a later time if the hub's uplink is slower than
+        assumed."""
         if checkpoint.leaders_at is None:
             uplink_at = checkpoint.at + (checkpoint.offset + checkpoint.size - self._busy_offset) / MIN_RATE
         else:
@@ -262,7 +276,7 @@ class SwarmProgress:
             self._open = None
 
     def _advance(self, member: _MemberProgress, now: float) -> None:
-        """Confirms the checkpoints that a member's positions cover. The swarm does not bring it its own events."""
+        """Confirm the checkpoints that a member's positions cover. Its own events need no confirmation."""
         while (index := member.next - self._first) < len(self._closed):
             checkpoint = self._closed[index]
             for key, seq in checkpoint.newest.items():

@@ -1,8 +1,8 @@
-"""Events that a signed batch only names, by size and hash, since they fit into none: what comes for one by stream must
-be what was named, or it is not taken.
+"""Verifies events that are too large for a gossip message, and that a signed batch refers to by size and hash.
 
-What came before its batch is not compared; nor is what was forgotten, beyond `MOST` the oldest. An event that is not
-what was named leaves its number a hole, to be asked for again. Not here: the hash itself, which is given.
+Such an event travels separately and is accepted only if it matches its reference. One that does not match leaves a gap,
+which is requested again. An event is not verified if it arrives before its batch, or if its reference has been evicted
+(`MAX_REFERENCES`).
 """
 
 from __future__ import annotations
@@ -17,18 +17,22 @@ from broker.protocol.topics.positions import parse_origin
 __all__ = ["EventReferences", "Frame", "Reference", "split_runs"]
 
 MAX_REFERENCES: Final = 4_096
-"""Events named that have not come: as many as an author may have unacknowledged."""
+"""The most references that wait for their events; the oldest is evicted. It equals a publisher's largest window."""
 
 Reference = tuple[int, bytes]
-"""Size and hash of an event, as a batch names it."""
+"""The size and hash by which a signed batch refers to a large event."""
 Frame = bytes | Reference
-"""An event in a batch."""
+"""An entry of a signed batch: an encoded event, or a reference to one."""
 EventId = tuple[str, str, str, int]
-"""Topic, author, epoch and number."""
+"""The topic, publisher, epoch and sequence number that identify an event."""
 
 
 class EventReferences:
-    """``hash_of`` is the hash that batches use."""
+    """Remembers the references to large events in signed batches, and checks the events against them when they arrive.
+
+    Args:
+        hash_of: The hash function that batches use.
+    """
 
     def __init__(self, hash_of: Callable[[bytes], bytes]) -> None:
         self._hash_of = hash_of
@@ -36,21 +40,21 @@ class EventReferences:
         self.refused = 0
 
     def add(self, event_id: EventId, reference: Reference) -> None:
-        """A batch names it. Of two that name the same, the first counts."""
+        """Remember the reference to an event, unless there is one already."""
         if event_id not in self.known:
             if len(self.known) >= MAX_REFERENCES:
                 del self.known[next(iter(self.known))]
             self.known[event_id] = reference
 
-    def add_batch(self, topic: str, author: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
-        """What a batch only names."""
+    def add_batch(self, topic: str, publisher: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
+        """Remember all references in a batch whose first entry has the sequence number ``first_seq``."""
         if tuple in map(type, frames):
             for seq, frame in enumerate(frames, first_seq):
                 if isinstance(frame, tuple):
-                    self.add((topic, author, epoch, seq), frame)
+                    self.add((topic, publisher, epoch, seq), frame)
 
     def verify(self, event_id: EventId, frame: bytes) -> bool:
-        """Whether an event may be taken: it is the one that was named, or none was."""
+        """Return whether an event matches its reference or has none. A matching reference is then forgotten."""
         reference = self.known.get(event_id)
         if reference is None:
             return True
@@ -61,18 +65,21 @@ class EventReferences:
         return True
 
     def verify_message(self, message: Message, frame: bytes) -> bool:
-        """The same of an event as it came by stream."""
-        place = parse_origin(message.meta)
-        return place is None or self.verify((message.type, *place), frame)
+        """Return whether an event that came by stream matches its reference or has none."""
+        origin = parse_origin(message.meta)
+        return origin is None or self.verify((message.type, *origin), frame)
 
 
 def split_runs(first_seq: int, frames: Sequence[Frame]) -> Iterator[tuple[int, list[bytes]]]:
-    """A batch's events as runs, with the number of each one's first; an empty run stands for one that is only named."""
-    at = first_seq
+    """Split a batch into runs of complete events, and yield each run with its first sequence number.
+
+    A reference is yielded as an empty run.
+    """
+    start = first_seq
     for kind, group in groupby(frames, type):
         run: list[Any] = list(group)
         if kind is bytes:
-            yield at, run
+            yield start, run
         else:
-            yield from ((seq, []) for seq in range(at, at + len(run)))
-        at += len(run)
+            yield from ((seq, []) for seq in range(start, start + len(run)))
+        start += len(run)

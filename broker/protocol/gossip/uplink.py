@@ -1,12 +1,13 @@
-"""What the hub's line takes of one topic's streams, read from the connections of a few subscribers.
+"""Estimates how much of one topic's streams the hub's uplink can carry, from the connections of a few subscribers.
 
 Rules:
-1. The streams are given `AHEAD` more than the middle one of those has sent, and what it sends in `SPAN`. So what is
-   given doubles with each round trip while the line takes it. The quickest would not do: it has the share of four.
-2. The line is full when half of them have been behind for `SPAN` and have lost packets meanwhile. Loss alone is a bad
-   path, and being behind alone a busy subscriber: gossip helps neither.
+1. The streams may be given what the median connection has sent, plus what it sends in `RATE_WINDOW`, plus
+   `HEADROOM_BYTES`. The amount therefore doubles with each round trip while the uplink keeps up. The fastest
+   connection would mislead, since it gets the share of four.
+2. The uplink is saturated when half of the connections have been behind for `RATE_WINDOW` and have lost packets in that
+   time. Loss alone indicates a bad path, and being behind alone a busy subscriber; gossip helps with neither.
 
-Not here: what waits meanwhile, and what follows from a full line (hub/gossip/throttle.py).
+The ingress throttle (hub/gossip/throttle.py) queues the events and acts on the result.
 """
 
 from __future__ import annotations
@@ -19,23 +20,23 @@ from typing import Final, NamedTuple
 __all__ = ["FAST_STREAM_RATE", "HEADROOM_BYTES", "LOSS_WINDOW", "ConnectionReading", "UplinkEstimator"]
 
 HEADROOM_BYTES: Final = 16_384
-"""Bytes for each subscriber: about what QUIC sends before it knows anything of a path."""
+"""Bytes that each subscriber's stream may be given beyond what it is known to carry: about QUIC's initial window."""
 RATE_WINDOW: Final = 0.25
-"""Seconds: more than a round trip."""
+"""Seconds over which a connection's send rate is averaged. It is longer than a round trip."""
 LOSS_WINDOW: Final = 2.0
-"""Seconds in which a full line loses packets, also one with a long queue. What was lost earlier says nothing."""
+"""Seconds within which a saturated uplink loses packets, even if it has a long queue. Earlier losses are ignored."""
 FAST_STREAM_RATE: Final = 2_000_000.0
-"""Bytes a second for each subscriber from which a swarm would be no quicker."""
+"""The stream rate, in bytes a second to each subscriber, from which gossip would be no faster."""
 IDLE_TIME: Final = 1.0
-"""Seconds without a look, and so with hardly an event, after which the next events may begin a burst."""
+"""Seconds without an update, and so almost without events, after which new events may be the start of a burst."""
 PACING_INTERVAL: Final = 0.025
-"""Seconds' worth of bytes that paced streams are given at once."""
+"""The largest amount that paced streams are given in one step, in seconds' worth of bytes."""
 MIN_TOPIC_SHARE: Final = 0.05
-"""Of what a full line carries, below which a topic is not what fills it."""
+"""The fraction of a saturated uplink's traffic that a topic must have to count as the cause."""
 
 
 class ConnectionReading(NamedTuple):
-    """Of one connection: bytes sent and packets lost so far, and bytes that QUIC has not taken yet."""
+    """A snapshot of one connection: total bytes sent, total packets lost, and bytes that QUIC has not accepted yet."""
 
     sent: int
     lost: int
@@ -44,8 +45,11 @@ class ConnectionReading(NamedTuple):
 
 @dataclass(slots=True)
 class _SampledConnection:
-    """``unsent``: of the topic's bytes, at least; ``carried``: of all, in the last `SPAN`; ``first``: the reading when
-    the streams fell behind."""
+    """The state of one subscriber's connection that is sampled to estimate the uplink.
+
+    ``first`` is the reading when the streams fell behind, ``unsent`` is a lower bound on the topic's unsent bytes, and
+    ``carried`` is the bytes of all topics sent in the last `RATE_WINDOW`.
+    """
 
     first: ConnectionReading
     last: ConnectionReading
@@ -58,12 +62,14 @@ class _SampledConnection:
 
     @property
     def capacity(self) -> float:
-        """After a loss little: invitations to a swarm would wait behind it."""
+        """The bytes that the connection may be given now. After packet loss that is little, since swarm invitations
+        would queue behind them."""
         return self.carried / (8 if self.has_loss else 1) - self.unsent
 
 
 class UplinkEstimator:
-    """See the module. All bytes are those of one subscriber."""
+    """Estimates how fast one topic's streams can be fed, and detects a saturated uplink. Byte counts are per
+    subscriber."""
 
     __slots__ = (
         "_behind_since",
@@ -82,55 +88,65 @@ class UplinkEstimator:
         self._queued_bytes = 0
         self._tokens, self._paced_at = 0.0, -math.inf
         self.busy_since = -math.inf
-        """The first look after `QUIET`."""
+        """The time of the first update after an idle period of `IDLE_TIME`."""
         self.ring_index = 0
-        """For whoever looks: how far the topic's ring was the last time."""
+        """The topic index that the ring had reached at the last update. The caller maintains it."""
 
     @property
     def capacity(self) -> int:
-        """Bytes that the streams may be given now."""
-        rooms = sorted(one.capacity for one in self._sampled.values()) or [0.0]
-        return HEADROOM_BYTES + round(rooms[len(rooms) // 2])
+        """The bytes that each stream may be given now."""
+        capacities = sorted(connection.capacity for connection in self._sampled.values()) or [0.0]
+        return HEADROOM_BYTES + round(capacities[len(capacities) // 2])
 
     @property
     def rate(self) -> float:
-        """Bytes a second, of late."""
-        return sum(one.carried for one in self._sampled.values()) / max(len(self._sampled), 1) / RATE_WINDOW
+        """The recent send rate of the sampled connections, in bytes a second on average."""
+        return (
+            sum(connection.carried for connection in self._sampled.values()) / max(len(self._sampled), 1) / RATE_WINDOW
+        )
 
     def update(self, readings: Mapping[int, ConnectionReading], queued_bytes: int, now: float) -> bool:
-        """The streams were ``given`` so many bytes since the last look. True: the line is full."""
+        """Add new readings of the sampled connections, and return whether the uplink is saturated.
+
+        Args:
+            queued_bytes: The bytes that each stream was given since the last update.
+        """
         if now - self._updated_at > IDLE_TIME:
             self.busy_since = now
-        spans, self._updated_at = (now - self._updated_at) / RATE_WINDOW, now
+        windows, self._updated_at = (now - self._updated_at) / RATE_WINDOW, now
         known = self._sampled
-        self._sampled = {peer: known.get(peer) or _SampledConnection(one, one) for peer, one in readings.items()}
+        self._sampled = {
+            peer: known.get(peer) or _SampledConnection(reading, reading) for peer, reading in readings.items()
+        }
         for peer in readings.keys() & known.keys():
-            probe, sent = known[peer], readings[peer].sent - known[peer].last.sent
-            probe.unsent = max(0, probe.unsent + queued_bytes - sent)
-            probe.carried = probe.carried * math.exp(-spans) + sent / max(spans, 1.0)
-            probe.last = readings[peer]
+            connection, sent = known[peer], readings[peer].sent - known[peer].last.sent
+            connection.unsent = max(0, connection.unsent + queued_bytes - sent)
+            connection.carried = connection.carried * math.exp(-windows) + sent / max(windows, 1.0)
+            connection.last = readings[peer]
         self._queued_bytes += queued_bytes
         self._tokens -= queued_bytes if known else 0
         return self._is_saturated(now)
 
     def pace(self, rate: float, now: float) -> int:
-        """Returns the bytes that the streams may be given now at ``rate`` bytes a second. Call it after `look`."""
+        """Return the bytes that each stream may be given now, paced at ``rate`` bytes a second. Call `update` first."""
         self._tokens = min(self._tokens + (now - self._paced_at) * rate, PACING_INTERVAL * rate)
         self._paced_at = now
         return math.ceil(self._tokens)
 
     def _is_saturated(self, now: float) -> bool:
-        probes = self._sampled.values()
-        behind = [one for one in probes if 2 * (one.unsent + one.last.queued) > HEADROOM_BYTES]
-        if not behind or 2 * len(behind) < len(probes):
+        sampled = self._sampled.values()
+        behind = [
+            connection for connection in sampled if 2 * (connection.unsent + connection.last.queued) > HEADROOM_BYTES
+        ]
+        if not behind or 2 * len(behind) < len(sampled):
             self._behind_since = -math.inf
             return False
         if now - self._behind_since > LOSS_WINDOW:
             self._behind_since, self._queued_bytes = now, 0
-            for one in probes:
-                one.first = one.last
-        hurt = sum(one.has_loss for one in behind)
-        sent = sum(one.last.sent - one.first.sent for one in probes) / len(probes)
+            for connection in sampled:
+                connection.first = connection.last
+        lossy = sum(connection.has_loss for connection in behind)
+        sent = sum(connection.last.sent - connection.first.sent for connection in sampled) / len(sampled)
         seconds = now - self._behind_since
-        narrow = seconds >= RATE_WINDOW and 2 * hurt >= len(probes) and sent < FAST_STREAM_RATE * seconds
-        return narrow and self._queued_bytes >= MIN_TOPIC_SHARE * sent
+        saturated = seconds >= RATE_WINDOW and 2 * lossy >= len(sampled) and sent < FAST_STREAM_RATE * seconds
+        return saturated and self._queued_bytes >= MIN_TOPIC_SHARE * sent

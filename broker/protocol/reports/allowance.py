@@ -10,13 +10,15 @@ from broker.protocol.reports.message import Counts
 __all__ = ["MAX_ACCOUNTS", "Allowances"]
 
 MAX_ACCOUNTS: Final = 32_768
-"""Pairs of NodeId and topic label. The least recently used one is evicted, and starts from zero if it returns."""
+"""The most pairs of subscriber and topic label whose totals are tracked. The least recently used one is evicted, and
+starts from zero if it returns."""
 
 _ZERO: Final = (0,) * len(Counts._fields)
 
 
 class Allowances:
-    """The totals that each subscriber has claimed and has been credited with."""
+    """Caps the counts that each subscriber reports at what the topic has carried, so that false reports cannot inflate
+    metrics."""
 
     def __init__(self, capacity: int = MAX_ACCOUNTS) -> None:
         self._capacity = capacity

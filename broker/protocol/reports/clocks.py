@@ -8,13 +8,14 @@ from typing import Final
 __all__ = ["MAX_CLOCKS", "ClockOffsets"]
 
 MAX_CLOCKS: Final = 32_768
-"""NodeIds. An estimate outlives its connection, since subscribers report after a publisher has left."""
+"""The most NodeIds whose clock offset is remembered. An estimate outlives its connection, since subscribers may report
+after a publisher has left."""
 MAX_SAMPLE_AGE: Final = 60.0
-"""Seconds after which an estimate is replaced even by a worse one: clocks drift and are set."""
+"""Seconds after which a clock offset is replaced even by a worse estimate, because clocks drift and get adjusted."""
 
 
 class ClockOffsets:
-    """Offsets in seconds by NodeId."""
+    """Estimates how many seconds each spoke's clock is ahead of the hub's."""
 
     def __init__(self, capacity: int = MAX_CLOCKS) -> None:
         self._capacity = capacity

@@ -12,21 +12,23 @@ from broker.protocol.topics.trie import TopicTrie
 __all__ = ["MAX_DEPARTURES", "MAX_PATTERNS", "UNSUBSCRIBE_GRACE", "Departure", "Departures"]
 
 MAX_DEPARTURES: Final = 50_000
-"""Pairs of NodeId and pattern."""
+"""The most ended subscriptions (pairs of NodeId and pattern) that the hub remembers for receipts."""
 MAX_PATTERNS: Final = 1_000
-"""Patterns of one NodeId."""
+"""The most ended subscription patterns that the hub remembers for one NodeId."""
 UNSUBSCRIBE_GRACE: Final = 10.0
 """Seconds for which an unsubscribe is remembered. A program that shuts down unsubscribes just before it disconnects."""
 
 
 class Departure(NamedTuple):
+    """An ended subscription: the spoke's name, when it ended, and when the hub forgets it."""
+
     name: str
     at: float
     expires: float
 
 
 class Departures:
-    """Former subscriptions by NodeId and pattern. An entry stays when its subscriber returns."""
+    """Remembers ended subscriptions by NodeId and pattern, for receipts. An entry stays when its subscriber returns."""
 
     def __init__(self, capacity: int = MAX_DEPARTURES) -> None:
         self._capacity, self._size = capacity, 0
@@ -41,36 +43,38 @@ class Departures:
         return node_id in self._by_node
 
     def on_unsubscribe(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
-        """Record patterns that a connected spoke gave up. Returns the number of entries evicted."""
+        """Record patterns from which a connected spoke has unsubscribed, and return the number of entries evicted."""
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
 
     def on_disconnect(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
-        """Record the patterns of a closed connection, and those just given up. Returns the number evicted."""
+        """Record a closed connection's patterns, including those it has just unsubscribed from; return the number
+        evicted."""
         known = self._by_node.get(node_id, {})
-        recent = [pattern for pattern, one in known.items() if one.at > now - UNSUBSCRIBE_GRACE]
+        recent = [pattern for pattern, departure in known.items() if departure.at > now - UNSUBSCRIBE_GRACE]
         return self.restore(node_id, name, (*recent, *patterns), now)
 
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
-        """Record patterns of a subscriber that has been offline since the time ``at``. Returns the number evicted."""
+        """Record the patterns of a subscriber that has been offline since the time ``at``; return the
+        number evicted."""
         return self._add(node_id, patterns, Departure(name, at, at + MAX_AGE))
 
     def offline(self, now: float) -> Iterator[tuple[str, Departure, list[str]]]:
         """Yield each disconnect that is remembered, with its NodeId and patterns."""
         for node_id, known in self._by_node.items():
             patterns: dict[Departure, list[str]] = {}
-            for pattern, one in known.items():
-                if one.expires > now + UNSUBSCRIBE_GRACE:
-                    patterns.setdefault(one, []).append(pattern)
-            yield from ((node_id, one, its) for one, its in patterns.items())
+            for pattern, departure in known.items():
+                if departure.expires > now + UNSUBSCRIBE_GRACE:
+                    patterns.setdefault(departure, []).append(pattern)
+            yield from ((node_id, departure, group) for departure, group in patterns.items())
 
     def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
         """Return the latest departure of each NodeId that subscribed to a topic."""
         found: dict[str, Departure] = {}
         for pattern in self._patterns.patterns_matching(topic):
             for node_id in self._by_pattern[pattern]:
-                one = self._by_node[node_id][pattern]
-                if one.expires > now and one.at >= found.get(node_id, one).at:
-                    found[node_id] = one
+                departure = self._by_node[node_id][pattern]
+                if departure.expires > now and departure.at >= found.get(node_id, departure).at:
+                    found[node_id] = departure
         return found
 
     def includes(self, node_id: str, topic: str, now: float) -> bool:
@@ -81,9 +85,9 @@ class Departures:
         )
 
     def expire(self, now: float) -> None:
-        """Free the entries whose time is over."""
+        """Remove the ended subscriptions that have expired."""
         for node_id, known in list(self._by_node.items()):
-            for pattern in [pattern for pattern, one in known.items() if one.expires <= now]:
+            for pattern in [pattern for pattern, departure in known.items() if departure.expires <= now]:
                 self._remove(node_id, pattern)
 
     def _add(self, node_id: str, patterns: Iterable[str], departure: Departure) -> int:

@@ -28,17 +28,18 @@ RECEIPTS: Final = "hub.receipts"
 """The hub operation that lists which subscribers have an event."""
 
 MAX_ROWS: Final = 512
-"""Sequences in one report."""
+"""The most sequences (rows) in one subscriber report."""
 MAX_LOST_RANGES: Final = 16
-"""Lost ranges in one row. Older ones are merged, so some received events then count as lost."""
+"""The most lost ranges in one row of a report. Older ones are merged, so some received events then count as lost."""
 MAX_SAMPLES: Final = 8
-"""Latency samples in one row."""
+"""The most latency samples in one row of a report."""
 
 Milliseconds = Annotated[StrictInt, Field(ge=-MAX_SEQ, le=MAX_SEQ)]
 
 
 class Counts(NamedTuple):
-    """What happened since the previous report. Each event counts once, and for gossip only if no stream brought it."""
+    """A subscriber's event and byte counts since its previous report. Each event counts once, and for gossip only if it
+    did not also arrive by stream."""
 
     stream_events: Number = 0
     stream_bytes: Number = 0
@@ -65,7 +66,10 @@ class SequenceReport(NamedTuple):
 
 @dataclass(frozen=True)
 class SubscriberReport(Schema):
-    """``clock`` is the sender's Unix time in ms; ``skipped`` counts changes that its backlog had no room for."""
+    """The ``topic.report`` message, which tells the hub what a subscriber has received.
+
+    ``clock`` is the sender's Unix time in ms, and ``skipped`` counts the changes that did not fit into its backlog.
+    """
 
     TYPE = "topic.report"
     clock: Milliseconds

@@ -14,22 +14,22 @@ from broker.protocol.topics.tracker import Range, add_range
 __all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "ReportedPosition", "SequenceKey"]
 
 MAX_POSITIONS: Final = 100_000
-"""Pairs of subscriber and sequence."""
+"""The most positions (pairs of subscriber and sequence) that the hub remembers for receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds for which the hub remembers a subscriber after its last report, and after it disconnects."""
 
 SequenceKey = tuple[str, str, str]
-"""Topic, publisher and epoch."""
+"""The topic, publisher and epoch that identify a sequence of events."""
 Outcome = Literal["received", "missed", "late"]
 
 
 class ReportedPosition(NamedTuple):
-    """One subscriber's state in one sequence."""
+    """The events of one publisher's sequence that one subscriber has reported as received."""
 
     subscribed_from: int
-    """Earlier events were published before the subscriber first subscribed."""
+    """The first sequence number that was published after the subscriber first subscribed."""
     settled: int
-    """Events up to here that are not in ``received`` will not arrive."""
+    """The sequence number up to which the outcome is final: events that are not in ``received`` will not arrive."""
     received: tuple[Range, ...]
 
     def merged(self, row: SequenceReport) -> ReportedPosition:
@@ -60,7 +60,7 @@ class _Subscriber:
 
 
 class PositionTable:
-    """Positions by NodeId and sequence, each in the order of its last report."""
+    """Stores the subscribers' reported positions by NodeId and sequence, and evicts the least recently reported."""
 
     def __init__(self, capacity: int = MAX_POSITIONS) -> None:
         self._capacity, self._size = capacity, 0

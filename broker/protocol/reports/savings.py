@@ -10,13 +10,13 @@ Problem = Literal["serves_nobody", "saves_nothing"]
 
 
 class Totals(NamedTuple):
-    """A topic's bytes so far."""
+    """A topic's cumulative byte counts, from which the savings of gossip are computed."""
 
     published: int
     delivered: int
-    """What subscribers report that they received by gossip alone."""
+    """The bytes that subscribers report having received by gossip alone."""
     sent: int
-    """What the hub sent into the swarm."""
+    """The bytes that the hub has sent into the swarm."""
 
 
 def diagnose(before: Totals, after: Totals, *, by_gossip: int, unreported: int) -> Problem | None:

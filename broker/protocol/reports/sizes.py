@@ -10,11 +10,11 @@ from broker.protocol.codec import Parts, encode
 __all__ = ["parts_bytes", "stream_bytes"]
 
 _ENVELOPE: Final = len(encode("", 0, {"author": "0" * 64, "epoch": "0" * 16, "seq": 0})) - len("00{},")
-"""Bytes of a frame that a batch in parts leaves out, apart from the topic and the sequence number."""
+"""The bytes of an event's frame that a compact batch (`Parts`) omits, apart from the topic and the sequence number."""
 
 
 def parts_bytes(topic: str, first_seq: int, parts: Parts) -> int:
-    """Return the bytes of events that came in parts. Each sequence number is taken to be as long as the first."""
+    """Return the size of a compact batch's events as stream frames, assuming sequence numbers as long as the first."""
     count, text = parts
     return len(text) - 1 + count * (_ENVELOPE + len(topic) + len(str(first_seq)))
 

@@ -15,13 +15,13 @@ from broker.protocol.topics.verdict import Verdict
 __all__ = ["MAX_REPORT_BURST", "QUIET_DELAY", "Arrivals", "ReportSchedule", "SequenceView", "Tally"]
 
 QUIET_DELAY: Final = 0.05
-"""Seconds without an event after which a report is sent."""
+"""Seconds without an event after which a subscriber sends its report."""
 MAX_REPORT_BURST: Final = 4
-"""Reports that may be sent in quick succession. After that there is one per interval."""
+"""The most reports that a subscriber sends in quick succession. After that it sends one per interval."""
 
 
 class Arrivals:
-    """What arrived in one sequence since the previous report, duplicates included."""
+    """Counts the events and bytes that have arrived in one sequence since the previous report, duplicates included."""
 
     __slots__ = ("_stride", "bytes", "dropped", "events", "gossip_bytes", "gossip_events", "latency", "next_sample")
 
@@ -51,7 +51,7 @@ class Arrivals:
 
 
 class SequenceView(NamedTuple):
-    """One subscription's view of a sequence."""
+    """One subscription's state in one publisher's sequence, from which a row of a report is built."""
 
     verdict: Verdict
     droppable_from: int | None = None
@@ -94,13 +94,13 @@ class _Totals(NamedTuple):
 
 
 class Tally:
-    """What was last reported of one sequence, by subscription."""
+    """Builds the report rows of one sequence, from the changes in each subscription since the last report."""
 
     __slots__ = ("_duplicates", "_positions", "_totals")
 
     def __init__(self) -> None:
         self._totals: dict[str, tuple[int | None, _Totals]] = {}
-        """With the start of the sequence, once that can no longer move."""
+        """Each subscription's last reported totals, with the start of the sequence once that can no longer move."""
         self._positions: list[tuple[int, int, tuple[Range, ...]]] = []
         self._duplicates = 0
         """Stream arrivals that were not new. The hub counted them as deliveries, so they are deducted from gossip."""
@@ -122,7 +122,8 @@ class Tally:
         return [first, *(SequenceReport(*key, *position, Counts(), ()) for position in positions[1:])]
 
     def _counts(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> Counts:
-        """Count for the spoke as a whole: of several subscriptions, the largest change."""
+        """Return the counts since the last report for the spoke as a whole: the largest change among its
+        subscriptions."""
         before, self._totals = self._totals, {}
         new = repaired = lost = 0
         for name, reading in readings.items():
