@@ -1,8 +1,8 @@
-"""What the hub puts into a topic's swarm for authors that are not in it: their events, and where their sequences end.
+"""The queue of events, and the timers of heads, that the hub sends into a swarm for publishers that are not members.
 
-Events wait here while gossip is full; then the topic's acknowledgements are withheld, which slows their authors down.
-Beyond the bound the oldest are left out: members see a hole and ask the hub, whose ring has them. Not here: which
-events need it (swarm.py).
+Events wait in the queue while the swarm is full. The topic's acknowledgements are then withheld, which slows the
+publishers down. If the queue overflows, its oldest events are discarded: members see a gap and request a repair from
+the hub, whose ring has them. Both classes are used by feed.py.
 """
 
 from __future__ import annotations
@@ -17,22 +17,26 @@ from broker.protocol.topics.sequence_table import MAX_CURRENT_SEQUENCES
 __all__ = ["ForwardQueue", "HeadTimers"]
 
 MAX_RUN_EVENTS: Final = 256
+"""The most events of one publisher that are handed to the extension in one call."""
 MAX_RUN_BYTES: Final = 65_536
-"""Events of one author handed over at a time, and their bytes: so that a queue that is not full takes them."""
+"""The most bytes that are handed to the extension in one call, so that any queue that is not full accepts them."""
 MAX_WAITING_EVENTS: Final = 8_192
-"""Events that wait for room in gossip: two authors' full windows."""
+"""The most events that wait to be forwarded into one swarm: the full windows of two publishers."""
 MAX_WAITING_BYTES: Final = 8 * 1024 * 1024
-"""Their bytes: that many events of 1 KB."""
+"""The most bytes that wait to be forwarded into one swarm: `MAX_WAITING_EVENTS` events of 1 KB."""
 
 STREAM_HEAD_DELAYS: Final = (1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 10.0)
-"""Seconds between the heads of an author that cannot tell them itself, after its last event; then it is silent."""
+"""Seconds between the heads that the hub announces after the last event of a publisher outside the swarm."""
 GOSSIP_HEAD_DELAYS: Final = (3.0, 6.0, 12.0)
-"""The same for one that tells them itself: it may be gone, and its last event not be everywhere."""
+"""Seconds between the heads that the hub announces for a publisher in the swarm. That publisher sends its own, but may
+disconnect before its last event has reached every member."""
 
 Key = tuple[str, str]
 
 
 class _Run:
+    """Consecutive events of one publisher and epoch, starting at the sequence number ``first``."""
+
     __slots__ = ("first", "frames", "key", "size")
 
     def __init__(self, key: Key, first: int) -> None:
@@ -41,7 +45,8 @@ class _Run:
 
 
 class ForwardQueue:
-    """One topic's. ``left_out`` only grows."""
+    """A bounded queue of the events that the hub forwards into one topic's swarm. ``left_out`` counts those
+    discarded."""
 
     def __init__(self) -> None:
         self._runs: deque[_Run] = deque()
@@ -53,15 +58,16 @@ class ForwardQueue:
 
     @property
     def size(self) -> int:
-        """Bytes of the events that wait."""
+        """The total size of the queued events, in bytes."""
         return self._bytes
 
     def clear(self) -> None:
-        """Forgets what waits: the topic goes by stream from now on."""
+        """Discard all queued events, because the topic returns to streams."""
         self._runs.clear()
         self._waiting = self._bytes = 0
 
     def add(self, key: Key, seq: int, frame: bytes) -> None:
+        """Queue an event, and discard the oldest ones if the queue overflows."""
         run = self._runs[-1] if self._runs else None
         full = run is None or len(run.frames) >= MAX_RUN_EVENTS or run.size + len(frame) > MAX_RUN_BYTES
         if run is None or full or run.key != key or run.first + len(run.frames) != seq:
@@ -75,11 +81,11 @@ class ForwardQueue:
             self.left_out += self._pop_oldest()
 
     def _pop_oldest(self) -> int:
-        """The first run waits no more. Returns its events."""
-        gone = self._runs.popleft()
-        self._waiting -= len(gone.frames)
-        self._bytes -= gone.size
-        return len(gone.frames)
+        """Remove the oldest run from the queue, and return its number of events."""
+        run = self._runs.popleft()
+        self._waiting -= len(run.frames)
+        self._bytes -= run.size
+        return len(run.frames)
 
     def flush(
         self,
@@ -87,16 +93,19 @@ class ForwardQueue:
         others: Iterable[ext.Swarm] = (),
         on_sent: Callable[[Key, int, int], bool] = lambda _key, _last, _size: True,
     ) -> bool:
-        """Hands over what there is, and returns False if something has to wait. ``others``: swarms that are being left,
-        which get it if they have room. ``on_sent`` gets the sequence, last number and bytes of each run, and returns
-        whether the members have room for another."""
+        """Send queued events into the swarm, and return whether the queue is now empty.
+
+        Args:
+            others: Older generations of the swarm, which get the events too if they have capacity.
+            on_sent: Called with the sequence, last number and size of each run; returns whether to send another.
+        """
         while self._runs:
             run = self._runs[0]
-            author, epoch = run.key
-            if not swarm.publish(epoch, run.first, run.frames, author=author):
+            publisher, epoch = run.key
+            if not swarm.publish(epoch, run.first, run.frames, author=publisher):
                 return False
             for other in others:
-                other.publish(epoch, run.first, run.frames, author=author)
+                other.publish(epoch, run.first, run.frames, author=publisher)
             self._pop_oldest()
             if not on_sent(run.key, run.first + len(run.frames) - 1, run.size):
                 break
@@ -104,15 +113,18 @@ class ForwardQueue:
 
 
 class HeadTimers:
-    """When the end of each author's sequence is told."""
+    """Schedules the heads by which the hub announces each publisher's newest sequence number in a swarm."""
 
     def __init__(self, max_sequences: int = MAX_CURRENT_SEQUENCES) -> None:
         self._max_sequences = max_sequences
         self._known: dict[Key, _Head] = {}
 
     def on_event(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
-        """An event. ``gossips``: its author is in the swarm itself. Returns the head that is evicted to make room, if
-        any: it is to be told now."""
+        """Restart a sequence's timer after an event, and return any evicted head, which must be announced now.
+
+        Args:
+            in_swarm: Whether the publisher is a member, and so announces its own heads too.
+        """
         evicted: list[tuple[Key, int]] = []
         head = self._known.get(key)
         if head is None:
@@ -125,18 +137,18 @@ class HeadTimers:
         return evicted
 
     def pop_due(self, now: float) -> list[tuple[Key, int]]:
-        """Those to tell now."""
-        found: list[tuple[Key, int]] = []
+        """Return the sequences whose head is due, each with its newest number, and schedule their next heads."""
+        due: list[tuple[Key, int]] = []
         for key, head in list(self._known.items()):
             if head.due > now:
                 continue
-            found.append((key, head.seq))
+            due.append((key, head.seq))
             head.sent += 1
             if head.sent < len(head.delays):
                 head.due = now + head.delays[head.sent]
             else:
                 del self._known[key]
-        return found
+        return due
 
     def next_due(self) -> float | None:
         return min((head.due for head in self._known.values()), default=None)

@@ -1,8 +1,7 @@
-"""What spokes say about topics over gossip: whether they hear a swarm, what others have published, and their answers to
-the hub's questions.
+"""Handles the control messages about swarms: membership state, progress reports, and responses to the hub's repairs.
 
-Not here: events and subscriptions (topics/messages.py). What is said of another's events counts only with that publisher's
-signature: a report leads to a question, and a member's word that it has something no more to nothing lost by itself.
+A member is trusted about another publisher's events only if it has that publisher's signature. An unsigned report leads
+only to a repair request, and one member's claim that it lacks a range does not by itself make the range lost.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from typing import Any, Final
 from broker.errors import FrameError, TopicError
 from broker.hub.cluster_state import parse_address
 from broker.hub.component import Component
+from broker.hub.gossip.peers import MAX_REMOTE_PEERS
 from broker.hub.gossip.repairs import DENIALS_UNTIL_LOST
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
@@ -35,15 +35,18 @@ __all__ = ["OpenBatch", "SwarmMessages"]
 log = logging.getLogger("broker.hub")
 
 OpenBatch = Callable[[str, bytes, Sequence[str]], tuple[str, str, int, list[Frame]]]
-"""``ext.open_batch``."""
+"""The type of ``ext.open_batch``, which verifies a signed batch and returns its publisher, epoch, first number and
+events."""
 
 MAX_BOOTSTRAP: Final = 16
+"""The most bootstrap peers that are used from another hub's invitation."""
 MAX_BATCH_CHARS: Final = 90_000
-"""Characters of a batch, whose parts are held until the last is there: the largest gossip message is 64 KiB."""
+"""The most base64 characters of a signed batch that is reassembled from chunks. The largest gossip message
+is 64 KiB."""
 
 
 class SwarmMessages(Component):
-    """What spokes and other hubs say about swarms."""
+    """Handles the control messages about swarms that the hub receives from spokes and from other hubs."""
 
     def __init__(
         self, sessions: Sessions, swarms: SwarmManager, metrics: HubMetrics, clock: Clock, open_batch: OpenBatch
@@ -67,25 +70,26 @@ class SwarmMessages(Component):
         self._swarms.members.on_unsubscribe(peer)
 
     def on_swarm_state(self, session: Session, detail: Any) -> None:
-        """A spoke hears a swarm, or does not, or wants one."""
+        """Handle ``topic.swarm``: a spoke has joined, has left or asks for a swarm, or another hub sends an
+        invitation."""
         if session.is_hub and isinstance(detail, dict) and "id" in detail:
             self._on_invitation(session, InvitationMessage.read(detail))
             return
-        said = SwarmStateMessage.read(detail)
-        topic, generation, joined, want = said.topic, said.generation, said.joined, said.want
-        # Also one that is refused: what it knows of peers may be from another connection, and out of date.
+        message = SwarmStateMessage.read(detail)
+        topic, generation, joined, want = message.topic, message.generation, message.joined, message.want
+        # Even a spoke that is refused gets the peer list: its own may be from an earlier connection, and stale.
         self._swarms.directory.peers.send_peer_list(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
-        if not (joined or want or said.linked):
+        if not (joined or want or message.linked):
             if swarm is not None:
-                if not said.pin:
+                if not message.pin:
                     swarm.selector.unpin(session.peer)
                 swarm.membership.step(overlay.NotJoined(session.peer), now)
                 swarms.touch_swarm(swarm)
             return
-        asks = said.pin or (want and not generation)
-        if swarm is None and not asks and swarms.uplink.has_failed(topic, now):
+        wants_gossip = message.pin or (want and not generation)
+        if swarm is None and not wants_gossip and swarms.uplink.has_failed(topic, now):
             self._dismiss(session, topic)  # the first dismissal is still on its way
             return
         if swarm is None and (swarm := self._open(session, topic)) is None:
@@ -93,13 +97,13 @@ class SwarmMessages(Component):
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
             return
-        if asks and not swarm.selector.pin(session.peer):
+        if wants_gossip and not swarm.selector.pin(session.peer):
             self._refuse_no_swarm(session, topic)
             return
         swarm.apply_mode(now)
-        reads = session.peer in swarms.topics.subscriptions.match(topic)
-        swarm.membership.admit(session.peer, subscribes=reads, now=now, requested=True)
-        if said.lagged and session.peer in swarm.overlay:
+        subscribes = session.peer in swarms.topics.subscriptions.match(topic)
+        swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
+        if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
         if joined:
             swarm.membership.step(overlay.Joined(session.peer, generation), now)
@@ -108,12 +112,13 @@ class SwarmMessages(Component):
         elif want:
             swarm.membership.step(overlay.NotJoined(session.peer), now)
             swarm.membership.step(overlay.BootstrapRequested(session.peer), now)
-        if said.linked:
+        if message.linked:
             swarm.membership.on_linked(session.peer, now)
         swarms.touch_swarm(swarm)
 
     def _open(self, session: Session, topic: str) -> TopicSwarm | None:
-        """A spoke asks for the swarm of a topic, or is in it already: the hub was restarted."""
+        """Open a swarm for a spoke that asks for it, or that is still in it after a hub restart; else send
+        a refusal."""
         swarms = self._swarms
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
@@ -134,21 +139,25 @@ class SwarmMessages(Component):
             self._refuse_no_swarm(session, topic)
 
     def _refuse_no_swarm(self, session: Session, topic: str) -> None:
-        """It leaves, if it is in one, and goes on by stream."""
-        why = "this topic goes by stream at this hub (topics.carrier, gossip.enabled), or too many have a swarm"
-        self._sessions.send_error(session.peer, "NO_SWARM", why, topic)
+        """Send the error ``NO_SWARM`` and a dismissal, so that the spoke leaves any swarm and continues by stream."""
+        reason = (
+            "this hub delivers the topic by stream: check topics.carrier, topics.carriers and gossip.enabled, "
+            "and whether too many topics have a swarm"
+        )
+        self._sessions.send_error(session.peer, "NO_SWARM", reason, topic)
         self._dismiss(session, topic)
 
     def _dismiss(self, session: Session, topic: str) -> None:
         self._sessions.send(session.peer, "topic.swarm", {"topic": topic, "id": None, "generation": 0})
 
     def on_batch(self, session: Session, detail: Any) -> None:
-        """Signed events that a member was asked for."""
-        said = SignedBatch.read(detail)
-        topic, data, session.batch_chunks = said.topic, session.batch_chunks + said.data, ""
+        """Handle ``topic.batch``: a signed batch of events, or a chunk of one, that the hub requested from a member."""
+        message = SignedBatch.read(detail)
+        topic, data, session.batch_chunks = message.topic, session.batch_chunks + message.data, ""
         if len(data) > MAX_BATCH_CHARS:
-            raise FrameError(f"topic.batch: more than {MAX_BATCH_CHARS} characters", close_code=CloseCode.BAD_MESSAGE)
-        if said.more:
+            reason = f"topic.batch: data must have at most {MAX_BATCH_CHARS} characters, not {len(data)}"
+            raise FrameError(reason, close_code=CloseCode.BAD_MESSAGE)
+        if message.more:
             session.batch_chunks = data
             return
         swarms = self._swarms
@@ -165,41 +174,45 @@ class SwarmMessages(Component):
             swarms.count_batch(swarm, publisher, swarm.on_gossip(publisher, epoch, first, frames, requested=True))
 
     def on_lost(self, session: Session, detail: Any) -> None:
-        """Who was asked does not have a range (any more). Of its own events an publisher's word is the last."""
+        """Handle ``topic.lost``: a peer does not have a range of events that the hub requested.
+
+        The range is marked as lost if its publisher says so or, once that has left, enough members do. In a cluster,
+        the other hubs must say so too.
+        """
         topic, publisher, epoch, first, last = LostMessage.read(detail).range
         swarm, key, now = self._swarms.by_topic.get(topic), (publisher, epoch), self._clock.monotonic()
         if swarm is None or not swarm.repairs.was_requested(key):
             return
         shared = self._swarms.cluster.has_other_hubs
         owner = swarm.state.publishers.get(key)
-        its_own = publisher == session.node_id and owner == session.peer
-        if shared and (session.is_hub or its_own):
-            # It has passed that hub's ring, or its publisher's memory: what no hub of the realm has any more is lost, as
-            # with one hub. One that is away may have it until the hole is given up.
+        from_publisher = publisher == session.node_id and owner == session.peer
+        if shared and (session.is_hub or from_publisher):
+            # The range has left that hub's ring or the publisher's buffer. It is lost once no hub of the cluster has
+            # it. A disconnected hub may still have it, so then the gap stays open until it times out.
             hubs = [one.peer for one in self._sessions.hubs()]
             asked = {*hubs, *([owner] if owner in self._sessions else [])}
-            whole = len(hubs) >= len(self._swarms.cluster.others)
-            gone = swarm.repairs.on_denial(
-                key, session.peer, first, last, lambda peers: whole and asked.issubset(peers)
+            all_connected = len(hubs) >= len(self._swarms.cluster.others)
+            lost = swarm.repairs.on_denial(
+                key, session.peer, first, last, lambda peers: all_connected and asked.issubset(peers)
             )
-            if gone is None and its_own:
+            if lost is None and from_publisher:
                 swarm.ack_past_gap(key, first, last)
                 swarm.repairs.request(key, first, last, None, (), hubs)
-        elif its_own:
-            gone = first, last
+        elif from_publisher:
+            lost = first, last
         elif session.peer in swarm.overlay and not shared and self._swarms.directory.is_presumed_gone(publisher, now):
-            # Where there are other hubs, its publisher may be at one of them.
-            most = min(DENIALS_UNTIL_LOST, len(swarm.overlay.joined()))
-            gone = swarm.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= most)
+            # Not in a cluster, where the publisher may be connected to another hub.
+            needed = min(DENIALS_UNTIL_LOST, len(swarm.overlay.joined()))
+            lost = swarm.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= needed)
         else:
             return
-        if gone is not None:
-            swarm.mark_lost(key, *gone)
+        if lost is not None:
+            swarm.mark_lost(key, *lost)
             if owner is not None:
                 swarm.ack_lost_tail(key, owner)
 
     def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """How far a member has heard another's: every so many events, and after it has come back."""
+        """Handle a member's ``topic.head``: the newest number that it has received of a publisher's sequence."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
         if swarm is None or session.peer not in swarm.overlay:
@@ -208,38 +221,40 @@ class SwarmMessages(Component):
         if not swarms.directory.may_publish(publisher, topic):
             return
         if publisher == session.node_id and not session.is_hub:
-            return  # the swarm has brought it its own, from the hub
+            return  # these are its own events, which the hub forwarded into the swarm
         if session.is_hub:
             swarm.on_head(publisher, epoch, seq)
         elif swarms.directory.newest_connection(publisher) is not None:
             swarm.pace_for_member(session.peer, key, seq)
-        elif seq > swarm.newest_known(key):  # its publisher would send again what the hub does not have
+        elif seq > swarm.newest_known(key):  # a connected publisher would resend these itself
             swarm.repairs.on_report(key, session.peer, seq, swarm.newest_known(key), self._clock.monotonic())
             swarms.touch_swarm(swarm)
 
-    # -- what other hubs say
+    # -- messages from other hubs
 
     def _on_peers(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
-            raise FrameError("hub.peers is for hubs of this realm to say", close_code=CloseCode.BAD_MESSAGE)
-        said, peers = PeerList.read(detail), self._swarms.directory.peers
+            raise FrameError("only hubs of this cluster may send hub.peers", close_code=CloseCode.BAD_MESSAGE)
+        message, peers = PeerList.read(detail), self._swarms.directory.peers
         if left_out := peers.on_remote_peers(
-            session.node_id, said.add, said.remove, said.full, self._clock.monotonic()
+            session.node_id, message.add, message.remove, message.full, self._clock.monotonic()
         ):
             self._metrics.record_limit("remote_peers")
-            log.warning("%d peers of %s are left out: too many", left_out, session.name)
+            log.warning(
+                "ignoring %d gossip peers of hub %s: it has more than %d", left_out, session.name, MAX_REMOTE_PEERS
+            )
 
-    def _on_invitation(self, session: Session, said: InvitationMessage) -> None:
-        """Another hub has a topic and invites this one into its swarm."""
-        if said.id is None:
-            return  # it ends there; here it ends when nobody wants it
-        swarms, topic = self._swarms, said.topic
+    def _on_invitation(self, session: Session, invitation: InvitationMessage) -> None:
+        """Join the swarm of a topic to which another hub invites this one."""
+        if invitation.id is None:
+            return  # the swarm ends at that hub; here it ends once nobody needs it
+        swarms, topic = self._swarms, invitation.topic
         known: list[str] = []
-        for contact in said.bootstrap[:MAX_BOOTSTRAP]:
-            one = parse_address({"id": contact.id, "addrs": list(contact.addrs), "relays": list(contact.relays)})
-            if one is not None and one.node_id != swarms.cluster.hub:
-                swarms.endpoint.learn(one.node_id, list(one.addrs), list(one.relays))
-                known.append(one.node_id)
+        for contact in invitation.bootstrap[:MAX_BOOTSTRAP]:
+            address = parse_address({"id": contact.id, "addrs": list(contact.addrs), "relays": list(contact.relays)})
+            if address is not None and address.node_id != swarms.cluster.hub:
+                swarms.endpoint.learn(address.node_id, list(address.addrs), list(address.relays))
+                known.append(address.node_id)
         try:
             swarm = swarms.open(swarms.topics.get_or_open(topic), shared=True)
         except TopicError as error:
@@ -247,20 +262,25 @@ class SwarmMessages(Component):
             return
         if swarm is None or (handle := swarm.membership.handle) is None:
             self._sessions.send_error(
-                session.peer, "NO_SWARM", "this hub has too many swarms, or does not gossip", topic
+                session.peer,
+                "NO_SWARM",
+                "this hub cannot join the swarm: it has too many, or gossip.enabled is false",
+                topic,
             )
             swarms.mark_unshared(session.node_id, topic)
             return
         swarms.topics.missing.discard(session.node_id, topic)
         handle.join_peers(known)
-        swarm.membership.add_remote_publishers(said.authors, self._clock.monotonic())
+        swarm.membership.add_remote_publishers(invitation.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm)
-        self._sessions.queue(session.peer, SwarmStateMessage(topic, said.generation, joined=True, neighbours=1).frame())
+        self._sessions.queue(
+            session.peer, SwarmStateMessage(topic, invitation.generation, joined=True, neighbours=1).frame()
+        )
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
-        """An event that was asked of another hub: what it had in its ring."""
-        place = parse_origin(message.meta)
+        """Accept an event that another hub sends from its ring in response to a repair request."""
+        origin = parse_origin(message.meta)
         swarm = self._swarms.by_topic.get(message.type)
-        if swarm is None or place is None or not self._swarms.directory.may_publish(place.publisher, message.type):
+        if swarm is None or origin is None or not self._swarms.directory.may_publish(origin.publisher, message.type):
             return
-        swarm.on_gossip(place.publisher, place.epoch, place.seq, [frame])
+        swarm.on_gossip(origin.publisher, origin.epoch, origin.seq, [frame])

@@ -1,11 +1,12 @@
-"""Who may gossip, as every spoke is told that has to do with a swarm: ``hub.peers``, and where each can be dialled.
+"""The list of NodeIds that may gossip, their addresses, and the ``hub.peers`` messages that distribute the list.
 
-Whoever has registered as able to gossip is a peer until its NodeId is not admitted any more, was kicked, or has been
-away for `AWAY`: a spoke that lost the hub's connection alone goes on hearing the swarms. Additions are gathered for a
-moment; removals, which cut live connections at every spoke, go with the batch that brought them. A connection hears of
-its peers from its first swarm on: N spokes that are in none would be told N * N NodeIds for nothing, and the burst that
-a long list is leaves 28 KiB in QUIC's buffers, measured, for as long as the connection lasts. Not here: which swarms a
-peer may join (swarms.py).
+A spoke that registers as able to gossip is a peer until it loses admission, is kicked, or has been disconnected for
+`DISCONNECT_GRACE`: a spoke that has lost only its hub connection keeps receiving its swarms. Additions are batched for
+a moment. Removals, which close live connections at every spoke, are sent at the end of the current batch.
+
+A connection is sent the list only from its first swarm on. Otherwise N spokes without a swarm would be sent N * N
+NodeIds for nothing, and the burst of a long list leaves a measured 28 KiB in QUIC's buffers for the life of the
+connection.
 """
 
 from __future__ import annotations
@@ -26,18 +27,23 @@ __all__ = ["GossipPeers"]
 log = logging.getLogger("broker.hub")
 
 ADDITION_DELAY: Final = 0.05
-"""Seconds for which additions are gathered: a thousand spokes that come at once are twenty lists a second, not a
-million messages."""
+"""Seconds for which additions to the peer list are batched. A thousand spokes that connect together then cause twenty
+updates a second, not a million messages."""
 DISCONNECT_GRACE: Final = 60.0
-"""Seconds that a peer without a connection is kept: twice the longest pause between attempts to reconnect."""
+"""Seconds that a disconnected spoke stays on the peer list: twice its longest pause between attempts to reconnect."""
 MAX_REMOTE_PEERS: Final = 20_000
-"""Peers of another hub."""
+"""The most gossip peers that are accepted from one other hub."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
+"""The close codes after which a spoke is removed from the peer list immediately."""
 
 
 class GossipPeers:
-    """All peers of a hub. ``queue`` hands an encoded message to a connection, in order with its other messages; it has
-    at most ``most`` bytes."""
+    """Maintains the list of NodeIds that may gossip, and sends its changes to the spokes and hubs that need it.
+
+    Args:
+        queue: Queues an encoded message for a connection, in order with its other messages.
+        max_frame_bytes: The largest message that may be queued.
+    """
 
     def __init__(
         self,
@@ -56,15 +62,15 @@ class GossipPeers:
         )
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
-        """Connections of spokes that can gossip."""
+        """The connections that can gossip."""
         self._listeners: dict[int, Session] = {}
-        """Those of them that have been told who else can, and hear of every change."""
+        """The connections that have been sent the peer list, and are sent every change to it."""
         self._contacts: dict[str, dict[str, Any]] = {}
         self._expires_at: dict[str, float] = {}
         self._added: dict[str, None] = {}
         self._removed: dict[str, None] = {}
         self._remote: dict[str, dict[str, None]] = {}
-        """By hub: the peers of the realm's other hubs."""
+        """The gossip peers of the cluster's other hubs, by hub."""
         self._due: float | None = None
         self.set_hubs(hubs, 0.0)
         self._due = None
@@ -73,6 +79,7 @@ class GossipPeers:
         return node_id in self._contacts
 
     def node_ids(self) -> list[str]:
+        """Return the NodeIds of all gossip peers, at this hub and at the others."""
         return list(dict.fromkeys((*self._contacts, *self._remote_ids())))
 
     def _remote_ids(self) -> Iterator[str]:
@@ -80,7 +87,8 @@ class GossipPeers:
             yield from known
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
-        """Another hub tells of its peers; they are this hub's spokes' peers too. Returns for how many is no room."""
+        """Apply another hub's update of its peers, which are this hub's peers too. Return how many exceeded
+        the limit."""
         before = set(self.node_ids())
         known = self._remote.setdefault(hub, {})
         if full:
@@ -88,18 +96,18 @@ class GossipPeers:
         for node_id in remove:
             known.pop(node_id, None)
         new = [node_id for node_id in dict.fromkeys(add) if node_id not in known]
-        room = MAX_REMOTE_PEERS - len(known)
-        known.update(dict.fromkeys(new[:room]))
+        capacity = MAX_REMOTE_PEERS - len(known)
+        known.update(dict.fromkeys(new[:capacity]))
         after = set(self.node_ids())
         for node_id in before - after:
             self._forget(node_id)
         self._endpoint.admit_peers(list(after - before), list(before - after))
         for node_id in after - before:
             self._add(node_id, now)
-        return max(len(new) - room, 0)
+        return max(len(new) - capacity, 0)
 
     def set_hubs(self, hubs: Iterable[str], now: float) -> None:
-        """The realm has other hubs now."""
+        """Replace the list of the cluster's hubs, and add the new ones as gossip peers."""
         before, self._hubs = self._hubs, tuple(hubs)
         new = [hub for hub in self._hubs if hub not in before and hub != self._endpoint.node_id]
         if new:
@@ -117,31 +125,36 @@ class GossipPeers:
         self._removed[node_id] = None
 
     def contact(self, node_id: str) -> dict[str, Any] | None:
-        """Where a peer can be dialled, as ``topic.swarm`` has it."""
+        """Return a peer's NodeId and addresses in the form that invitations use, or None if it is not this
+        hub's peer."""
         return self._contacts.get(node_id)
 
     @property
     def changed(self) -> bool:
-        """Whether :meth:`flush` may have something to tell."""
+        """Whether the peer list has changes that `flush` has not sent yet."""
         return bool(self._removed) or self._due is not None
 
     @property
     def has_pending_additions(self) -> bool:
-        """Whether there are peers that the others have not been told of."""
+        """Whether there are new peers that the others have not been told of yet."""
         return self._due is not None
 
     def disconnected_for(self, node_id: str, now: float) -> float | None:
-        """Seconds that a peer has been without a connection. None: it is here, or not remembered."""
+        """Return the seconds since a peer disconnected, or None if it is connected or no longer remembered."""
         until = self._expires_at.get(node_id)
         return None if until is None else now - (until - DISCONNECT_GRACE)
 
     def on_register(self, session: Session, address: GossipAddress, now: float) -> None:
-        """A spoke that can gossip is there, or has said anew where it is. ValueError when nobody could dial that."""
+        """Add a connection that can gossip to the peer list, or update its addresses.
+
+        Raises:
+            ValueError: An address is malformed.
+        """
         node_id = session.node_id
         addrs = list(address.addrs)
         stats = self._transport.stats(session.peer)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
-            addrs.append(stats.remote_addr)  # behind a NAT it does not know this one itself
+            addrs.append(stats.remote_addr)  # behind a NAT the spoke does not know this address itself
         self._endpoint.learn(node_id, addrs, list(address.relays))
         self.sessions[session.peer] = session
         self._expires_at.pop(node_id, None)
@@ -153,7 +166,8 @@ class GossipPeers:
             self.send_peer_list(session.peer)
 
     def on_disconnect(self, session: Session, code: int | None, now: float) -> None:
-        """A connection ended."""
+        """Forget a closed connection. Its NodeId stays a peer for `DISCONNECT_GRACE`, unless it was banned
+        or kicked."""
         self._listeners.pop(session.peer, None)
         if self.sessions.pop(session.peer, None) is None:
             return
@@ -161,60 +175,60 @@ class GossipPeers:
             return
         if code in FINAL_CLOSE_CODES:
             self.remove([session.node_id])
-        elif not session.is_hub:  # a hub stays one while it is away
+        elif not session.is_hub:  # a disconnected hub stays a peer
             self._expires_at[session.node_id] = now + DISCONNECT_GRACE
 
     def remove(self, node_ids: Iterable[str]) -> None:
-        """These must not gossip any more: here at once, at the spokes with the next `flush`."""
+        """Remove NodeIds from the peer list: at this hub immediately, and at the spokes with the next `flush`."""
         known = set(self.node_ids())
-        gone = [node_id for node_id in node_ids if node_id in known]
-        if not gone:
+        removed = [node_id for node_id in node_ids if node_id in known]
+        if not removed:
             return
-        for node_id in gone:
+        for node_id in removed:
             self._contacts.pop(node_id, None)
             self._expires_at.pop(node_id, None)
             for remote in self._remote.values():
                 remote.pop(node_id, None)
             self._forget(node_id)
-        self._endpoint.admit_peers([], gone)
+        self._endpoint.admit_peers([], removed)
 
     def flush(self, now: float) -> None:
-        """Tells what has changed."""
-        gathered = self._due is not None and self._due <= now
-        if gathered:
+        """Send the removals from the peer list, and the additions if they are due."""
+        additions_due = self._due is not None and self._due <= now
+        if additions_due:
             self._due = None
-        if not self._removed and not gathered:
+        if not self._removed and not additions_due:
             return
-        add, remove = list(self._added) if gathered else [], list(self._removed)
-        if gathered:
+        add, remove = list(self._added) if additions_due else [], list(self._removed)
+        if additions_due:
             self._added.clear()
         self._removed.clear()
         if not self._listeners:
             return
         frames = self._frames(add, remove, full=False)
-        # Hubs tell each other of their own peers alone, or a NodeId would never be forgotten.
-        own = self._frames([one for one in add if one in self._contacts], remove, full=False)
+        # Hubs send each other only their own peers; otherwise a NodeId would never be removed.
+        own = self._frames([node_id for node_id in add if node_id in self._contacts], remove, full=False)
         for peer, session in self._listeners.items():
             for frame in own if session.is_hub else frames:
                 self._queue(peer, frame)
 
     def tick(self, now: float) -> None:
-        """Forgets those that have been away for long. Who is at another hub by now stays a peer."""
-        gone = [node_id for node_id, until in self._expires_at.items() if until <= now]
-        elsewhere = set(self._remote_ids()) if gone else set()
-        for node_id in elsewhere.intersection(gone):
+        """Remove the peers that have been disconnected for too long, unless they are now connected to another hub."""
+        expired = [node_id for node_id, until in self._expires_at.items() if until <= now]
+        elsewhere = set(self._remote_ids()) if expired else set()
+        for node_id in elsewhere.intersection(expired):
             del self._expires_at[node_id], self._contacts[node_id]
-        self.remove([node_id for node_id in gone if node_id not in elsewhere])
+        self.remove([node_id for node_id in expired if node_id not in elsewhere])
 
     def next_due(self) -> float | None:
-        """When :meth:`flush` or :meth:`tick` has something to do."""
+        """Return the next time at which `flush` or `tick` has work to do, or None."""
         dues = list(self._expires_at.values())
         if self._due is not None:
             dues.append(self._due)
         return min(dues, default=None)
 
     def send_peer_list(self, peer: int) -> None:
-        """A connection has to do with swarms: it is told of all peers, once, and of changes from now on."""
+        """Send a connection the full peer list, unless it has had it already, and every change from now on."""
         session = self.sessions.get(peer)
         if session is None or peer in self._listeners:
             return

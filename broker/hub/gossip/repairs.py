@@ -1,9 +1,11 @@
-"""What the hub lacks of a topic that travels by gossip, and whom it asks for it.
+"""Chooses whom the hub asks for the events that it lacks of a gossip topic, and tracks the responses.
 
-A hole is asked of its author while that is connected, else of members in turn, who answer with the signed batches they
-keep. What as many as `DENIALS` members do not have, and the author will not come back to give, is lost. After a restart
-members also report what they have heard; that is not signed, so nothing follows from it but a question to who reported
-it. Not here: order and patience (protocol/topics/sequence.py).
+A gap is requested from its publisher while that is connected. Otherwise members are asked in turn, and respond with the
+signed batches that they have cached. A range is lost if `DENIALS_UNTIL_LOST` members lack it and the publisher is not
+expected back.
+
+After a hub restart, members also report how far they have received. Such a report is unsigned, so it leads only to a
+request to that member (a *refill*). Gap detection and repair delays are in protocol/topics/sequence.py.
 """
 
 from __future__ import annotations
@@ -17,26 +19,32 @@ from broker.protocol.topics.sequence_table import MAX_CURRENT_SEQUENCES
 __all__ = ["RepairRequests"]
 
 DENIALS_UNTIL_LOST: Final = 3
-"""Members that say they do not have a range, or all there are, before it is lost."""
+"""The number of members (or all, if there are fewer) that must lack a range of events before it counts as lost."""
 MAX_REFILL_EVENTS: Final = 4_096
-"""Asked of a member at a time; a quarter of what can be held back (protocol/topics/tracker.py)."""
+"""The most events in one refill request to a member: a quarter of what can wait behind a gap
+(protocol/topics/tracker.py)."""
 REFILL_RETRY_DELAY: Final = 0.3
-"""Seconds without progress after which the rest is asked for again."""
+"""Seconds without progress after which the rest of a refill is requested again."""
 PUBLISHER_CHECK_INTERVAL: Final = 1.0
-"""Seconds between looks whether a sequence's author is back."""
+"""Seconds between checks of whether a disconnected publisher has returned, before members are asked for its events."""
 MAX_REFILL_ATTEMPTS: Final = 3
-"""Questions in vain after which a member's word is worth nothing."""
+"""The number of fruitless refill requests after which a member's report is disregarded."""
 MAX_REFILL_PEERS: Final = 16
-"""Members whose word on a sequence is remembered: one of them is asked, and the next when that one has left or does not
-have it."""
+"""The most members whose reports of one sequence are remembered. One is asked, and the next if that one leaves or
+fails."""
 
 T = TypeVar("T")
 Key = tuple[str, str]
+"""A publisher's NodeId and epoch, which identify a sequence."""
 SendRequest = Callable[[int, dict[str, Any]], None]
 
 
 class _Refill:
-    """``said``: how far members say to have heard it. Of them ``peer`` is asked, ``asks`` times in vain so far."""
+    """An attempt to fetch from members the events of one sequence that they have reported and the hub lacks.
+
+    ``claimed`` is the newest number that each member has reported. ``peer`` is the member being asked, so far
+    ``attempts`` times without progress.
+    """
 
     __slots__ = ("at", "attempts", "claimed", "newest", "peer")
 
@@ -51,19 +59,24 @@ class _Refill:
         return self.claimed[self.peer]
 
     def choose_peer(self) -> None:
-        """Who has heard most is asked."""
+        """Switch to the member that has reported the highest sequence number."""
         self.peer = max(self.claimed, key=self.claimed.__getitem__)
         self.attempts = 0
 
 
 class RepairRequests:
-    """One topic's, of ``most`` sequences. ``ask(peer, detail)`` sends ``topic.repair``."""
+    """Sends the hub's repair requests for one gossip topic, and tracks who has been asked and who lacks what.
+
+    Args:
+        send: Sends ``topic.repair`` with the given detail to a connection.
+        max_sequences: The most sequences that are tracked.
+    """
 
     def __init__(self, topic: str, send: SendRequest, max_sequences: int = MAX_CURRENT_SEQUENCES) -> None:
         self._topic, self._send, self._max_sequences = topic, send, max_sequences
         self._turns: dict[Key, int] = {}
         self._requested: dict[Key, None] = {}
-        """Sequences of which a member was asked: only their batches are taken from members."""
+        """The sequences for which a repair was requested. Only batches of these are accepted from members."""
         self._denied: dict[Key, tuple[int, int, set[int]]] = {}
         self._refills: dict[Key, _Refill] = {}
 
@@ -76,7 +89,11 @@ class RepairRequests:
         members: Sequence[int],
         hubs: Sequence[int] = (),
     ) -> bool:
-        """A hole is due. False when nobody is there to be asked."""
+        """Request the events ``first`` to ``last`` from their publisher, or else from other hubs and members in turn.
+
+        Returns:
+            False if there is nobody to ask.
+        """
         if publisher is not None and publisher not in self._denied.get(key, (0, 0, ()))[2]:
             self._send_request(publisher, key, first, last)
             return True
@@ -84,7 +101,7 @@ class RepairRequests:
             return False
         turn = self._turns.get(key, 0)
         self._evict_if_full(self._turns)[key] = turn + 1
-        if hubs:  # most likely it is in their rings
+        if hubs:  # their rings are the most likely to have it
             self._send_request(hubs[turn % len(hubs)], key, first, last)
         if members and (turn % 2 or not hubs):
             self._send_request(members[turn % len(members)], key, first, last)
@@ -96,7 +113,7 @@ class RepairRequests:
     def on_denial(
         self, key: Key, peer: int, first: int, last: int, enough: Callable[[set[int]], bool]
     ) -> tuple[int, int] | None:
-        """A peer does not have a range. Returns what is lost for that, if those who said so are ``enough``."""
+        """Record that a peer lacks a range. Return the range that is lost if the peers that lack it are ``enough``."""
         a, b, peers = self._denied.get(key, (first, last, set()))
         a, b = max(a, first), min(b, last)
         if a > b:
@@ -108,75 +125,76 @@ class RepairRequests:
         self._evict_if_full(self._denied)[key] = (a, b, peers)
         return None
 
-    # What members report after a restart of the hub.
+    # -- refills, from what members report after a hub restart
 
     def on_report(self, key: Key, peer: int, seq: int, newest: int, now: float) -> None:
-        """A member says that it has heard up to ``seq``; ``top`` is what the hub has."""
+        """Record that a member has received a sequence up to ``seq``, and plan a refill if the hub's ``newest`` is
+        lower."""
         if seq <= newest:
             return
-        if (one := self._refills.get(key)) is None:
+        if (refill := self._refills.get(key)) is None:
             self._evict_if_full(self._refills)[key] = _Refill(peer, seq, now - REFILL_RETRY_DELAY)
-        elif peer in one.claimed or len(one.claimed) < MAX_REFILL_PEERS:
-            most = one.target
-            one.claimed[peer] = seq
-            if seq > most:
-                one.choose_peer()
-                one.at = now - REFILL_RETRY_DELAY
+        elif peer in refill.claimed or len(refill.claimed) < MAX_REFILL_PEERS:
+            target = refill.target
+            refill.claimed[peer] = seq
+            if seq > target:
+                refill.choose_peer()
+                refill.at = now - REFILL_RETRY_DELAY
 
     def postpone_refill(self, key: Key, now: float) -> None:
-        """Its author may yet be back, and has all of it."""
+        """Delay a refill, because the publisher, which has all of the events, may still reconnect."""
         self._refills[key].at = now + PUBLISHER_CHECK_INTERVAL - REFILL_RETRY_DELAY
 
     def cancel_refill(self, key: Key) -> None:
-        """Its author is back."""
+        """Cancel a refill, because the publisher has reconnected."""
         self._refills.pop(key, None)
 
     def refill(self, key: Key, newest: int, now: float) -> None:
-        """Asks on, if it is time: ``top`` is what the hub has by now."""
-        one = self._refills.get(key)
-        if one is None:
+        """Request the next part of a refill if that is due. ``newest`` is the newest number that the hub has by now."""
+        refill = self._refills.get(key)
+        if refill is None:
             return
-        if newest >= one.target:
+        if newest >= refill.target:
             del self._refills[key]
             return
-        if newest > one.newest:
-            progress, one.newest, one.attempts = one.newest >= 0, newest, 0
-            if progress and now < one.at + REFILL_RETRY_DELAY:
-                one.at = now  # its answer is still coming
+        if newest > refill.newest:
+            progress, refill.newest, refill.attempts = refill.newest >= 0, newest, 0
+            if progress and now < refill.at + REFILL_RETRY_DELAY:
+                refill.at = now  # the response is still arriving
                 return
-        elif now < one.at + REFILL_RETRY_DELAY:
+        elif now < refill.at + REFILL_RETRY_DELAY:
             return
-        if one.attempts >= MAX_REFILL_ATTEMPTS:
-            self._skip_peer(key, one.peer)
+        if refill.attempts >= MAX_REFILL_ATTEMPTS:
+            self._skip_peer(key, refill.peer)
             return
-        one.attempts, one.at = one.attempts + 1, now
-        self._send_request(one.peer, key, newest + 1, min(one.target, newest + MAX_REFILL_EVENTS))
+        refill.attempts, refill.at = refill.attempts + 1, now
+        self._send_request(refill.peer, key, newest + 1, min(refill.target, newest + MAX_REFILL_EVENTS))
 
     def refilling(self) -> list[Key]:
         return list(self._refills)
 
     def next_due(self) -> float | None:
-        return min((one.at + REFILL_RETRY_DELAY for one in self._refills.values()), default=None)
+        return min((refill.at + REFILL_RETRY_DELAY for refill in self._refills.values()), default=None)
 
     def on_disconnect(self, peer: int) -> None:
-        """A member's connection ended."""
-        for key in [key for key, one in self._refills.items() if peer in one.claimed]:
+        """Stop asking a member whose connection has closed."""
+        for key in [key for key, refill in self._refills.items() if peer in refill.claimed]:
             self._skip_peer(key, peer)
 
     def _skip_peer(self, key: Key, peer: int) -> None:
-        one = self._refills[key]
-        del one.claimed[peer]
-        if not one.claimed:
+        refill = self._refills[key]
+        del refill.claimed[peer]
+        if not refill.claimed:
             del self._refills[key]
-        elif one.peer == peer:
-            one.choose_peer()
+        elif refill.peer == peer:
+            refill.choose_peer()
 
     def _send_request(self, peer: int, key: Key, first: int, last: int) -> None:
         self._evict_if_full(self._requested)[key] = None
         self._send(peer, RepairMessage(self._topic, *key, first, last).to_json())
 
     def _evict_if_full(self, known: dict[Key, T]) -> dict[Key, T]:
-        """Room for one more: the oldest goes."""
+        """Evict the oldest entry of a table if it is full, and return the table."""
         if len(known) >= self._max_sequences:
             del known[next(iter(known))]
         return known

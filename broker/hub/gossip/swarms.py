@@ -1,9 +1,8 @@
-"""Topics over gossip at a hub: which have a swarm, when each is looked at, and what arrives from them.
+"""Manages the hub's swarms: which topics have one, their timers, and the events that the extension delivers from them.
 
-A topic gets a swarm when the config says so, when a spoke asks for one, or when streams would cost the hub too much
-(protocol/gossip/mode.py, valve.py). A few topics with many distant subscribers keep a standby swarm, since forming
-one takes seconds. One timer serves all of them. Not here: one topic's swarm (swarm.py), who is in it
-(members.py), and what spokes say about it (messages.py).
+A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
+much (protocol/gossip/mode.py, throttle.py). A few topics with many distant subscribers keep a standby swarm, since
+forming one takes seconds. One timer serves all swarms.
 """
 
 from __future__ import annotations
@@ -56,25 +55,28 @@ __all__ = ["SwarmManager"]
 log = logging.getLogger("broker.hub")
 
 MAX_SWARMS: Final = 1_000
-"""Topics over gossip at a time. Each is some tasks in the extension, and heartbeats while its members change."""
+"""The most topics that have a swarm at one time. Each costs some tasks in the extension, and heartbeats while its
+members change."""
 MAX_STREAM_ONLY_TOPICS: Final = 10_000
-"""Topics remembered as not to be carried by a swarm."""
+"""The most topics that are remembered as unsuitable for gossip."""
 STANDBY_SUBSCRIBERS: Final = 16
-"""Distant subscribers from which on an ``auto`` topic keeps a standby swarm."""
+"""The number of distant subscribers from which an ``auto`` topic keeps a standby swarm."""
 MAX_STANDBY: Final = 8
-"""Standby swarms that are formed ahead of need. Each costs a subscriber up to five idle connections."""
+"""The most standby swarms that are formed ahead of need. Each costs a subscriber up to five idle connections."""
 MAX_STANDBY_PEERS: Final = 500
-"""Spokes at a hub above which none is formed ahead of need: each member is sent the NodeIds of all, 16 MB in total."""
+"""The number of gossip spokes above which the hub forms no standby swarm ahead of need. Each member is sent the NodeIds
+of all, which makes 16 MB in total."""
 STANDBY_TIMEOUT: Final = 600.0
 """Seconds without an event after which a standby swarm ends."""
 EVALUATION_INTERVAL: Final = 1.0
-"""Seconds between looks at what topics cost."""
+"""Seconds between evaluations of the topics' delivery modes."""
 MIN_TICK_INTERVAL: Final = 0.005
-"""Seconds between turns of the timer at least."""
+"""The minimum seconds between runs of the swarms' timer."""
 
 
 class SwarmManager(Component):
-    """All swarms of a hub; the border's SwarmHandler."""
+    """Opens, drives and closes the gossip swarms of a hub, and receives their events from the extension
+    (`SwarmHandler`)."""
 
     def __init__(
         self,
@@ -140,18 +142,18 @@ class SwarmManager(Component):
         )
         self.unshared = UnsharedTopics(sessions, topics.missing, scheduler, clock)
         self._sharing = False
-        """Another hub that can gossip has connected since the start."""
+        """Whether another hub that can gossip has connected since this hub started."""
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
         self._published: dict[str, int] = {}
-        """What topics had published at the last look."""
+        """Each topic's count of published events at the last evaluation."""
         self._stream_only: dict[str, None] = {}
-        """Topics that no swarm can carry."""
+        """The topics that turned out to be unsuitable for gossip."""
         self._evaluated_at = self._clock.monotonic()
         self._due: float | None = None
 
-    # -- life
+    # -- lifecycle
 
     def stop(self) -> None:
         for swarm in self.by_topic.values():
@@ -159,27 +161,27 @@ class SwarmManager(Component):
                 handle.leave()
 
     def registration(self) -> dict[str, Any]:
-        """What the hub's own ``hub.register`` says of gossip."""
-        place = self.address()
-        return {} if place is None else {"gossip": place, "hubs": self.cluster.hubs}
+        """Return the gossip fields of the hub's own ``hub.register`` message."""
+        address = self.address()
+        return {} if address is None else {"gossip": address, "hubs": self.cluster.hubs}
 
     def address(self) -> GossipAddress | None:
-        """Where this hub is, for ``hub.register`` and as bootstrap."""
+        """Return the addresses and relays at which this hub accepts gossip, or None if gossip is disabled."""
         if not self.enabled:
             return None
         endpoint = self.endpoint
-        # A spoke takes some of them, and home is where the hub is reached.
+        # A spoke uses only the first few, so the home relay, where the hub is reachable, comes first.
         relays = dict.fromkeys(map(relay_url, (*endpoint.relay_urls(), *self._relays)))
         return GossipAddress(addrs=tuple(endpoint.addrs()), relays=tuple(relays), max=self.message_bytes)
 
-    # -- which topics
+    # -- which topics have a swarm
 
     def setting_for(self, topic: str) -> DeliverySetting:
-        """What the config says of a topic; of several patterns the longest."""
+        """Return a topic's configured delivery mode. Of several matching patterns, the longest applies."""
         if topic in self._stream_only or topic.startswith(HUB_TOPIC_PREFIXES):
             return "stream"
-        found = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
-        return self._config.carriers[max(found, key=len)] if found else self._config.carrier
+        patterns = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
+        return self._config.carriers[max(patterns, key=len)] if patterns else self._config.carrier
 
     def on_topic_opened(self, state: TopicState) -> None:
         if self.cluster.has_other_hubs:
@@ -193,7 +195,8 @@ class SwarmManager(Component):
         self.unshared.discard(state.topic)
 
     def on_events(self, state: TopicState) -> None:
-        """Have a topic reported to the other hubs if neither a swarm nor Redis takes its events there."""
+        """Report a topic with new events to the other hubs as unshared, if neither a swarm nor Redis
+        carries it there."""
         if not self._sharing or state.topic.startswith(HUB_TOPIC_PREFIXES):
             return
         swarm = self.by_topic.get(state.topic)
@@ -208,26 +211,33 @@ class SwarmManager(Component):
             self.topics.missing.add(hub, [topic], "no_swarm")
 
     def open(self, state: TopicState, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
-        """The swarm of a topic; a new one if there is none. None: the config says stream, or there are too many.
-        ``shared``: among the hubs of the realm there is one also for topics that spokes get by stream.
-        ``standby``: a new one carries nothing until `move`."""
+        """Return a topic's swarm, creating it if necessary; None if the topic must use streams or a limit is reached.
+
+        Args:
+            shared: Create it for the cluster's hubs, even if spokes get the topic by stream.
+            standby: Create it on standby, so that it carries nothing until `move_to_gossip`.
+        """
         if state.topic.startswith(HUB_TOPIC_PREFIXES):
             return None
-        swarm, choice = self.by_topic.get(state.topic), self.setting_for(state.topic)
+        swarm, setting = self.by_topic.get(state.topic), self.setting_for(state.topic)
         if swarm is not None and shared and swarm.membership.handle is None:
             swarm.begin(self._clock.monotonic())  # it ended a moment ago
-        if swarm is not None or not self.enabled or (choice == "stream" and not shared):
+        if swarm is not None or not self.enabled or (setting == "stream" and not shared):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
             self._metrics.record_limit("swarms")
             if not shared:  # in a cluster the warning is about the events that do not cross
-                log.warning("%s goes by stream: %d topics have a swarm, which is the limit", state.topic, MAX_SWARMS)
+                log.warning(
+                    "%s is delivered by stream: %d topics already have a swarm, which is the limit",
+                    state.topic,
+                    MAX_SWARMS,
+                )
             return None
         publishers = self.directory.allowed_publishers(state)
         if publishers is not None and len(publishers) > self.directory.max_publishers:
             self._mark_stream_only(state.topic, too_many_publishers(self.directory.max_publishers))
             return None
-        selector = ModeSelector(choice, self._budget)
+        selector = ModeSelector(setting, self._budget)
         if shared:
             selector.share_with_hub(None)
         elif not standby:
@@ -240,13 +250,18 @@ class SwarmManager(Component):
         return swarm
 
     def open_on_request(self, topic: str) -> TopicSwarm | None:
-        """The swarm of a topic that may have no events yet. TopicError when there can be no such topic."""
+        """Return the swarm of a topic for which a spoke asks for gossip, opening the topic if necessary; None if
+        refused.
+
+        Raises:
+            TopicError: The topic cannot be opened.
+        """
         if not self.enabled or self.setting_for(topic) == "stream":
             return None
         return self.open(self.topics.get_or_open(topic))
 
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None:
-        """No swarm can carry this topic."""
+        """End a swarm and keep its topic on streams from now on, logging the ``reason``."""
         self._mark_stream_only(swarm.topic, reason)
         swarm.selector.disable_gossip()
         swarm.end(now)
@@ -254,7 +269,7 @@ class SwarmManager(Component):
             self.mark_unshared(hub, swarm.topic)
 
     def _mark_stream_only(self, topic: str, reason: str) -> None:
-        log.warning("%s goes by stream: %s", topic, reason)
+        log.warning("%s is delivered by stream from now on: %s", topic, reason)
         self._metrics.record_limit("swarm_authors")
         if len(self._stream_only) >= MAX_STREAM_ONLY_TOPICS:
             del self._stream_only[next(iter(self._stream_only))]
@@ -263,7 +278,7 @@ class SwarmManager(Component):
     # -- moving ``auto`` topics between stream and gossip
 
     def move_to_gossip(self, swarm: TopicSwarm, now: float) -> None:
-        """Makes a standby swarm carry its topic, because of the uplink."""
+        """Activate a standby swarm, because the topic's streams exceed the hub's uplink."""
         uplink = self.uplink
         swarm.membership.progress.uplink = bandwidth = uplink.bandwidth(now)
         source = "measured" if uplink.is_measured(now) else "configured" if uplink.is_known(now) else "assumed"
@@ -275,10 +290,10 @@ class SwarmManager(Component):
         swarm.apply_mode(now)
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
-        """Ends a swarm that is no better than streams. It delivered ``rate`` bytes a second to most members."""
+        """End a swarm that is no faster than streams. It delivered ``rate`` bytes a second to most members."""
         backoff = self.uplink.failures.add(swarm.topic, rate, now)
         log.warning(
-            "%s goes back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
+            "%s moves back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
             *(swarm.topic, backoff, rate * 8e-6),
         )
         self.totals.failed_moves += 1
@@ -286,7 +301,7 @@ class SwarmManager(Component):
         swarm.end(now)
 
     def on_swarm_closed(self, swarm: TopicSwarm) -> None:
-        """It is over: the topic goes by stream alone."""
+        """Remove a closed swarm from the table, and add its counters to the totals."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
         self._invitations.cancel_all(swarm.topic)
@@ -294,58 +309,64 @@ class SwarmManager(Component):
         self.totals.left_behind += swarm.pacing.left_behind
 
     def _evaluate_modes(self, now: float) -> None:
-        """Whether topics should change their selector."""
-        states, moved = self.topics.by_name, self._event_rates(now)
-        for topic in select_modes(self._loads(moved, now), self._budget, now):
+        """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
+        states, rates = self.topics.by_name, self._event_rates(now)
+        for topic in select_modes(self._loads(rates, now), self._budget, now):
             swarm = self.by_topic.get(topic)
             if swarm is None or swarm.selector.gossip:
-                log.info("%s goes by gossip: the streams cost more than topics.uplink_bytes or cpu_deliveries", topic)
+                log.info("%s moves to gossip: the streams exceed topics.uplink_bytes or topics.cpu_deliveries", topic)
                 if (swarm := swarm or self.open(states[topic])) is not None:
                     swarm.membership.progress.uplink = self.uplink.bandwidth(now)
                     swarm.apply_mode(now)
                 continue
-            log.info("%s goes back to streams", topic)
+            log.info("%s moves back to streams: its traffic is light", topic)
             if swarm.may_stand_by and swarm.selector.uplink_limited:
                 swarm.apply_mode(now)
             else:
                 swarm.end(now)
-        self._maintain_standby([topic for topic, events in moved.items() if events], now)
+        self._maintain_standby([topic for topic, events in rates.items() if events], now)
 
     def _maintain_standby(self, busy: list[str], now: float) -> None:
-        """Ends standby swarms that are not needed, and forms them for ``busy`` topics that may need one."""
+        """End the standby swarms that are no longer needed, and form them for ``busy`` topics that may need one."""
         for topic in self.by_topic.keys() & busy:
             self.by_topic[topic].used_at = now
-        standby = [one for one in self.by_topic.values() if one.overlay.mode == "standby" and not one.overlay.ending]
+        standby = [
+            topic_swarm
+            for topic_swarm in self.by_topic.values()
+            if topic_swarm.overlay.mode == "standby" and not topic_swarm.overlay.ending
+        ]
         for swarm in standby:
             if now > swarm.used_at + STANDBY_TIMEOUT or swarm.overlay.subscriber_count < MIN_SUBSCRIBERS:
                 swarm.end(now)
-        room = MAX_STANDBY - len(standby) if len(self.directory.peers.sessions) <= MAX_STANDBY_PEERS else 0
+        capacity = MAX_STANDBY - len(standby) if len(self.directory.peers.sessions) <= MAX_STANDBY_PEERS else 0
         for state in (self.topics.by_name[topic] for topic in busy if topic not in self.by_topic):
             wanted = (
-                room > 0 and len(state.fan_out_set) >= STANDBY_SUBSCRIBERS and self.setting_for(state.topic) == "auto"
+                capacity > 0
+                and len(state.fan_out_set) >= STANDBY_SUBSCRIBERS
+                and self.setting_for(state.topic) == "auto"
             )
             if wanted and self.uplink.may_try_gossip(state, now) and self.uplink.remote_sample(state)[1]:
-                room -= self.open(state, standby=True) is not None
+                capacity -= self.open(state, standby=True) is not None
 
     def _event_rates(self, now: float) -> dict[str, float]:
-        """Events a second since the last look: of topics that had any, and of those over gossip."""
+        """Return the events a second since the last evaluation, for each topic that had events or has a swarm."""
         seconds, self._evaluated_at = max(now - self._evaluated_at, 0.001), now
-        published, moved = self._published, dict.fromkeys(self.by_topic, 0.0)
+        published, rates = self._published, dict.fromkeys(self.by_topic, 0.0)
         states = self.topics.by_name
         for state in reversed(states.values()):
             before = published.get(state.topic)
             if state.published == before:
-                break  # they are in the order of their last event, or of their beginning
+                break  # topics are ordered by their last event, so the rest are unchanged too
             published[state.topic] = state.published
-            moved[state.topic] = max(state.published - (before or 0), 0) / seconds
+            rates[state.topic] = max(state.published - (before or 0), 0) / seconds
         if len(published) > 2 * len(states) + 1_000:
             self._published = {topic: count for topic, count in published.items() if topic in states}
-        return moved
+        return rates
 
-    def _loads(self, moved: dict[str, float], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
-        """What there is to weigh: topics over gossip, and those that may be."""
+    def _loads(self, rates: dict[str, float], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
+        """Yield the mode selector and load of each topic that uses gossip or could move to it."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
-        for topic, events in moved.items():
+        for topic, events in rates.items():
             state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
                 if swarm.feed.busy:
@@ -360,10 +381,12 @@ class SwarmManager(Component):
                 selector = ModeSelector("auto", self._budget)
             else:
                 continue
-            wanted = self.topics.subscriptions.match(topic)
-            could = sum(self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in wanted)
+            subscribers = self.topics.subscriptions.match(topic)
+            capable = sum(
+                self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in subscribers
+            )
             size = state.ring.bytes / max(len(state.ring), 1)
-            yield topic, selector, TopicLoad(subscribers=could, events=events, bytes=events * size)
+            yield topic, selector, TopicLoad(subscribers=capable, events=events, bytes=events * size)
 
     # -- callbacks of the swarms (SwarmOwner)
 
@@ -377,14 +400,14 @@ class SwarmManager(Component):
         self.totals.add(handle.counters())
 
     def touch_swarm(self, swarm: TopicSwarm) -> None:
-        """Something of it has to be sent, or will be due."""
+        """Schedule a flush of a swarm that has something to send or a new deadline."""
         self._touched[swarm] = None
         self._scheduler.schedule_flush(self)
 
-    # -- the realm's other hubs
+    # -- the cluster's other hubs
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Another hub has come: every topic here becomes one of the realm's, and it a member of its swarm."""
+        """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's swarm."""
         if self.directory.can_gossip(hub.peer):
             self._sharing = True
             self.topics.missing.discard_hub(hub.node_id)
@@ -412,54 +435,58 @@ class SwarmManager(Component):
     # -- broker.runtime.ffi.SwarmHandler
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
-        if (one := self._by_id.get(swarm)) is not None:
-            log.debug("%s: neighbour %s %s", one.topic, node_id[:10], "up" if up else "down")
-            one.membership.on_neighbours_changed()
+        if (topic_swarm := self._by_id.get(swarm)) is not None:
+            log.debug("%s: neighbour %s %s", topic_swarm.topic, node_id[:10], "up" if up else "down")
+            topic_swarm.membership.on_neighbours_changed()
             for session in self._sessions.by_node.get(node_id, {}).values():
-                if up and session.is_hub:  # what it does not have by now it will not hear
-                    self.topics.lagging.send_heads(one.state, session.peer)
+                if up and session.is_hub:  # gossip will not bring that hub the earlier events
+                    self.topics.lagging.send_heads(topic_swarm.state, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
-        one = self._by_id.get(swarm)
-        if one is None or not self.directory.may_publish(author, one.topic):
+        topic_swarm = self._by_id.get(swarm)
+        if topic_swarm is None or not self.directory.may_publish(author, topic_swarm.topic):
             return
-        self.count_batch(one, author, one.on_gossip(author, epoch, first_seq, frames))
+        self.count_batch(topic_swarm, author, topic_swarm.on_gossip(author, epoch, first_seq, frames))
 
     def count_batch(self, swarm: TopicSwarm, publisher: str, count: int) -> None:
-        """A batch was taken; 0 events: it contradicted itself."""
+        """Charge a batch of ``count`` events to its publisher's rate limit. A count of 0 logs a rejected batch."""
         if not count:
             self.totals.contradicted += 1
-            log.warning("%s: a batch of %s is not what it says; it is dropped", swarm.topic, publisher[:10])
+            log.warning(
+                "%s: dropped a batch of %s: an event is not valid JSON or does not match its hash",
+                swarm.topic,
+                publisher[:10],
+            )
         elif (peer := self.directory.newest_connection(publisher)) is not None:
             self._limits.on_published(self._sessions[peer], count)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
-        one = self._by_id.get(swarm)
+        topic_swarm = self._by_id.get(swarm)
         heartbeat = not seq and author in self.cluster.hubs
-        if one is not None and not heartbeat and self.directory.may_publish(author, one.topic):
-            one.on_head(author, epoch, seq)
+        if topic_swarm is not None and not heartbeat and self.directory.may_publish(author, topic_swarm.topic):
+            topic_swarm.on_head(author, epoch, seq)
 
     def lagged(self, swarm: int) -> None:
-        if (one := self._by_id.get(swarm)) is not None:
-            one.pacing.on_overrun(self._clock.monotonic())
+        if (topic_swarm := self._by_id.get(swarm)) is not None:
+            topic_swarm.pacing.on_overrun(self._clock.monotonic())
 
     def swarm_drained(self, swarm: int) -> None:
-        if (one := self._by_id.get(swarm)) is not None:
-            self.touch_swarm(one)
+        if (topic_swarm := self._by_id.get(swarm)) is not None:
+            self.touch_swarm(topic_swarm)
 
     # -- time
 
     def schedule_flush(self) -> None:
-        """Something may have to be told, or will be due."""
+        """Arrange for `flush` to be called at the end of the current batch."""
         self._scheduler.schedule_flush(self)
 
     def wake_at(self, at: float) -> None:
-        """There is something to do then."""
+        """Arrange for `tick` to be called no later than the time ``at``."""
         self._due = earliest(self._due, at)
         self._scheduler.schedule_flush(self)
 
     def flush(self, now: float) -> float | None:
-        """What the batch brought for swarms goes out."""
+        """Send the pending invitations and the queued events of all touched swarms, and return the next deadline."""
         if not self.enabled:
             return None
         self._invitations.send_pending(now)
@@ -485,7 +512,7 @@ class SwarmManager(Component):
                 self.touch_swarm(swarm)
 
     def _on_swarm_finished(self, swarm: TopicSwarm, now: float) -> None:
-        """Everybody has left. It may be wanted again by now."""
+        """Close a swarm that all members have left, or begin it again if the topic needs gossip by now."""
         if swarm.selector.gossip:
             swarm.begin(now)
             self.touch_swarm(swarm)

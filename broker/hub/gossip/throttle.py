@@ -1,9 +1,10 @@
-"""The ingress throttle of ``auto`` topics: holds a burst until it is known which way it should take.
+"""The ingress throttle of ``auto`` topics, which holds a burst until it is known whether streams or gossip should carry
+it.
 
-What a stream has been given cannot be taken back, so a burst waits here, before the ring: not acknowledged and known to
-nobody, as if it were still on its way. It goes to the streams as fast as the hub's uplink takes it
-(protocol/gossip/uplink.py). The topic moves to gossip when the uplink is full, or when the size of the burst shows that
-it will be. From then on the burst goes in as fast as the swarm takes it. Nothing is dropped here.
+What a stream has been given cannot be taken back. A burst therefore waits here, before the ring, unacknowledged and
+invisible to subscribers, as if it were still in transit. It is released to the streams as fast as the hub's uplink
+carries it (protocol/gossip/uplink.py). The topic moves to gossip when the uplink is saturated, or when the size of the
+burst shows that it will be. From then on the burst is released as fast as the swarm takes it. Nothing is dropped here.
 """
 
 from __future__ import annotations
@@ -36,28 +37,36 @@ from broker.transport import Transport
 __all__ = ["IngressThrottle"]
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024 * 1024
-"""Bytes that wait, of all topics: the full windows of eight publishers. A topic that brings more is let in."""
+"""The most bytes that the throttle holds for all topics: the full windows of eight publishers. The backlog of a topic
+that exceeds it is released unthrottled."""
 UNTHROTTLED_BYTES: Final = 4 * 1024 * 1024
-"""Bytes until the next look where the uplink is not the limit: a slow subscriber reads from the ring by then."""
+"""The bytes that a topic may pass between checks when the uplink is not its limit. By then a slow subscriber is being
+served from the ring."""
 STREAM_POLL_INTERVAL: Final = 0.004
+"""Seconds between checks of a backlog that is waiting for the streams."""
 SWARM_POLL_INTERVAL: Final = 0.02
-"""Seconds between looks while something waits for streams, and for a swarm."""
+"""Seconds between checks of a backlog that is waiting for a swarm."""
 JOIN_WAIT: Final = 3.0
+"""Seconds that a burst waits for subscribers to join a swarm once the uplink is free. The others stay on the stream."""
 MAX_JOIN_WAIT: Final = 20.0
-"""Seconds that subscribers have to join a swarm: once the uplink is free, and in all. The others stay on the stream."""
+"""The most seconds in total that a burst waits for subscribers to join a swarm."""
 MIN_BURST_TO_MOVE: Final = 0.25
+"""A burst moves to a swarm that is ready if streams would need more than this many seconds for it."""
 MIN_BURST_TO_FORM: Final = 1.0
-"""Seconds that streams must need for a burst for it to go to a swarm that is ready, and to wait for one that is not."""
+"""A burst waits for a new swarm to form if streams would need more than this many seconds for it."""
 BURST_DETECTION_TIME: Final = 0.3
-"""Seconds after a quiet time in which only the first events go by stream, while a swarm is ready to take a burst."""
+"""Seconds after an idle period for which all but the first events are held, to see whether they start a burst for a
+standby swarm."""
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """One topic's waiting events, queued by publisher as (peer, epoch, seq, frame).
+    """One topic's throttled events, queued by publisher as (peer, epoch, seq, frame).
 
-    It waits for the streams, or from ``gathering_since`` on for subscribers to join the swarm; either ``until`` a time.
-    ``probes`` are the connections that are watched, and ``distant`` is whether a wide-area network leads to them."""
+    The backlog waits for the streams or, from ``forming_since`` on, for subscribers to join the swarm; in both cases up
+    to the time ``until``. ``sampled_peers`` are the connections used to measure the uplink, and ``distant`` is whether
+    they are across a wide-area network.
+    """
 
     state: TopicState
     sampled_peers: list[int]
@@ -69,7 +78,10 @@ class _Backlog:
 
 
 class IngressThrottle(Component, IngressHandler):
-    """Takes the events of a topic whose `Channel.credit` is spent."""
+    """Holds a topic's incoming events while the hub's uplink or the topic's swarm cannot take them.
+
+    It is given an event only when the topic has used up its `TopicState.credit`.
+    """
 
     def __init__(
         self,
@@ -84,7 +96,7 @@ class IngressThrottle(Component, IngressHandler):
         self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
         self._backlogs: dict[str, _Backlog] = {}
         self.bytes = 0
-        """Of all that waits."""
+        """The total size of the events held for all topics, in bytes."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
         backlog = self._backlogs.get(state.topic) or self._renew_credit(state, len(frame))
@@ -99,7 +111,7 @@ class IngressThrottle(Component, IngressHandler):
             self._metrics.record_limit("line")
             self._close_backlog(backlog, UNTHROTTLED_BYTES)
 
-    # -- Part. What a publisher has sent is taken before anything else becomes of it.
+    # -- Component. A publisher's held events are released before its connection or access changes take effect.
 
     def on_connected(self, session: Session) -> None:
         self._release_matching(lambda publisher, _topic: publisher == session.node_id)
@@ -111,28 +123,25 @@ class IngressThrottle(Component, IngressHandler):
         self._release_matching(lambda publisher, topic: not self._swarms.directory.may_publish(publisher, topic))
 
     def flush(self, now: float) -> float | None:
-        return min(
-            (
-                now + (STREAM_POLL_INTERVAL if one.state.uplink else SWARM_POLL_INTERVAL)
-                for one in self._backlogs.values()
-            ),
-            default=None,
-        )
+        backlogs = self._backlogs.values()
+        intervals = (STREAM_POLL_INTERVAL if backlog.state.uplink else SWARM_POLL_INTERVAL for backlog in backlogs)
+        return min((now + interval for interval in intervals), default=None)
 
     def tick(self, now: float) -> None:
         for topic, backlog in list(self._backlogs.items()):
             if self._topics.by_name.get(topic) is not backlog.state:
                 self._close_backlog(backlog, 0)
                 continue
-            room = self._capacity(backlog, backlog.bytes, now)
-            room -= self._release_fairly(backlog, list(backlog.queues), room)
+            capacity = self._capacity(backlog, backlog.bytes, now)
+            capacity -= self._release_fairly(backlog, list(backlog.queues), capacity)
             if not backlog.queues:
-                self._close_backlog(backlog, room)
+                self._close_backlog(backlog, capacity)
 
-    # -- which way
+    # -- choosing between stream and gossip
 
     def _renew_credit(self, state: TopicState, size: int) -> _Backlog | None:
-        """Gives a topic new credit, or a backlog. An event of ``size`` bytes has arrived."""
+        """Give a topic new credit for an event of ``size`` bytes and return None, or else start a backlog and return
+        it."""
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(state.topic)
         state.credit = HEADROOM_BYTES
@@ -151,7 +160,7 @@ class IngressThrottle(Component, IngressHandler):
         return backlog
 
     def _capacity(self, backlog: _Backlog, waiting: int, now: float) -> int:
-        """Returns the bytes that may be let in now, and moves the topic to gossip if it is time."""
+        """Return how many bytes of a backlog may be released now, and move the topic to gossip if that is warranted."""
         swarms, state = self._swarms, backlog.state
         swarm = swarms.by_topic.get(state.topic)
         if swarm is not None and swarm.membership.active:
@@ -165,23 +174,23 @@ class IngressThrottle(Component, IngressHandler):
         if not backlog.sampled_peers or now >= backlog.until or (swarm and not ending and not swarm.may_help(now)):
             state.uplink = None
             return UNTHROTTLED_BYTES
-        line, full = self._measure_uplink(backlog, now)
-        if full:
-            swarms.uplink.record(line.rate * len(state.fan_out_set), now)
+        estimator, saturated = self._measure_uplink(backlog, now)
+        if saturated:
+            swarms.uplink.record(estimator.rate * len(state.fan_out_set), now)
         predictable = backlog.distant or swarms.uplink.is_measured(
             now
         )  # on a local network it is cheap to try the streams
-        if ending or not predictable or not swarms.uplink.may_try_gossip(state, now, measured=full):
-            return line.capacity if line.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
+        if ending or not predictable or not swarms.uplink.may_try_gossip(state, now, measured=saturated):
+            return estimator.capacity if estimator.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
         ready = swarm is not None and not swarm.overlay.is_forming(now)
         rate = swarms.uplink.bandwidth(now) / max(len(state.fan_out_set), 1)
-        if full or waiting > rate * (MIN_BURST_TO_MOVE if ready else MIN_BURST_TO_FORM):
+        if saturated or waiting > rate * (MIN_BURST_TO_MOVE if ready else MIN_BURST_TO_FORM):
             return self._start_forming(backlog, now)
         # A burst arrives piece by piece. If its beginning filled the uplink, the publisher's acknowledgements would be
         # lost and the rest would not arrive for seconds.
-        if ready and line.busy_since < now < line.busy_since + BURST_DETECTION_TIME:
+        if ready and estimator.busy_since < now < estimator.busy_since + BURST_DETECTION_TIME:
             return 0
-        return min(line.capacity, line.pace(rate, now))
+        return min(estimator.capacity, estimator.pace(rate, now))
 
     def _start_forming(self, backlog: _Backlog, now: float) -> int:
         if (swarm := self._swarms.open(backlog.state, standby=True)) is None:
@@ -191,23 +200,26 @@ class IngressThrottle(Component, IngressHandler):
         return self._wait_for_swarm(backlog, swarm, now, now)
 
     def _measure_uplink(self, backlog: _Backlog, now: float) -> tuple[UplinkEstimator, bool]:
-        """The topic's line, and whether it is full."""
+        """Update the topic's uplink estimator from its sampled connections; return it and whether the uplink is
+        saturated."""
         state = backlog.state
-        line = state.uplink = state.uplink or UplinkEstimator()
-        stats = ((peer, self._transport.stats(peer)) for peer in backlog.sampled_peers if peer in state.fan_out_set)
+        estimator = state.uplink = state.uplink or UplinkEstimator()
+        sampled = ((peer, self._transport.stats(peer)) for peer in backlog.sampled_peers if peer in state.fan_out_set)
         readings = {
-            peer: ConnectionReading(one.bytes_sent, one.lost_packets, one.queued_bytes) for peer, one in stats if one
+            peer: ConnectionReading(stats.bytes_sent, stats.lost_packets, stats.queued_bytes)
+            for peer, stats in sampled
+            if stats
         }
-        given, line.ring_index = state.ring.bytes_from(line.ring_index), state.ring.next_index
-        return line, line.update(readings, given, now)
+        queued_bytes, estimator.ring_index = state.ring.bytes_from(estimator.ring_index), state.ring.next_index
+        return estimator, estimator.update(readings, queued_bytes, now)
 
     def _wait_for_swarm(self, backlog: _Backlog, swarm: TopicSwarm, since: float, now: float) -> int:
-        """Waits for the swarm to form, and moves the topic there if enough subscribers have joined."""
+        """Hold a backlog while its swarm forms, then move the topic there if enough have joined. Return the bytes to
+        release."""
         state = backlog.state
-        line, _ = self._measure_uplink(backlog, now)
-        busy = 2 * line.rate * len(state.fan_out_set) > self._swarms.uplink.bandwidth(
-            now
-        )  # invitations wait behind the streams
+        estimator, _ = self._measure_uplink(backlog, now)
+        # While the streams keep the uplink busy, the invitations are queued behind them.
+        busy = 2 * estimator.rate * len(state.fan_out_set) > self._swarms.uplink.bandwidth(now)
         if busy or swarm.overlay.is_converging(now):
             backlog.until = max(
                 backlog.until, min(now + (JOIN_WAIT if busy else SWARM_POLL_INTERVAL), since + MAX_JOIN_WAIT)
@@ -221,37 +233,41 @@ class IngressThrottle(Component, IngressHandler):
         self._swarms.move_to_gossip(swarm, now)
         return swarm.capacity
 
-    # -- what waits
+    # -- releasing held events
 
-    def _release_fairly(self, backlog: _Backlog, authors: list[str], room: float) -> int:
-        """Publishers take turns at the room. Returns the bytes that were let in."""
-        taken = 0
-        for turn, publisher in enumerate(authors):
-            if taken >= room:
+    def _release_fairly(self, backlog: _Backlog, publishers: list[str], capacity: float) -> int:
+        """Release about ``capacity`` bytes of a backlog, shared equally among the publishers; return the bytes
+        released."""
+        released = 0
+        for turn, publisher in enumerate(publishers):
+            if released >= capacity:
                 break
-            taken += self._release(backlog, publisher, (room - taken) / (len(authors) - turn))
-        return taken
+            released += self._release(backlog, publisher, (capacity - released) / (len(publishers) - turn))
+        return released
 
-    def _release(self, backlog: _Backlog, publisher: str, room: float) -> int:
-        """Events of one publisher until they are ``room`` bytes or more; its next turn is the last."""
-        queue, topic, taken = backlog.queues.pop(publisher), backlog.state.topic, 0
-        while queue and taken < room:
+    def _release(self, backlog: _Backlog, publisher: str, capacity: float) -> int:
+        """Release one publisher's events until they reach ``capacity`` bytes, move it to the back, and return their
+        size."""
+        queue, topic, released = backlog.queues.pop(publisher), backlog.state.topic, 0
+        while queue and released < capacity:
             peer, epoch, seq, frame = queue.popleft()
-            taken += len(frame)
+            released += len(frame)
             try:
                 self._topics.publish(peer, topic, publisher, epoch, seq, frame)
             except TopicError as error:
                 self._sessions.send_error(peer, error.code, str(error), topic)
         if queue:
             backlog.queues[publisher] = queue
-        backlog.bytes -= taken
-        self.bytes -= taken
+        backlog.bytes -= released
+        self.bytes -= released
         self._topics.schedule_flush()
-        return taken
+        return released
 
-    def _release_matching(self, of: Callable[[str, str], bool]) -> None:
+    def _release_matching(self, matches: Callable[[str, str], bool]) -> None:
         for topic, backlog in self._backlogs.items():
-            self._release_fairly(backlog, [publisher for publisher in backlog.queues if of(publisher, topic)], math.inf)
+            self._release_fairly(
+                backlog, [publisher for publisher in backlog.queues if matches(publisher, topic)], math.inf
+            )
 
     def _close_backlog(self, backlog: _Backlog, credit: int) -> None:
         del self._backlogs[backlog.state.topic]

@@ -1,7 +1,8 @@
-"""Topics that have events at this hub and no swarm, so that the other hubs of the cluster do not get them.
+"""Tracks the topics that have events at this hub but no swarm, so that the cluster's other hubs do not get those
+events.
 
-The other hubs are sent ``hub.unshared``, since they may never hear of such a topic otherwise. Not here: what their
-subscribers are told (topics/missing.py).
+The other hubs are sent ``hub.unshared``, since they might otherwise never learn of such a topic. They then warn their
+subscribers (topics/missing.py).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ log = logging.getLogger("broker.hub")
 
 @dataclass(frozen=True)
 class _Unshared(Schema):
-    """``all``: there are more topics than the connection takes."""
+    """The ``hub.unshared`` message. ``all`` means that there are more such topics than the connection can take."""
 
     TYPE = "hub.unshared"
     topics: Annotated[list[str], FailFast()]
@@ -38,12 +39,12 @@ class _Unshared(Schema):
 
 
 class UnsharedTopics(Component):
-    """Reports this hub's unshared topics, and receives the reports of other hubs."""
+    """Tells other hubs which of this hub's topics do not reach them, and receives their reports of the same."""
 
     def __init__(self, sessions: Sessions, missing: MissingTopics, scheduler: Scheduler, clock: Clock) -> None:
         self._sessions, self._missing, self._scheduler, self._clock = sessions, missing, scheduler, clock
         self._topics: set[str] = set()
-        """Open topics only, so topics.most_topics bounds the set."""
+        """The open topics that have events and no swarm. ``topics.max_topics`` bounds the set."""
         self._unreported: list[str] = []
         self._log_after = clock.monotonic()
         self.controls = {_Unshared.TYPE: self._on_report}

@@ -1,2 +1,2 @@
-"""What the hub learns from subscribers' reports: metrics (reports.py), receipts (receipts.py) and whether gossip pays
-off (savings.py)."""
+"""Subscriber reports at the hub: metrics (reports.py), receipts (receipts.py) and whether gossip pays off
+(savings.py)."""

@@ -1,7 +1,7 @@
-"""The operation ``hub.receipts``: for a published event, which subscribers have it and which do not.
+"""The operation ``hub.receipts``, which lists for a published event which subscribers have it and which do not.
 
-Owns the subscribers' reported positions, which are in memory only, and the subscriptions that have ended. Who
-subscribes to what outlasts a restart (roster.py).
+The subscribers' reported positions are kept in memory only. The list of who subscribes to what survives a restart
+(roster.py).
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ from broker.runtime.clock import Clock
 __all__ = ["RESTART_GRACE", "ReceiptService"]
 
 RESTART_GRACE: Final = 45.0
-"""Seconds after a crash in which unsaved subscribers may be reconnecting: a spoke's longest backoff and one attempt."""
+"""Seconds after a crash for which receipts are partial, because unsaved subscribers may still be reconnecting. It
+covers a spoke's longest backoff and one attempt."""
 SAVE_INTERVAL: Final = 5.0
-"""Seconds between writes of the roster, at least."""
+"""The minimum seconds between writes of the file that lists the subscribers."""
 EXPIRY_INTERVAL: Final = 60.0
-"""Seconds between sweeps for expired entries."""
+"""Seconds between sweeps that remove expired positions and offline subscribers."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,10 @@ class _Query:
 
 
 class ReceiptService(Component):
-    """Must precede the topics in the router's table, to see the patterns of a connection that has ended."""
+    """Stores the subscribers' reported positions and ended subscriptions, and answers ``hub.receipts`` from them.
+
+    It must precede the topics in the router's list of components, to see the patterns of a connection that has closed.
+    """
 
     def __init__(
         self,
@@ -87,10 +91,12 @@ class ReceiptService(Component):
         roster = Roster() if file is None else file.load()
         self._changed = roster.final  # the file must not stay final while this hub runs
         self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted and not roster.final else 0.0)
-        for one in roster.subscribers:
-            age = 0.0 if one.offline_since is None else max(clock.time() - one.offline_since, 0.0)
+        for subscriber in roster.subscribers:
+            age = 0.0 if subscriber.offline_since is None else max(clock.time() - subscriber.offline_since, 0.0)
             self._count_evictions(
-                self._departures.restore(one.node_id, one.name, one.patterns, clock.monotonic() - age)
+                self._departures.restore(
+                    subscriber.node_id, subscriber.name, subscriber.patterns, clock.monotonic() - age
+                )
             )
         operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
 
@@ -111,11 +117,11 @@ class ReceiptService(Component):
         return lingers or self._departures.includes(session.node_id, topic, now)
 
     def on_subscribe(self) -> None:
-        """Note that a connection has new patterns."""
+        """Schedule a save of the subscriber list, because a connection has new patterns."""
         self._note_change()
 
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
-        """Remember patterns that a connection has just given up."""
+        """Remember the patterns from which a connection has just unsubscribed."""
         self._count_evictions(
             self._departures.on_unsubscribe(session.node_id, session.name, patterns, self._clock.monotonic())
         )
@@ -127,7 +133,7 @@ class ReceiptService(Component):
             self._count_evictions(
                 self._departures.on_disconnect(session.node_id, session.name, patterns, self._clock.monotonic())
             )
-            if session.node_id in self._departures:  # also by patterns that it gave up a moment ago
+            if session.node_id in self._departures:  # including by patterns that it has just unsubscribed from
                 self._note_change()
 
     def _note_change(self) -> None:
@@ -159,11 +165,12 @@ class ReceiptService(Component):
             self._file.save(self._roster(final=self._clock.monotonic() >= self._reconnecting_until))
 
     def _roster(self, *, final: bool) -> Roster:
-        """Return the offline subscribers and then the connected ones, which a later hub thus evicts last."""
+        """Return the subscriber list to save. Connected subscribers come last, so that the next hub process evicts them
+        last."""
         now, unix_now = self._clock.monotonic(), self._clock.time()
         subscribers = [
-            Subscriber(node_id, one.name, tuple(patterns), unix_now - (now - one.at))
-            for node_id, one, patterns in self._departures.offline(now)
+            Subscriber(node_id, departure.name, tuple(patterns), unix_now - (now - departure.at))
+            for node_id, departure, patterns in self._departures.offline(now)
         ]
         capacity = MAX_DEPARTURES
         for session in self._sessions.values():
@@ -186,7 +193,7 @@ class ReceiptService(Component):
         page = {} if query.summary else self._listings.answer(rows_from_dict(rows), input)
         return {"counts": Counter(row["status"] for row in rows.values()), "partial": partial, **page}
 
-    def _rows(self, query: _Query, author: str, now: float) -> dict[str, Row]:
+    def _rows(self, query: _Query, publisher: str, now: float) -> dict[str, Row]:
         """Return a row for each NodeId that subscribes to the topic or is remembered as offline."""
         rows: dict[str, Row] = {}
         for node_id, departure in self._departures.of_topic(query.topic, now).items():
@@ -196,7 +203,7 @@ class ReceiptService(Component):
             if (session := self._sessions.get(peer)) is not None and not session.is_hub:
                 status = "behind" if REPORTS in session.registration.capabilities else "unreported"
                 rows[session.node_id] = _row(session.node_id, session.name, status, None)
-        key = query.topic, author, query.epoch
+        key = query.topic, publisher, query.epoch
         for node_id, row in rows.items():
             if (position := self._positions.get(node_id, key)) is not None:
                 row["status"] = position.outcome(query.seq, query.last or query.seq) or row["status"]

@@ -22,34 +22,36 @@ from broker.transport import Transport
 __all__ = ["MESSAGE_COST", "ROW_RATE", "ReportHandler"]
 
 ROW_RATE: Final = 4_096
-"""Rows per second of one connection. A report over this rate is ignored."""
+"""The most report rows a second that the hub accepts from one connection. A report over this rate is ignored."""
 MESSAGE_COST: Final = 4
-"""Rows that a report counts for in addition to its own."""
+"""The number of rows that each report is charged against the rate limit, in addition to its own."""
 MAX_LATENCY: Final = 60.0
-"""Seconds. A longer latency is recorded as this, which bounds what a false sample adds to the histogram's sum."""
+"""The longest latency that is recorded, in seconds. This bounds what a false sample adds to the histogram's sum."""
 RETRY_INTERVAL: Final = 0.5
 """Seconds between attempts to credit counts that were reported before the hub had their events."""
 MAX_EARLY_AGE: Final = 60.0
-"""Seconds after a report for which that is attempted, so that a false report does not grow with the topic forever."""
+"""Seconds for which the hub retries crediting counts that exceed its own, so that a false report does not keep growing
+with the topic."""
 MAX_EARLY: Final = 8_192
-"""Pairs of NodeId and topic with such counts. Those of further pairs wait for the subscriber's next report."""
+"""The most pairs of subscriber and topic with counts that await crediting. Further pairs wait for the subscriber's next
+report."""
 
 
 @dataclass(slots=True)
 class _Claim:
-    """What is needed to credit a subscriber's counts for one topic, also after it has disconnected."""
+    """The context needed to credit a subscriber's reported counts for one topic, even after it has disconnected."""
 
     session: Session
     connections: int
     latency: list[float]
-    """Samples in seconds, corrected for clock offsets."""
+    """The reported latency samples in seconds, corrected for clock offsets."""
     expires_at: float
     checked_events: int = 0
-    """The total of the topic's label at the last attempt."""
+    """The event total of the topic's metric label at the last attempt to credit the counts."""
 
 
 class ReportHandler(Component):
-    """Accepts the reports of all connections."""
+    """Validates the ``topic.report`` messages of subscribers, and feeds them into the metrics and the receipts."""
 
     def __init__(
         self,
@@ -65,7 +67,8 @@ class ReportHandler(Component):
         self._buckets: dict[int, TokenBucket] = {}
         self._allowances, self._offsets = Allowances(), ClockOffsets()
         self._early: dict[tuple[str, str], _Claim] = {}
-        """By NodeId and topic: claims that exceed what the hub has. Gossip can reach a subscriber first."""
+        """Reported counts that exceed the hub's own, by NodeId and topic. Gossip can reach a subscriber
+        before the hub."""
         self._retry_at = 0.0
         self.controls = {SubscriberReport.TYPE: self.on_report}
 

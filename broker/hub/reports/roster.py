@@ -1,6 +1,6 @@
-"""The file in which a hub keeps its subscribers over a restart, so that receipts still name those that are offline.
+"""The file in which a hub saves its subscribers, so that receipts still list the offline ones after a restart.
 
-The file is a convenience for receipts alone. One that cannot be read or written costs a log line and nothing else.
+Only receipts use the file. If it cannot be read or written, the hub logs that and carries on.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ ROSTER_FILE: Final = "subscribers.json"
 
 @dataclass(frozen=True, slots=True)
 class Subscriber:
-    """Patterns of one NodeId. ``offline_since`` is a Unix time, or None if it was subscribed when it was saved."""
+    """One NodeId's saved subscription patterns. ``offline_since`` is a Unix time, or None if it was connected when
+    saved."""
 
     node_id: str
     name: str
@@ -38,7 +39,8 @@ class Subscriber:
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """The file's content. ``final``: the hub wrote it as it stopped, so no later subscriber is missing."""
+    """The saved list of subscribers. ``final`` means that the hub wrote it as it stopped, so no later subscriber is
+    missing."""
 
     subscribers: tuple[Subscriber, ...] = ()
     final: bool = False
@@ -46,7 +48,7 @@ class Roster:
 
 
 class RosterFile:
-    """Reads the file, and writes it in a thread so that the disk does not hold up the hub."""
+    """Reads the saved list of subscribers, and writes it in a thread so that the disk does not block the hub."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -64,7 +66,7 @@ class RosterFile:
         """Return the saved roster, or an empty one if there is none or it is damaged."""
         try:
             roster: Roster = type_adapter(Roster).validate_json(self._path.read_bytes())
-            for pattern in {pattern for one in roster.subscribers for pattern in one.patterns}:
+            for pattern in {pattern for subscriber in roster.subscribers for pattern in subscriber.patterns}:
                 check_pattern(pattern)
         except FileNotFoundError:
             return Roster()
@@ -75,11 +77,11 @@ class RosterFile:
         return roster
 
     def save(self, roster: Roster) -> None:
-        """Begin to write a roster."""
+        """Start writing the list of subscribers in the background."""
         self._writing = self._writer.submit(self._write, roster)
 
     def close(self) -> None:
-        """Wait until everything is written."""
+        """Wait for pending writes to finish, and stop the writer thread."""
         self._writer.shutdown()
 
     def _write(self, roster: Roster) -> None:

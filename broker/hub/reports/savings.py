@@ -26,11 +26,12 @@ __all__ = ["LOG_INTERVAL", "WINDOW", "GossipSavings"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 2.0
-"""Seconds between readings of the swarms' counters. What a swarm sends after its last reading is not counted."""
+"""Seconds between readings of the swarms' byte counters. What a swarm sends after its last reading is not counted."""
 WINDOW: Final = 30.0
-"""Seconds over which a topic is judged. It takes two bad windows in a row, because reports lag behind events."""
+"""Seconds over which gossip's savings on a topic are evaluated. A warning takes two bad windows in a row, because
+reports lag behind events."""
 LOG_INTERVAL: Final = 600.0
-"""Seconds between warnings in the log."""
+"""The minimum seconds between log warnings about ineffective gossip."""
 MAX_LOGGED_TOPICS: Final = 5
 EXPLANATIONS: Final[dict[Problem, str]] = {
     "serves_nobody": "no subscriber is served by gossip",
@@ -40,7 +41,7 @@ EXPLANATIONS: Final[dict[Problem, str]] = {
 
 @dataclass(slots=True)
 class _Meter:
-    """The state of one topic that has a swarm."""
+    """The byte counts of one gossip topic, and whether gossip was found to be ineffective for it."""
 
     state: TopicState
     window_start: Totals
@@ -51,7 +52,7 @@ class _Meter:
 
 
 class GossipSavings(Component, Collector):
-    """One meter per swarm, and the per-topic gauges."""
+    """Measures whether gossip saves the hub any bytes on each topic, and exports the per-topic subscriber gauges."""
 
     def __init__(
         self,
@@ -110,7 +111,7 @@ class GossipSavings(Component, Collector):
         meter.problem, meter.suspect = problem if meter.suspect else None, problem is not None
 
     def _warn(self, now: float) -> None:
-        found = [f"{topic} ({EXPLANATIONS[one.problem]})" for topic, one in self._meters.items() if one.problem]
+        found = [f"{topic} ({EXPLANATIONS[meter.problem]})" for topic, meter in self._meters.items() if meter.problem]
         if found and now >= self._log_at:
             self._log_at = now + LOG_INTERVAL
             log.warning(
@@ -138,7 +139,8 @@ class GossipSavings(Component, Collector):
         yield ineffective
 
     def _subscribers(self) -> Metric:
-        """Count from the channels' own sets: matching patterns for every topic would slow a scrape down."""
+        """Build the gauge of subscribers by delivery mode. It uses each topic's own sets, since matching patterns would
+        slow a scrape down."""
         counts: dict[str, list[int]] = {}
         hubs = {hub.peer for hub in self._sessions.hubs()}
         for state in self._topics.by_name.values():

@@ -1,1 +1,2 @@
-"""Topics over gossip at a spoke: its swarms, and repair with and without a hub."""
+"""Gossip delivery at a spoke: its swarms, its responses to repair requests, and repair between members
+without a hub."""

@@ -1,11 +1,11 @@
-"""Repair between members of a swarm, for a spoke that can reach no hub: it asks the author of a hole, or a neighbour,
-over a connection of its own, and answers when it is asked.
+"""Repair between the members of a swarm while no hub is reachable.
 
-Who asks proves that it knows the swarm's id, without saying it: a proof is worth something between these two alone, and
-nothing any more when a ban has changed the id. What comes is believed for its signature. That a member has not got a
-thing says nothing about others: only a hub names what is lost.
+A spoke requests a gap from its publisher or from a neighbour, over a separate connection, and responds to such requests
+(repairs.py). The requester proves that it knows the swarm's id without revealing it. The proof is valid only between
+these two spokes, and only until a ban changes the id.
 
-Not here: when a hole is asked for (subscriptions.py), and what an answer holds (repairs.py).
+A response is trusted for its signature alone. That one member lacks an event says nothing about the others, so only a
+hub can report events as lost.
 """
 
 from __future__ import annotations
@@ -35,31 +35,36 @@ __all__ = ["PeerRepair", "membership_proof"]
 log = logging.getLogger("broker.spoke")
 
 MAX_OUTGOING: Final = 4
-"""Members with whom there is a connection to ask. Holes that find no room here are due again."""
+"""The most members to which a spoke has repair connections open. A gap that would need another is retried later."""
 MAX_INCOMING: Final = 16
-"""Members that ask here at a time: of a thousand with one hole, those that find no room ask their neighbours."""
+"""The most members whose repair connections a spoke accepts at one time. If a thousand members have the same gap, those
+that are refused ask their neighbours."""
 MAX_QUEUED_REQUESTS: Final = 256
-"""Of one member while its connection is under way; the oldest goes, and is due again."""
+"""The most repair requests queued for a member while it is being dialled. The oldest is dropped and retried later."""
 DIAL_TIMEOUT: Final = 3.0
 IDLE_TIMEOUT: Final = 5.0
-"""Seconds without a question or an answer, after which a connection is closed."""
+"""Seconds without a request or response after which a repair connection is closed."""
 MAX_DIAL_JITTER: Final = 0.25
-"""Seconds, at most, before a member is dialled. What is asked meanwhile goes with it."""
+"""The longest random delay before a member is dialled for a repair, in seconds. Requests made meanwhile share the
+connection."""
 MAX_TRACKED_SEQUENCES: Final = 1_024
-"""Sequences of which it is known who was asked."""
+"""The most sequences for which a spoke remembers which members it has asked."""
 PROOF_BYTES: Final = 20
 
 SequenceKey = tuple[str, str, str]
 
 
 def membership_proof(id: str, requester: str, responder: str) -> str:
-    """That ``asker`` (a NodeId) knows the swarm's id (64 hex digits), for the eyes of ``asked``."""
+    """Return a proof that ``requester`` knows the swarm ``id`` (64 hex digits), valid only towards ``responder``.
+
+    Both are NodeIds.
+    """
     nodes = bytes.fromhex(requester) + bytes.fromhex(responder)
     return blake2b(nodes, key=bytes.fromhex(id), digest_size=PROOF_BYTES, person=b"swarm-member").hexdigest()
 
 
 class _RepairPeer:
-    """One that is asked. ``conn`` is None until it is there."""
+    """A swarm member from which repairs are requested. ``conn`` is None until the connection is open."""
 
     __slots__ = ("conn", "idle_timer", "node_id", "requests")
 
@@ -71,7 +76,7 @@ class _RepairPeer:
 
 
 class _Attempts:
-    """Who was asked for a sequence. ``good``: whoever answered last."""
+    """The members that have been asked for one sequence's events, and the one that responded last."""
 
     __slots__ = ("last_responder", "members")
 
@@ -81,10 +86,12 @@ class _Attempts:
 
 
 class PeerRepair(Component):
-    """Host of the connections (connections.py) in both directions. Its counters are those of ``repairs``:
-    ``members_asked`` questions to members, ``members_full`` and ``members_failed`` ones that found no room or no
-    connection, ``members_lacked`` answers that it is not there, and of those who ask here ``members_let_in``,
-    ``members_refused`` and ``members_unproved``."""
+    """Requests missing events from other swarm members while no hub is reachable, and accepts their requests.
+
+    It adds these counters to those of ``repairs``. For outgoing requests: ``members_asked``, ``members_full`` (over a
+    limit), ``members_failed`` (no connection) and ``members_lacked`` (the member lacks the events). For incoming
+    connections: ``members_let_in``, ``members_refused`` (over the limit) and ``members_unproved`` (invalid proof).
+    """
 
     def __init__(self, link: Link, swarms: SpokeSwarms, repairs: RepairResponder) -> None:
         self._link, self._connections, self._swarms, self._repairs = link, link.peer_connections, swarms, repairs
@@ -93,92 +100,95 @@ class PeerRepair(Component):
         self._dials: dict[int, _RepairPeer] = {}
         self._outgoing: dict[int, _RepairPeer] = {}
         self._incoming: dict[int, tuple[str, Timer]] = {}
-        """Connections of those who ask here, each with its end unless it goes on."""
+        """The incoming repair connections, each with the requester's NodeId and the timer that closes it when idle."""
         self._attempts: dict[SequenceKey, _Attempts] = {}
         self._take = self._connections.acceptor_for(self)
         self.controls = {"hub.peers": self.on_peers}
 
-    # Asking.
+    # Outgoing requests.
 
-    def request(self, wanted: Repair) -> bool:
-        """False: nobody can be asked for this now."""
-        whom = self._choose_peer(wanted)
-        if whom is None:
+    def request(self, repair: Repair) -> bool:
+        """Request a range of events from a swarm member, and return False if none can be asked now."""
+        node_id = self._choose_peer(repair)
+        if node_id is None:
             return False
-        member = self._members.get(whom)
+        member = self._members.get(node_id)
         if member is None:
             if len(self._members) >= MAX_OUTGOING:
                 self._counts["members_full"] += 1
                 return False
-            member = self._members[whom] = _RepairPeer(whom)
+            member = self._members[node_id] = _RepairPeer(node_id)
             self._link.clock.call_later(self._link.rng.uniform(0, MAX_DIAL_JITTER), self._dial, member)
         self._counts["members_asked"] += 1
         if member.conn is None:
-            member.requests.append(wanted)
+            member.requests.append(repair)
         else:
-            self._send_request(member, wanted)
+            self._send_request(member, repair)
         return True
 
-    def _choose_peer(self, wanted: Repair) -> str | None:
-        """Whoever answered last; else the author first, then neighbours that were not asked yet. When all were asked it
-        begins anew."""
-        key = wanted[:3]
-        tried = self._attempts.get(key)
-        if tried is None:
+    def _choose_peer(self, repair: Repair) -> str | None:
+        """Choose the member to ask: the last responder, else the publisher, else a neighbour that has not been asked.
+
+        Once all have been asked, the rotation starts again.
+        """
+        key = repair[:3]
+        attempts = self._attempts.get(key)
+        if attempts is None:
             if len(self._attempts) >= MAX_TRACKED_SEQUENCES:
                 self._attempts.clear()
-            tried = self._attempts[key] = _Attempts()
-        good, tried.last_responder = tried.last_responder, None
-        if not self._swarms.ids(wanted.topic):
+            attempts = self._attempts[key] = _Attempts()
+        responder, attempts.last_responder = attempts.last_responder, None
+        if not self._swarms.ids(repair.topic):
             return None
-        candidates = {wanted.publisher, *self._swarms.neighbours_of(wanted.topic)}
-        candidates -= {self._own_id(), *self._swarms.hubs(wanted.topic)}
-        if good in candidates:
-            return good
-        if not (fresh := candidates - tried.members):
-            tried.members.clear()
-            fresh = candidates
-        if not fresh:
+        candidates = {repair.publisher, *self._swarms.neighbours_of(repair.topic)}
+        candidates -= {self._own_id(), *self._swarms.hubs(repair.topic)}
+        if responder in candidates:
+            return responder
+        if not (untried := candidates - attempts.members):
+            attempts.members.clear()
+            untried = candidates
+        if not untried:
             return None
-        whom = wanted.publisher if wanted.publisher in fresh else self._link.rng.choice(sorted(fresh))
-        tried.members.add(whom)
-        return whom
+        node_id = repair.publisher if repair.publisher in untried else self._link.rng.choice(sorted(untried))
+        attempts.members.add(node_id)
+        return node_id
 
     def _dial(self, member: _RepairPeer) -> None:
         if self._members.get(member.node_id) is not member or self._link.endpoint is None:
             return
         try:
             token = self._connections.dial(self, member.node_id, (), timeout=DIAL_TIMEOUT)
-        except (ValueError, Closed):  # an author may call itself anything
+        except (ValueError, Closed):  # a publisher's id need not be a valid NodeId
             self._on_dial_failure(member)
         else:
             self._dials[token] = member
 
     def _on_dial_failure(self, member: _RepairPeer) -> None:
-        """What it was to be asked goes to others at once."""
+        """Redirect the requests that were queued for an unreachable member to other members."""
         self._counts["members_failed"] += 1
-        questions = list(member.requests)
+        requests = list(member.requests)
         self._drop(member)
-        for wanted in questions:
-            self._try_another(wanted, member.node_id)
+        for repair in requests:
+            self._try_another(repair, member.node_id)
 
-    def _try_another(self, wanted: Repair, node_id: str) -> None:
-        """``node_id`` has not got it. When everybody has been asked it waits until it is due again."""
-        tried = self._attempts.get(wanted[:3])
-        if tried is not None and not self._link.up:
-            tried.members.add(node_id)
-            if self._swarms.neighbours_of(wanted.topic) - tried.members:
-                self.request(wanted)
+    def _try_another(self, repair: Repair, node_id: str) -> None:
+        """Request a range that ``node_id`` could not supply from another member. If all were asked, it is retried
+        later."""
+        attempts = self._attempts.get(repair[:3])
+        if attempts is not None and not self._link.up:
+            attempts.members.add(node_id)
+            if self._swarms.neighbours_of(repair.topic) - attempts.members:
+                self.request(repair)
 
-    def _send_request(self, member: _RepairPeer, wanted: Repair) -> None:
+    def _send_request(self, member: _RepairPeer, repair: Repair) -> None:
         assert member.conn is not None
-        detail = wanted.to_json() | self._claim(wanted.topic, member)
+        detail = repair.to_json() | self._claim(repair.topic, member)
         if not self._connections.send(member.conn, [encode("topic.repair", detail)]):
             self._counts["members_full"] += 1
         self._restart_idle_timer(member)
 
     def _claim(self, topic: str, member: _RepairPeer) -> dict[str, str]:
-        """By the swarm's id of the newest generation that is heard. Without a swarm it proves nothing."""
+        """Return the topic and membership proof to send to a member. The proof is empty if this spoke has no swarm."""
         ids = self._swarms.ids(topic)
         return {"topic": topic, "proof": membership_proof(ids[0], self._own_id(), member.node_id) if ids else ""}
 
@@ -190,7 +200,7 @@ class PeerRepair(Component):
     def _close_idle(self, member: _RepairPeer) -> None:
         self._drop(member)
         if member.conn is not None:
-            self._connections.close(member.conn, CloseCode.NORMAL, "nothing more to ask")
+            self._connections.close(member.conn, CloseCode.NORMAL, "no more repair requests")
 
     def _drop(self, member: _RepairPeer) -> None:
         if self._members.get(member.node_id) is member:
@@ -198,10 +208,11 @@ class PeerRepair(Component):
         if member.idle_timer is not None:
             member.idle_timer.cancel()
 
-    # Being asked.
+    # Incoming requests.
 
     def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        """A member of one of the swarms here."""
+        """Return an acceptor for an incoming connection that proves membership of one of this spoke's swarms, else
+        None."""
         claim = said.get("member") if said is not None else None
         if not isinstance(claim, dict) or not self._is_proof_valid(node_id, claim):
             return None
@@ -211,47 +222,49 @@ class PeerRepair(Component):
         return self._take
 
     def _refuse(self, conn: int, node_id: str) -> None:
-        self._connections.close(conn, CloseCode.LIMIT, f"{MAX_INCOMING} members ask here already; ask another")
+        self._connections.close(
+            conn, CloseCode.LIMIT, f"already serving repairs to {MAX_INCOMING} members; try another"
+        )
 
     def _is_proof_valid(self, node_id: str, claim: Mapping[str, Any]) -> bool:
         topic, proof = claim.get("topic"), claim.get("proof")
         if not isinstance(topic, str) or not isinstance(proof, str):
             return False
-        brought = proof.encode("utf-8", "replace")
-        rights = (membership_proof(id, node_id, self._own_id()).encode() for id in self._swarms.ids(topic))
-        return any(hmac.compare_digest(brought, right) for right in rights)
+        offered = proof.encode("utf-8", "replace")
+        valid_proofs = (membership_proof(id, node_id, self._own_id()).encode() for id in self._swarms.ids(topic))
+        return any(hmac.compare_digest(offered, valid) for valid in valid_proofs)
 
     def _on_request(self, conn: int, node_id: str, detail: Any) -> None:
-        """A question of one that was let in, perhaps for another topic: proved each time, since members change."""
-        wanted = RepairMessage.read(detail).range
+        """Respond to a member's repair request. Each request needs a proof, since topics differ and members change."""
+        repair = RepairMessage.read(detail).range
         if not self._is_proof_valid(node_id, detail):
             self._counts["members_unproved"] += 1
-            self._connections.close(conn, CloseCode.NOT_ADMITTED, f"no member of the swarm of {wanted.topic}")
+            self._connections.close(conn, CloseCode.NOT_ADMITTED, f"invalid swarm membership proof for {repair.topic}")
             return
-        self._repairs.respond(Requester(lambda frames: self._connections.send(conn, frames, ext.TOPICS)), wanted)
+        self._repairs.respond(Requester(lambda frames: self._connections.send(conn, frames, ext.TOPICS)), repair)
         self._keep_open(conn, node_id)
 
     def _keep_open(self, conn: int, node_id: str) -> None:
         if (before := self._incoming.get(conn)) is not None:
             before[1].cancel()
         end = self._link.clock.call_later(
-            2 * IDLE_TIMEOUT, self._connections.close, conn, CloseCode.NORMAL, "nothing was asked"
+            2 * IDLE_TIMEOUT, self._connections.close, conn, CloseCode.NORMAL, "idle repair connection"
         )
         self._incoming[conn] = node_id, end
 
     def on_peers(self, detail: Any) -> None:
-        """Who must not gossip with us any more must not ask either."""
+        """Close the repair connections with NodeIds that the hub has removed from the peer list (``hub.peers``)."""
         if not self._incoming and not self._outgoing:
             return
-        said = PeerList.read(detail)
-        add, remove = set(said.add), set(said.remove)
+        message = PeerList.read(detail)
+        add, remove = set(message.add), set(message.remove)
         live = [(conn, node_id) for conn, (node_id, _) in self._incoming.items()]
         live += [(conn, member.node_id) for conn, member in self._outgoing.items()]
         for conn, node_id in live:
-            if node_id in remove or (said.full and node_id not in add):
-                self._connections.close(conn, CloseCode.BANNED, "the hub says that this is no peer any more")
+            if node_id in remove or (message.full and node_id not in add):
+                self._connections.close(conn, CloseCode.BANNED, "the hub has removed this NodeId from the gossip peers")
 
-    # What the connections bring (broker.spoke.link.connections.Host).
+    # Callbacks of the peer connections (link/connections.py).
 
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
         if not token:
@@ -260,24 +273,24 @@ class PeerRepair(Component):
             return
         member = self._dials.pop(token)
         if self._members.get(node_id) is not member:
-            self._connections.close(conn, CloseCode.NORMAL, "nothing to ask any more")
+            self._connections.close(conn, CloseCode.NORMAL, "no more repair requests")
             return
         member.conn, self._outgoing[conn] = conn, member
-        questions = list(member.requests)
+        requests = list(member.requests)
         member.requests.clear()
-        claim = self._claim(questions[0].topic, member)
+        claim = self._claim(requests[0].topic, member)
         self._connections.send(conn, [encode("hub.register", {"operations": [], "member": claim})])
-        for wanted in questions:
-            self._send_request(member, wanted)
+        for repair in requests:
+            self._send_request(member, repair)
         self._restart_idle_timer(member)
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
-        member, asking = self._outgoing.get(conn), self._incoming.get(conn)
+        member, incoming = self._outgoing.get(conn), self._incoming.get(conn)
         try:
             for frame in frames:
                 type, detail, _ = decode(frame)
-                if type == "topic.repair" and asking is not None:
-                    self._on_request(conn, asking[0], detail)
+                if type == "topic.repair" and incoming is not None:
+                    self._on_request(conn, incoming[0], detail)
                 elif type == "topic.batch" and member is not None:
                     self._on_batch(member, detail)
                 elif type == "topic.lost" and member is not None:
@@ -289,15 +302,15 @@ class PeerRepair(Component):
     def _on_batch(self, member: _RepairPeer, detail: Any) -> None:
         if (sequence := self._repairs.accept_batch(detail)) is not None:
             self._restart_idle_timer(member)
-            if (tried := self._attempts.get(sequence)) is not None:
-                tried.last_responder = member.node_id
+            if (attempts := self._attempts.get(sequence)) is not None:
+                attempts.last_responder = member.node_id
 
     def on_drained(self, conn: int) -> None:
-        """What found no room is asked again."""
+        """Do nothing: a request that did not fit into the send queue is retried when its gap is due again."""
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        if (asking := self._incoming.pop(conn, None)) is not None:
-            asking[1].cancel()
+        if (incoming := self._incoming.pop(conn, None)) is not None:
+            incoming[1].cancel()
         if (member := self._outgoing.pop(conn, None)) is not None:
             member.conn = None
             self._drop(member)

@@ -1,8 +1,8 @@
-"""Answers to those who ask this spoke for events. To a hub: its own as they are, those of others as the signed batches
-in which they came. To another member of the swarm (members.py): signed batches alone. In bounds: what is left is asked
-again.
+"""Responds to repair requests that this spoke receives.
 
-Not here: what this spoke asks for itself (subscriptions.py).
+A hub is sent this spoke's own events as plain frames, and other publishers' events as the signed batches in which they
+arrived. Another swarm member (peer_repair.py) is sent signed batches only. Responses are limited in size and rate, and
+the requester asks again for the rest.
 """
 
 from __future__ import annotations
@@ -30,23 +30,31 @@ __all__ = ["RepairResponder", "Requester"]
 log = logging.getLogger("broker.spoke")
 
 MAX_RESPONSE_BYTES: Final = 262_144
-"""Of one answer."""
+"""The most bytes of events in one response to a repair request."""
 MAX_BYTES_PER_SECOND: Final = 8 * 1024 * 1024
-"""Of all answers: the hub of a topic with a thousand members asks whoever answers."""
+"""The rate limit on all of a spoke's repair responses. The hub of a topic with a thousand members keeps asking
+whichever one responds."""
 
 
 class Requester(NamedTuple):
-    """The way to whoever asked. ``send`` says False when it is full; ``control``, where there is one, loses nothing
-    while the connection lasts."""
+    """The means of responding to the hub or member that has requested a repair.
+
+    ``send`` returns False if the send queue is full. ``control``, if present, sends a control message that is not
+    dropped while the connection lasts.
+    """
 
     send: Callable[[list[bytes]], bool]
     control: Callable[[str, Any], None] | None = None
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """Bytes of a frame that it takes."""
+    """The largest frame that the requester accepts, in bytes."""
 
 
 class RepairResponder(Component):
-    """``open_batch`` checks a batch's signature and takes it apart."""
+    """Responds to repair requests from this spoke's publish buffer and batch cache, and accepts the batches it is sent.
+
+    Args:
+        open_batch: Verifies a signed batch and returns its publisher, epoch, first sequence number and events.
+    """
 
     def __init__(
         self, link: Link, swarms: SpokeSwarms, publisher: Publisher, *, open_batch: Callable[..., Any] = ext.open_batch
@@ -58,103 +66,105 @@ class RepairResponder(Component):
         self.counts: Counter[str] = Counter()
 
     def on_hub_request(self, detail: Any) -> None:
-        """``topic.repair`` of the hub."""
-        wanted, hub = RepairMessage.read(detail).range, Requester(self._send, self._control, self._link.max_frame_bytes)
-        publication = self._publisher.publication_of(wanted.topic, wanted.epoch)
-        if publication is None or publication.publisher != wanted.publisher:
-            self.respond(hub, wanted)
+        """Respond to the hub's ``topic.repair`` request for a range of events."""
+        repair, hub = RepairMessage.read(detail).range, Requester(self._send, self._control, self._link.max_frame_bytes)
+        publication = self._publisher.publication_of(repair.topic, repair.epoch)
+        if publication is None or publication.publisher != repair.publisher:
+            self.respond(hub, repair)
         elif self._admit_request():
-            self._send_own_events(hub, wanted, publication)
+            self._send_own_events(hub, repair, publication)
 
-    def respond(self, requester: Requester, wanted: Repair) -> None:
-        """Answers with signed batches alone, and with ``topic.lost`` for what is in none that is kept here."""
+    def respond(self, requester: Requester, repair: Repair) -> None:
+        """Send the cached signed batches that cover a requested range, and ``topic.lost`` for the parts that none
+        covers."""
         if self._admit_request():
-            self._send_batches(requester, wanted)
+            self._send_batches(requester, repair)
 
     def _admit_request(self) -> bool:
         self.counts["repairs_asked"] += 1
-        may = self._may_respond(self._link.clock.monotonic())
-        self.counts["repairs_refused"] += not may
-        return may
+        allowed = self._may_respond(self._link.clock.monotonic())
+        self.counts["repairs_refused"] += not allowed
+        return allowed
 
     def _may_respond(self, now: float) -> bool:
         self._tokens = min(MAX_BYTES_PER_SECOND, self._tokens + (now - self._refilled_at) * MAX_BYTES_PER_SECOND)
         self._refilled_at = now
         return self._tokens > 0
 
-    def _send_own_events(self, asker: Requester, wanted: Repair, publication: Publication) -> None:
-        """What is between the runs was given up, or is here no more."""
-        last = min(wanted.last, publication.next_seq - 1)
-        runs = publication.runs(wanted.first, last, MAX_RESPONSE_BYTES)
-        at = wanted.first
+    def _send_own_events(self, requester: Requester, repair: Repair, publication: Publication) -> None:
+        """Send this spoke's own events of a requested range, and ``topic.lost`` for those that it no longer holds."""
+        last = min(repair.last, publication.next_seq - 1)
+        runs = publication.runs(repair.first, last, MAX_RESPONSE_BYTES)
+        at = repair.first
         for first, frames in runs:
-            self._send_lost(asker, wanted, at, first - 1)
+            self._send_lost(requester, repair, at, first - 1)
             at = first + len(frames)
-            if not self._send_frames(asker, frames):
+            if not self._send_frames(requester, frames):
                 return
         if not runs or not publication.runs(at, last):  # else the rest did not fit
-            self._send_lost(asker, wanted, at, last)
+            self._send_lost(requester, repair, at, last)
 
-    def _send_batches(self, asker: Requester, wanted: Repair) -> None:
-        batches = self._swarms.batches(*wanted, MAX_RESPONSE_BYTES)
-        at, size = wanted.first, 0
+    def _send_batches(self, requester: Requester, repair: Repair) -> None:
+        batches = self._swarms.batches(*repair, MAX_RESPONSE_BYTES)
+        at, size = repair.first, 0
         for data in batches:
-            if not (held := self._ranges_in_batch(wanted, data)):
-                continue  # it names what is wanted, and has none of it
+            if not (held := self._ranges_in_batch(repair, data)):
+                continue  # the batch has only references to the requested events
             size += len(data)
             for a, b in held:
-                self._send_lost(asker, wanted, at, a - 1)
+                self._send_lost(requester, repair, at, a - 1)
                 at = max(at, b + 1)
-            batch = {"topic": wanted.topic, "data": b64encode(data).decode()}
+            batch = {"topic": repair.topic, "data": b64encode(data).decode()}
             if not self._send_frames(
-                asker, split_message("topic.batch", batch, asker.max_frame_bytes, cut=("data",), first=MORE)
+                requester, split_message("topic.batch", batch, requester.max_frame_bytes, cut=("data",), first=MORE)
             ):
                 return
         if size <= MAX_RESPONSE_BYTES // 2:  # else there may be more that did not fit
-            self._send_lost(asker, wanted, at, wanted.last)
+            self._send_lost(requester, repair, at, repair.last)
 
-    def _ranges_in_batch(self, wanted: Repair, data: bytes) -> list[tuple[int, int]]:
-        """The ranges of whole events in a batch, cut to what is wanted."""
-        _, _, first, frames = self._open_batch(wanted.topic, data, self._swarms.hubs(wanted.topic))
-        found: list[tuple[int, int]] = []
+    def _ranges_in_batch(self, repair: Repair, data: bytes) -> list[tuple[int, int]]:
+        """Return the requested ranges of sequence numbers for which a signed batch holds complete events."""
+        _, _, first, frames = self._open_batch(repair.topic, data, self._swarms.hubs(repair.topic))
+        ranges: list[tuple[int, int]] = []
         for seq, frame in enumerate(frames, first):
-            if isinstance(frame, tuple) or not wanted.first <= seq <= wanted.last:
+            if isinstance(frame, tuple) or not repair.first <= seq <= repair.last:
                 continue
-            if found and found[-1][1] == seq - 1:
-                found[-1] = (found[-1][0], seq)
+            if ranges and ranges[-1][1] == seq - 1:
+                ranges[-1] = (ranges[-1][0], seq)
             else:
-                found.append((seq, seq))
-        return found
+                ranges.append((seq, seq))
+        return ranges
 
-    def _send_frames(self, asker: Requester, frames: list[bytes]) -> bool:
-        if not asker.send(frames):
+    def _send_frames(self, requester: Requester, frames: list[bytes]) -> bool:
+        if not requester.send(frames):
             return False
         self._tokens -= sum(map(len, frames))
         self.counts["repairs_answered"] += len(frames)
         return True
 
-    def _send_lost(self, asker: Requester, wanted: Repair, a: int, b: int) -> None:
-        if a > b:
+    def _send_lost(self, requester: Requester, repair: Repair, first: int, last: int) -> None:
+        if first > last:
             return
-        lost = wanted._replace(first=a, last=b).to_json()
-        if asker.control is not None:
-            asker.control("topic.lost", lost)
+        lost = repair._replace(first=first, last=last).to_json()
+        if requester.control is not None:
+            requester.control("topic.lost", lost)
         else:
-            asker.send([encode("topic.lost", lost)])
+            requester.send([encode("topic.lost", lost)])
 
     def on_batch(self, detail: Any) -> None:
-        """``topic.batch``: the answer of a member, passed on or its own."""
+        """Handle ``topic.batch`` from the hub: a signed batch that responds to this spoke's repair request."""
         self.accept_batch(detail)
 
     def accept_batch(self, detail: Any) -> tuple[str, str, str] | None:
-        """The same. Topic, author and epoch of a batch that holds."""
-        said = SignedBatch.read(detail)
-        topic, data = said.topic, said.data
+        """Verify a ``topic.batch`` and deliver its events. Return its topic, publisher and epoch, or None if it is
+        invalid."""
+        message = SignedBatch.read(detail)
+        topic, data = message.topic, message.data
         try:
             opened = self._open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
         except (ValueError, binascii.Error) as error:
             self.counts["bad_batches"] += 1
-            log.warning("%s: a batch that was sent for a repair does not hold: %s", topic, error)
+            log.warning("%s: dropped an invalid batch in a repair response: %s", topic, error)
             return None
         self._swarms.accept_batch(topic, *opened)
         return topic, opened[0], opened[1]

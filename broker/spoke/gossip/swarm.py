@@ -1,8 +1,4 @@
-"""One topic that travels by gossip, at a spoke: its machine, its swarms by id, and the sequences heard there.
-
-Values and their bounds. Not here: what comes of them (swarms.py), what the machine decides
-(protocol/gossip/membership.py).
-"""
+"""The state that a spoke keeps for one gossip topic. It is driven by swarms.py."""
 
 from __future__ import annotations
 
@@ -19,11 +15,12 @@ from broker.protocol.gossip.progress import report_due
 __all__ = ["MAX_SEQUENCES", "GossipedSequence", "SwarmTopic"]
 
 MAX_SEQUENCES: Final = 4_096
-"""Sequences of one topic that were heard by gossip. One that is forgotten counts as new when it is heard again."""
+"""The most sequences that a spoke tracks for one gossip topic. An evicted one counts as new if it is received again."""
 
 
 class GossipedSequence:
-    """A sequence heard by gossip: its newest number, and the one that the hub was ``told``."""
+    """The ``newest`` sequence number that gossip has delivered of one publisher, and the last one ``reported`` to the
+    hub."""
 
     __slots__ = ("newest", "reported")
 
@@ -32,7 +29,7 @@ class GossipedSequence:
 
 
 class SwarmTopic:
-    """One topic, with its swarms by id."""
+    """A spoke's state for one gossip topic: its membership, the extension's swarm handles by id, and its progress."""
 
     def __init__(self, name: str, counts: Counter[str], rng: random.Random) -> None:
         self.name, self._counts = name, counts
@@ -44,24 +41,25 @@ class SwarmTopic:
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
         self.join_finished = False
-        """Whether a program that asked for gossip has had its answer: the swarm is heard, or the stream serves it."""
+        """Whether the wait for the swarm is over: this spoke has joined it, or is served by stream instead."""
         self.unreported: dict[tuple[str, str], GossipedSequence] = {}
+        """The sequences with progress that has not been reported to the hub."""
         self.unreported_since = 0.0
         self.unreported_bytes = 0
-        """What the swarm has brought that the hub has not been told of, since when, and its size."""
+        """The bytes received from the swarm since ``unreported_since`` that have not been reported to the hub."""
 
     def record(self, publisher: str, epoch: str, newest: int) -> GossipedSequence:
-        """Up to ``newest`` of a sequence was heard."""
-        source = self.sequences.pop((publisher, epoch), None) or GossipedSequence()
+        """Record that the swarm has carried a publisher's events up to ``newest``, and return that sequence's state."""
+        sequence = self.sequences.pop((publisher, epoch), None) or GossipedSequence()
         while len(self.sequences) >= MAX_SEQUENCES:
             del self.sequences[next(iter(self.sequences))]
             self._counts["sources_forgotten"] += 1
-        self.sequences[publisher, epoch] = source  # in the order of the last word
-        source.newest = max(source.newest, newest)
-        return source
+        self.sequences[publisher, epoch] = sequence  # most recently active last
+        sequence.newest = max(sequence.newest, newest)
+        return sequence
 
     def next_due(self) -> float | None:
-        """When its machine has something to do, or its author's heartbeat or a report is due."""
+        """Return the next time at which a membership timer, a head or a progress report is due, or None."""
         return min(
             [due for due in (self.membership.next_due(), self.heads.due, self.report_due) if due is not None],
             default=None,
@@ -69,5 +67,5 @@ class SwarmTopic:
 
     @property
     def report_due(self) -> float | None:
-        """When the hub is to be told what the swarm has brought."""
+        """The time at which the progress should be reported to the hub, or None if there is nothing to report."""
         return report_due(self.unreported_since, self.unreported_bytes) if self.unreported else None

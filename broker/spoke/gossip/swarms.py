@@ -1,9 +1,9 @@
-"""The swarms of a spoke: which it is in, what comes from them, and what it sends into them.
+"""Manages a spoke's swarms: joining and leaving them, receiving their events, and publishing into them.
 
-One topic has one machine (protocol/gossip/membership.py) and, while it moves to a new generation, two swarms. What
-comes is decoded and handed to the subscriptions as if it had come by stream: certainty is their business, and what a
-swarm lost is asked for like any other hole. Not here: answers to others' questions (repairs.py), and when an author's
-events go this way (publisher.py).
+Each topic has one state machine (protocol/gossip/membership.py), and two swarms while it migrates to a new generation.
+Received events are decoded and passed to the subscriptions as if they had come by stream. The subscriptions detect what
+the swarm has lost, and request it like any other gap. The publisher (topics/publisher.py) decides which of the spoke's
+own events go into a swarm.
 """
 
 from __future__ import annotations
@@ -38,31 +38,34 @@ __all__ = ["JOIN_TIMEOUT", "SpokeSwarms"]
 log = logging.getLogger("broker.spoke")
 
 MAX_SWARMS: Final = 1_000
-"""Topics in whose swarms one spoke is; it is fed by stream on any more."""
+"""The most topics whose swarms one spoke joins. It receives further topics by stream."""
 MAX_HEADS: Final = 256
-"""Of them, those that a hub is told of after a reconnect: the last that spoke."""
+"""The most sequences of a topic whose positions are reported together. After a reconnect these are the most recently
+active."""
 REPAIR_DELAY_RANGE: Final = (0.25, 0.5)
-"""Seconds before a gap is asked for, drawn once by topic: a swarm brings batches out of order, mends what its tree
-missed in 0.2 s, and a thousand spokes that miss the same one should not ask at once."""
+"""The range of seconds from which each gossip topic draws its delay before a gap is requested. A swarm reorders batches
+and recovers what its tree missed in 0.2 s, and a thousand spokes with the same gap should not all ask together."""
 REPAIR_DELAY_ROUND_TRIPS: Final = 12
+"""The number of round trips to the hub that are added to the repair delay. A swarm waits for ten before it repairs its
+tree (gossip_ext/src/wire/tree.rs)."""
 MAX_ROUND_TRIP_DELAY: Final = 1.2
-"""Round trips to the hub that are added to that, and the most seconds: the swarm waits for ten before it mends its tree
-(gossip_ext/src/wire/tree.rs)."""
+"""The most seconds that round trips to the hub add to a gossip topic's repair delay."""
 CHUNK_TIMEOUT: Final = 2.0
-"""Seconds without a chunk after which the rest of a large event is asked for by stream."""
+"""Seconds without a chunk after which an incomplete large event is requested by stream."""
 GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
-"""Counters of a swarm that are no totals."""
+"""The swarm statistics that are current values rather than totals, and so are not kept when a swarm is left."""
 ACTIVITY_INTERVAL: Final = 0.25
-"""Seconds between two words to a machine that its swarm is heard: it reckons in seconds, and events come faster."""
+"""The minimum seconds between notifications to the membership state machine that messages are arriving. Its timeouts
+are whole seconds, so it need not see every event."""
 JOIN_TIMEOUT: Final = 10.0
-"""Seconds that a program waits for a swarm that it wants."""
+"""Seconds that a program which asks for gossip waits to join the topic's swarm."""
 Batch = list[Frame] | Parts | int
-"""Of a checked batch its events, in full or in parts, or how many they are."""
+"""The contents of a verified gossip batch: its frames, its events in compact form (`Parts`), or only their count."""
 
 
 @dataclass(slots=True)
 class _Handle:
-    """What an inbox item's swarm is, and when its topic's machine was last told that it is heard."""
+    """The topic and swarm id behind one of the extension's swarm handles, and when its activity was last notified."""
 
     topic: SwarmTopic
     id: str
@@ -70,7 +73,8 @@ class _Handle:
 
 
 class SpokeSwarms(Component):
-    """All swarms of a spoke: broker.runtime.ffi.SwarmHandler, and the publisher's Carrier."""
+    """Manages all gossip swarms of a spoke. It receives the extension's swarm events and sends the
+    publisher's batches."""
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
         self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
@@ -80,25 +84,29 @@ class SpokeSwarms(Component):
         self._alarm = Alarm(link.clock, self._tick)
         self._counts: Counter[str] = Counter()
         self._managed = False
-        """Whether the hub, or the last one, has the capability ``gossip/2``."""
+        """Whether the current or most recent hub has the capability ``gossip/2``."""
         self._denied: set[str] = set()
-        """Topics whose swarm the program has asked for and the present hub has refused."""
+        """The topics for which the program asked for gossip and the current hub denied access to the swarm."""
         self._stream_only: set[str] = set()
-        """Patterns of topics that the program wants by stream alone."""
+        """The patterns of the topics that the program wants to receive by stream only."""
 
     @property
     def has_swarms(self) -> bool:
-        """Whether this spoke is in one."""
+        """Whether this spoke is in at least one swarm."""
         return bool(self._handles)
 
-    # What the program wants.
+    # Requests from the program.
 
     async def join(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
-        """Asks for a swarm of this topic, and returns when it is heard, or when this spoke turns out to be served by
-        stream. TopicError when the hub will have none."""
+        """Ask for gossip delivery of a topic, and wait until this spoke has joined the swarm or is left on the stream.
+
+        Raises:
+            TopicError: Gossip is turned off for this spoke, or the hub refuses a swarm for the topic.
+            ConnectError: The hub sent no invitation within ``timeout`` seconds.
+        """
         check_topic(topic)
         if not self._link.options.gossip:
-            raise TopicError(f"{topic}: this spoke does not gossip (SpokeOptions.gossip)", code="NO_SWARM")
+            raise TopicError(f"{topic}: gossip was requested, but SpokeOptions.gossip is off", code="NO_SWARM")
         entry = self._get_or_create(topic)
         if self._is_join_finished(entry):
             entry.join_finished = True
@@ -112,10 +120,12 @@ class SpokeSwarms(Component):
         except TimeoutError:
             if entry.swarms and self._link.up:
                 entry.join_finished = True
-                log.info("%s: no member of the swarm was reached in %g s; the topic comes by stream", topic, timeout)
+                log.info("%s: reached no swarm member within %g s; using the stream instead", topic, timeout)
                 return
             self._step(entry, m.SwarmRefused())
-            raise ConnectError(f"{topic}: the hub named no swarm within {timeout:g} s; is it connected?") from None
+            raise ConnectError(
+                f"{topic}: no swarm invitation from the hub within {timeout:g} s; check the connection"
+            ) from None
         finally:
             entry.waiters.remove(waiter)
             if entry.membership.idle:
@@ -123,8 +133,8 @@ class SpokeSwarms(Component):
 
     @staticmethod
     def _is_join_finished(entry: SwarmTopic) -> bool:
-        machine = entry.membership
-        return (machine.joined or machine.in_reserve) and machine.mode in (None, "gossip")
+        membership = entry.membership
+        return (membership.joined or membership.in_reserve) and membership.mode in (None, "gossip")
 
     def _wake(self, entry: SwarmTopic) -> None:
         if self._is_join_finished(entry):
@@ -134,46 +144,52 @@ class SpokeSwarms(Component):
                     waiter.set_result(None)
 
     def carries(self, topic: str) -> bool:
-        """Whether this spoke receives or publishes a topic by gossip now."""
+        """Return whether this spoke currently receives or publishes a topic by gossip."""
         entry = self._topics.get(topic)
         return self.is_open(topic) or (entry is not None and entry.membership.joined and entry.membership.mode == "hub")
 
     def arriving(self) -> Iterator[tuple[str, str, str, int]]:
-        """Topic, author, epoch and number of the large events whose chunks are arriving."""
+        """Yield the topic, publisher, epoch and sequence number of each large event whose chunks are still arriving."""
         for entry in self._topics.values():
             for swarm in entry.swarms.values():
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
     def join_finished(self, topic: str) -> bool:
-        """Whether a swarm of this topic has been heard since it was joined, or there is none to wait for."""
+        """Return whether a publisher need not wait for a topic's swarm: it was joined, or the stream is
+        used instead."""
         return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.join_finished)
 
     def use_stream_only(self, pattern: str) -> None:
-        """From now on these topics come by stream alone."""
+        """Leave the swarms of the topics that match a pattern, and decline invitations to them from now on."""
         self._stream_only.add(pattern)
         for topic, entry in list(self._topics.items()):
             if matches(pattern, topic):
                 self._step(entry, m.Dismissed())
 
-    # What the hub says.
+    # Messages from the hub.
 
     def on_invitation(self, detail: Any) -> None:
-        """``topic.swarm``."""
-        said = InvitationMessage.read(detail)
-        topic, entry = said.topic, self._topics.get(said.topic)
-        if said.id is None and entry is not None:
+        """Handle ``topic.swarm``: the hub's invitation to a topic's swarm, or a dismissal if it has no id."""
+        message = InvitationMessage.read(detail)
+        topic, entry = message.topic, self._topics.get(message.topic)
+        if message.id is None and entry is not None:
             self._step(entry, m.Dismissed())
-        elif said.id is None or not self._may_join(topic):
-            self._send_state(topic, m.SendState(said.generation, False, 0))
+        elif message.id is None or not self._may_join(topic):
+            self._send_state(topic, m.SendState(message.generation, False, 0))
         else:
             entry = self._get_or_create(topic)
-            entry.hubs, entry.publishers = said.hubs, None if said.authors is None else frozenset(said.authors)
+            entry.hubs, entry.publishers = message.hubs, None if message.authors is None else frozenset(message.authors)
             for swarm in entry.swarms.values():
-                swarm.allow(hubs=said.hubs, authors=_sorted(entry.publishers))
+                swarm.allow(hubs=message.hubs, authors=_sorted(entry.publishers))
             self._step(
                 entry,
                 m.Invited(
-                    said.id, said.generation, self._learn_addresses(said.bootstrap), said.hubs, said.mode, said.reserve
+                    message.id,
+                    message.generation,
+                    self._learn_addresses(message.bootstrap),
+                    message.hubs,
+                    message.mode,
+                    message.reserve,
                 ),
             )
             self._wake(entry)
@@ -182,12 +198,13 @@ class SpokeSwarms(Component):
     def _may_join(self, topic: str) -> bool:
         if not self._link.options.gossip or any(matches(pattern, topic) for pattern in self._stream_only):
             return False
-        room = topic in self._topics or len(self._topics) < MAX_SWARMS
-        self._counts["declined"] += not room
-        return room
+        has_capacity = topic in self._topics or len(self._topics) < MAX_SWARMS
+        self._counts["declined"] += not has_capacity
+        return has_capacity
 
     def _learn_addresses(self, bootstrap: tuple[Contact, ...]) -> tuple[str, ...]:
-        """The NodeIds of others; where they are is learnt."""
+        """Give the endpoint the addresses of the bootstrap peers, and return their NodeIds, without this
+        spoke's own."""
         endpoint = self._link.endpoint
         assert endpoint is not None
         others = [peer for peer in bootstrap if peer.id != endpoint.node_id]
@@ -199,18 +216,18 @@ class SpokeSwarms(Component):
         return tuple(peer.id for peer in others)
 
     def on_peers(self, detail: Any) -> None:
-        """``hub.peers``: who may gossip with this spoke."""
-        said = PeerList.read(detail)
+        """Handle ``hub.peers``: update the NodeIds that may gossip with this spoke."""
+        message = PeerList.read(detail)
         if self._link.endpoint is not None and self._link.options.gossip:
             try:
-                self._link.endpoint.admit_peers(said.add, said.remove, full=said.full, framed=True)
+                self._link.endpoint.admit_peers(message.add, message.remove, full=message.full, framed=True)
             except ValueError as error:
                 raise FrameError(f"hub.peers: {error}", close_code=CloseCode.BAD_MESSAGE) from None
 
-    def on_refusal(self, complaint: HubRefusal) -> None:
-        code, message, topic, action = complaint
+    def on_refusal(self, refusal: HubRefusal) -> None:
+        code, message, topic, action = refusal
         if code == "ACCESS_DENIED" and action == "subscribe" and (entry := self._topics.get(topic)) is not None:
-            # A member can read, so a spoke that may only publish does so by stream.
+            # Every swarm member can read the topic, so a spoke that may only publish uses the stream.
             if len(self._denied) >= MAX_SWARMS:
                 self._denied.clear()
             self._denied.add(topic)
@@ -219,28 +236,32 @@ class SpokeSwarms(Component):
                     waiter.set_result(None)
             self._step(entry, m.SwarmRefused())
         if code == "NO_SWARM" and (entry := self._topics.get(topic)) is not None:
-            error = TopicError(f"{topic}: the hub will have no swarm for it: {message}", code="NO_SWARM")
+            error = TopicError(f"{topic}: the hub refused gossip delivery: {message}", code="NO_SWARM")
             for waiter in entry.waiters:
                 if not waiter.done():
                     waiter.set_exception(error)
             self._step(entry, m.SwarmRefused())
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """After the subscriptions were made: the hub hears where we are, and what it may lack."""
+        """Report this spoke's swarm memberships and positions to a newly connected hub, which may lack those events.
+
+        It must run after the subscriptions have been sent.
+        """
         self._managed = MANAGED_GOSSIP in hub.registration.capabilities
         self._require_direct_paths(self._managed)
         self._denied.clear()
         if not self._topics and self._link.options.gossip and self._link.endpoint is not None:
-            # Whom it let in before may be banned by now, and the hub tells of peers with the first swarm.
+            # Earlier peers may have been banned since. The hub sends the current list with the first swarm.
             self._link.endpoint.admit_peers([], full=True, framed=True)
         for entry in list(self._topics.values()):
             self._step(entry, m.HubUp())
-            for (author, epoch), source in list(entry.sequences.items())[-MAX_HEADS:]:
-                if author != self._own_id() and source.newest:
-                    self._report(entry, author, epoch, source)
+            for (publisher, epoch), sequence in list(entry.sequences.items())[-MAX_HEADS:]:
+                if publisher != self._own_id() and sequence.newest:
+                    self._report(entry, publisher, epoch, sequence)
 
     def _require_direct_paths(self, required: bool) -> None:
-        """While a hub can serve everybody by stream, forwarding through a relay would only cost more."""
+        """Forbid or allow gossip through relays. While a hub can serve every spoke by stream, relaying only
+        costs more."""
         if self._link.endpoint is not None:
             self._link.endpoint.gossip_direct_only(required)
 
@@ -250,7 +271,7 @@ class SpokeSwarms(Component):
             self._step(entry, m.HubDown())
 
     def close(self) -> None:
-        """Leaves everything. What is queued still goes, for a moment."""
+        """Leave all swarms, and fail pending joins. The extension keeps sending queued messages for a moment."""
         self._alarm.cancel()
         for entry in self._topics.values():
             for waiter in entry.waiters:
@@ -261,7 +282,7 @@ class SpokeSwarms(Component):
         self._topics.clear()
         self._handles.clear()
 
-    # What the swarms bring (broker.runtime.ffi.SwarmHandler).
+    # Events from the extension (SwarmHandler).
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         if (handle := self._handles.get(swarm)) is not None:
@@ -291,7 +312,7 @@ class SpokeSwarms(Component):
             self._step(handle.topic, m.MessageReceived(handle.id))
 
     def lagged(self, swarm: int) -> None:
-        """What is gone shows by its numbers, and the swarm counts how often; the hub is told, for its pacing."""
+        """Report to the hub that this spoke was overrun, so that it slows the publishers. The loss shows up as gaps."""
         if (handle := self._handles.get(swarm)) is not None:
             self._step(handle.topic, m.Overrun(handle.id))
 
@@ -299,40 +320,41 @@ class SpokeSwarms(Component):
         if (handle := self._handles.get(swarm)) is not None:
             self._publisher().update_route(handle.topic.name)
 
-    def accept_batch(self, topic: str, author: str, epoch: str, first_seq: int, batch: Batch) -> None:
-        """A checked batch, from a swarm or from somebody who was asked for it. What is only named is a hole."""
+    def accept_batch(self, topic: str, publisher: str, epoch: str, first_seq: int, batch: Batch) -> None:
+        """Deliver a verified batch, from a swarm or a repair, to the subscriptions. A mere reference leaves a gap."""
         if (entry := self._topics.get(topic)) is None or (
-            entry.publishers is not None and author not in entry.publishers
+            entry.publishers is not None and publisher not in entry.publishers
         ):
             self._counts["uninvited"] += 1
             return
         count = batch if isinstance(batch, int) else batch[0] if isinstance(batch, tuple) else len(batch)
-        self._record_received(entry, author, epoch, first_seq + count - 1, _size(batch))
+        self._record_received(entry, publisher, epoch, first_seq + count - 1, _size(batch))
         if not self._subscriptions.wants(topic):
             return
         try:
-            found: list[tuple[int, Sequence[Event]]]
+            runs: list[tuple[int, Sequence[Event]]]
             if isinstance(batch, int):
-                found = [(first_seq, Run(range(first_seq, first_seq + count), topic, author, epoch, Event))]
+                runs = [(first_seq, Run(range(first_seq, first_seq + count), topic, publisher, epoch, Event))]
             elif isinstance(batch, tuple):
-                found = [(first_seq, decode_parts(batch, topic, author, epoch, first_seq, Event))]
+                runs = [(first_seq, decode_parts(batch, topic, publisher, epoch, first_seq, Event))]
             else:
-                self._link.references.add_batch(topic, author, epoch, first_seq, batch)
-                found = [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
+                self._link.references.add_batch(topic, publisher, epoch, first_seq, batch)
+                runs = [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
         except FrameError as error:
             self._counts["unreadable"] += 1
-            log.warning("%s: a batch of %s, signed, of events that are none: %s", topic, author[:10], error)
+            log.warning("%s: dropped a signed batch of %s with invalid events: %s", topic, publisher[:10], error)
             return
-        for seq, events in found:
+        for seq, events in runs:
             if events:
                 size = stream_bytes(topic, first_seq, batch) * len(events) // count
-                self._subscriptions.on_gossip(topic, author, epoch, seq, events, size=size)
+                self._subscriptions.on_gossip(topic, publisher, epoch, seq, events, size=size)
             else:
-                self._subscriptions.on_swarm_head(topic, author, epoch, seq)
+                self._subscriptions.on_swarm_head(topic, publisher, epoch, seq)
 
-    # What goes into them (broker.spoke.topics.publisher.Carrier).
+    # Sending, for the publisher (topics/publisher.py).
 
     def is_open(self, topic: str) -> bool:
+        """Return whether this spoke can publish a topic's events into its swarm now."""
         entry = self._topics.get(topic)
         if (
             entry is None
@@ -346,12 +368,12 @@ class SpokeSwarms(Component):
         entry = self._topics[topic]
         for index, id in enumerate(entry.membership.ids):
             if not entry.swarms[id].publish(epoch, first_seq, frames) and not index:
-                return False  # of the generation to come, what finds no room is a hole there
+                return False  # only the current generation blocks; the next one just gets a gap
         now = self._clock.monotonic()
         entry.heads.on_publish(now)
         self._schedule(entry)
         entry.record(self._own_id(), epoch, first_seq + len(frames) - 1)
-        if self._subscriptions.wants(topic):  # nobody else brings us our own
+        if self._subscriptions.wants(topic):  # the swarm does not echo a spoke's own events
             events = [decode(frame, Event) for frame in frames]
             self._subscriptions.on_gossip(topic, self._own_id(), epoch, first_seq, events, size=sum(map(len, frames)))
             self._subscriptions.on_batch()
@@ -365,39 +387,42 @@ class SpokeSwarms(Component):
         entry = self._topics[topic]
         return min((entry.swarms[id].max_event_bytes() for id in entry.membership.ids), default=0)
 
-    def batches(self, topic: str, author: str, epoch: str, a: int, b: int, max_bytes: int) -> list[bytes]:
-        """Signed batches that are kept and hold any of ``a..b``."""
+    def batches(self, topic: str, publisher: str, epoch: str, first: int, last: int, max_bytes: int) -> list[bytes]:
+        """Return the cached signed batches that hold any of a publisher's events ``first`` to ``last``."""
         entry = self._topics.get(topic)
         for swarm in entry.swarms.values() if entry is not None else ():
-            if found := swarm.batches(author, epoch, a, b, max_bytes):
-                return found
+            if batches := swarm.batches(publisher, epoch, first, last, max_bytes):
+                return batches
         return []
 
     def ids(self, topic: str) -> tuple[str, ...]:
-        """Of the swarms of a topic that this spoke is in, the one that is heard first."""
+        """Return the ids of the swarms that this spoke is in for a topic, the current generation first."""
         return tuple(entry.membership.ids) if (entry := self._topics.get(topic)) is not None else ()
 
     def neighbours_of(self, topic: str) -> set[str]:
-        """NodeIds of its neighbours there that are no hubs."""
+        """Return the NodeIds of this spoke's neighbours in a topic's swarms, except hubs."""
         entry = self._topics.get(topic)
         swarms = entry.swarms.values() if entry is not None else ()
-        return {one for swarm in swarms for one in swarm.neighbours()} - set(self.hubs(topic))
+        return {node_id for swarm in swarms for node_id in swarm.neighbours()} - set(self.hubs(topic))
 
     def hubs(self, topic: str) -> tuple[str, ...]:
         return entry.hubs if (entry := self._topics.get(topic)) is not None else ()
 
     def counts(self) -> dict[str, int]:
-        """``swarms``, ``declined`` invitations beyond `MAX_SWARMS`, ``sources_forgotten``; ``unreadable`` batches (an
-        event is not JSON), ``uninvited`` ones (of no topic or author of ours), ``mismatched`` events (not
-        the ones that were named); and the sums of the swarms' own counters, also of those that were left."""
-        found: Counter[str] = Counter(self._counts)
-        found["swarms"], found["mismatched"] = len(self._handles), self._link.references.refused
+        """Return this spoke's gossip counters, including the extension's own for current and former swarms.
+
+        ``swarms`` is the current number of swarms, and ``declined`` counts invitations beyond `MAX_SWARMS`.
+        ``sources_forgotten`` counts evicted sequences, ``unreadable`` batches with invalid JSON, ``uninvited`` batches
+        of an unknown topic or publisher, and ``mismatched`` events that differ from their signed reference.
+        """
+        counts: Counter[str] = Counter(self._counts)
+        counts["swarms"], counts["mismatched"] = len(self._handles), self._link.references.refused
         for entry in self._topics.values():
             for swarm in entry.swarms.values():
-                found.update(swarm.counters())
-        return dict(found)
+                counts.update(swarm.counters())
+        return dict(counts)
 
-    # Inside.
+    # Internals.
 
     def _own_id(self) -> str:
         return self._link.endpoint.node_id if self._link.endpoint is not None else ""
@@ -457,34 +482,34 @@ class SpokeSwarms(Component):
             self._counts.update({name: count for name, count in swarm.counters().items() if name not in GAUGE_COUNTERS})
             swarm.leave()
 
-    def _on_state_changed(self, entry: SwarmTopic, said: m.SendState) -> None:
-        self._send_state(entry.name, said)
+    def _on_state_changed(self, entry: SwarmTopic, message: m.SendState) -> None:
+        self._send_state(entry.name, message)
         self._publisher().update_route(entry.name)
         self._wake(entry)
 
-    def _send_state(self, topic: str, said: m.SendState) -> None:
+    def _send_state(self, topic: str, message: m.SendState) -> None:
         self._link.control(
             "topic.swarm",
             {
                 "topic": topic,
-                "generation": said.generation,
-                "joined": said.joined,
-                "neighbours": said.neighbours,
-                "want": said.want,
-                **{flag: True for flag in ("lagged", "linked", "pin") if getattr(said, flag)},
+                "generation": message.generation,
+                "joined": message.joined,
+                "neighbours": message.neighbours,
+                "want": message.want,
+                **{flag: True for flag in ("lagged", "linked", "pin") if getattr(message, flag)},
             },
         )
 
-    def _record_received(self, entry: SwarmTopic, author: str, epoch: str, newest: int, size: int) -> None:
-        """Records what the swarm has brought, and reports it to the hub now or soon."""
-        source = entry.record(author, epoch, newest)
-        if source.newest - source.reported >= REPORT_EVENTS:
-            self._report(entry, author, epoch, source)
-        elif self._managed and source.newest > source.reported:
+    def _record_received(self, entry: SwarmTopic, publisher: str, epoch: str, newest: int, size: int) -> None:
+        """Record the events that a swarm has delivered, and report that progress to the hub now or soon."""
+        sequence = entry.record(publisher, epoch, newest)
+        if sequence.newest - sequence.reported >= REPORT_EVENTS:
+            self._report(entry, publisher, epoch, sequence)
+        elif self._managed and sequence.newest > sequence.reported:
             before = entry.report_due
             if before is None:
                 entry.unreported_since, entry.unreported_bytes = self._clock.monotonic(), 0
-            entry.unreported[author, epoch] = source
+            entry.unreported[publisher, epoch] = sequence
             entry.unreported_bytes += size
             if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:
                 self._report_all(entry)
@@ -492,15 +517,17 @@ class SpokeSwarms(Component):
                 self._schedule(entry)
 
     def _report_all(self, entry: SwarmTopic) -> None:
-        for (author, epoch), source in list(entry.unreported.items()):
-            self._report(entry, author, epoch, source)
+        for (publisher, epoch), sequence in list(entry.unreported.items()):
+            self._report(entry, publisher, epoch, sequence)
 
-    def _report(self, entry: SwarmTopic, author: str, epoch: str, source: GossipedSequence) -> None:
-        """The hub is told how far this is: it holds the author back (protocol/gossip/pacing.py), or asks for what it
+    def _report(self, entry: SwarmTopic, publisher: str, epoch: str, sequence: GossipedSequence) -> None:
+        """Send the hub this spoke's position in a sequence (``topic.head``), for flow control and to reveal what it
         lacks."""
-        source.reported = source.newest
-        entry.unreported.pop((author, epoch), None)
-        self._link.control("topic.head", {"topic": entry.name, "author": author, "epoch": epoch, "seq": source.newest})
+        sequence.reported = sequence.newest
+        entry.unreported.pop((publisher, epoch), None)
+        self._link.control(
+            "topic.head", {"topic": entry.name, "author": publisher, "epoch": epoch, "seq": sequence.newest}
+        )
 
     def _forget(self, entry: SwarmTopic) -> None:
         if self._topics.get(entry.name) is entry:
@@ -510,13 +537,13 @@ class SpokeSwarms(Component):
     # Time.
 
     def _schedule(self, entry: SwarmTopic) -> None:
-        """One timer for what is due first. It may come too early, and then looks at all again."""
+        """Set the shared timer no later than a topic's next deadline. If it fires early, it checks all topics again."""
         if self._topics.get(entry.name) is entry:
             self._alarm.set(entry.next_due())
 
     def _tick(self) -> None:
         now = self._clock.monotonic()
-        # Closed: the hub was heard until then, and what it said last has set this timer once more.
+        # Without an endpoint the spoke is closed; a last message from the hub may still have set this timer.
         for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
             if entry.heads.tick(now):
                 self._send_head(entry)
@@ -536,7 +563,7 @@ class SpokeSwarms(Component):
 
 
 def _size(batch: Batch) -> int:
-    """Bytes of a batch's events, as far as they were handed over."""
+    """Return the size in bytes of the event data in a batch; 0 if only the count of its events is known."""
     if isinstance(batch, int):
         return 0
     if isinstance(batch, tuple):
@@ -544,5 +571,5 @@ def _size(batch: Batch) -> int:
     return sum(len(frame) for frame in batch if isinstance(frame, bytes))
 
 
-def _sorted(authors: frozenset[str] | None) -> list[str] | None:
-    return None if authors is None else sorted(authors)
+def _sorted(publishers: frozenset[str] | None) -> list[str] | None:
+    return None if publishers is None else sorted(publishers)

@@ -1,1 +1,1 @@
-"""Reports of what this spoke has received (reporter.py), and receipts for what it has published (receipts.py)."""
+"""A spoke's reports of what it has received (reporter.py), and receipts for what it has published (receipts.py)."""

@@ -16,44 +16,48 @@ from broker.spoke.topics.publisher import Published
 __all__ = ["Receipt", "Receipts", "Status", "fetch_receipts"]
 
 FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
-"""Seconds between queries while waiting; the interval grows from the first value to the second."""
+"""The first and the longest interval between queries while waiting for receipts, in seconds."""
 QUERY_TIMEOUT: Final = 10.0
-"""Seconds for the hub to answer one query."""
+"""Seconds that the hub has to answer one query for receipts."""
 
 Status = Literal["received", "behind", "offline", "missed", "unreported", "late"]
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The state of one subscriber, which is one NodeId."""
+    """The delivery status of an event at one subscriber, which is identified by its NodeId."""
 
     node_id: str
     name: str
     status: Status
-    """``received``: the spoke has the event. ``behind``: connected, and has not reported it yet. ``offline``:
-    disconnected without having reported it. ``missed``: lost, dropped or skipped it. ``unreported``: a client that
-    sends no reports. ``late``: first subscribed after the event was published."""
+    """Whether the subscriber has the event.
+
+    ``received``: it has the event. ``behind``: it is connected and has not reported the event yet. ``offline``: it
+    disconnected without having reported it. ``missed``: it lost, dropped or skipped it. ``unreported``: it is a client
+    that sends no reports. ``late``: it first subscribed after the event was published.
+    """
     offline_for: float | None
-    """Seconds since its subscription ended; None while it is subscribed."""
+    """Seconds since the subscriber's subscription ended, or None while it is subscribed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipts:
-    """Which subscribers have an event. The object is true if it is :attr:`complete`."""
+    """The result of `Spoke.receipts`: which subscribers have an event. The object is true if it is :attr:`complete`."""
 
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
-    """Why the hub may not know every subscriber: ``cluster`` (other hubs exist) or ``restarted`` (after a crash)."""
+    """The reason why the list may lack subscribers: ``cluster`` (other hubs exist) or ``restarted`` (the hub crashed
+    recently). None if the list is whole."""
 
     @property
     def received(self) -> list[Receipt]:
         """The subscribers that have the event."""
-        return [one for one in self.subscribers if one.status == "received"]
+        return [receipt for receipt in self.subscribers if receipt.status == "received"]
 
     @property
     def missing(self) -> list[Receipt]:
         """The subscribers that should have the event and have not confirmed it: all but ``received`` and ``late``."""
-        return [one for one in self.subscribers if one.status not in ("received", "late")]
+        return [receipt for receipt in self.subscribers if receipt.status not in ("received", "late")]
 
     @property
     def complete(self) -> bool:
@@ -74,7 +78,8 @@ async def fetch_receipts(
     timeout: float,
     max_offline: float | None,
 ) -> Receipts:
-    """Poll the hub until waiting can change nothing or ``timeout`` seconds have passed. See `Spoke.receipts`."""
+    """Poll the hub for the receipts of the events ``first`` to ``last``, until they are final or ``timeout`` seconds
+    pass."""
     if not first.seq:
         raise ValueError("a datagram has no receipts: publish with another carrier")
     if last.epoch != first.epoch or last.seq < first.seq:
@@ -89,9 +94,9 @@ async def fetch_receipts(
             raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
         expired = now() >= deadline
         try:
-            if expired or _is_final(await _ask(calls, {**query, "summary": True})):
+            if expired or _is_final(await _query_hub(calls, {**query, "summary": True})):
                 receipts = await _all_pages(calls, query)
-                if expired or not any(one.status in ("behind", "offline") for one in receipts.subscribers):
+                if expired or not any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers):
                     return receipts
         except HubAway as error:
             if expired or not error.retryable:
@@ -109,7 +114,7 @@ async def _all_pages(calls: CallClient, query: dict[str, Any]) -> Receipts:
     subscribers: list[Receipt] = []
     after, partial = "", None
     while True:
-        page = await _ask(calls, {**query, "after": after})
+        page = await _query_hub(calls, {**query, "after": after})
         subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
         partial = partial or page["partial"]
         if page["next"] is None:
@@ -119,5 +124,5 @@ async def _all_pages(calls: CallClient, query: dict[str, Any]) -> Receipts:
         after = page["next"]
 
 
-async def _ask(calls: CallClient, query: dict[str, Any]) -> Any:
+async def _query_hub(calls: CallClient, query: dict[str, Any]) -> Any:
     return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)

@@ -27,21 +27,27 @@ from broker.spoke.topics.subscription import Subscription
 __all__ = ["MAX_PENDING", "Reporter"]
 
 INTERVAL: Final = (2.0, 3.0)
-"""Seconds between reports under load. Each spoke draws its own value, so that a fleet does not report in step."""
+"""The range of seconds between a subscriber's reports under load. Each spoke draws its own value, so that a fleet does
+not report in step."""
 RECHECK: Final = 0.25
 """Seconds between checks of a sequence with a gap, or with events that may still be dropped."""
 CLOCK_INTERVAL: Final = 60.0
 """Seconds between the empty reports from which the hub estimates an active publisher's clock offset."""
 MAX_PENDING: Final = MAX_TRACKERS
-"""Sequences that wait to be reported, with and without new events each."""
+"""The most sequences that wait to be reported. The limit applies separately to those with and without new events."""
 MAX_FINAL_SEQUENCES: Final = 4 * MAX_ROWS
-"""Sequences reported when a subscription or the spoke closes; within the hub's rate limit."""
+"""The most sequences that are reported when a subscription or the spoke closes. This stays within the hub's
+rate limit."""
 MAX_REPORT_BYTES: Final = 131_072
 ENVELOPE_BYTES: Final = 256
 
 
 class Reporter(Component, Observer):
-    """Reports for all subscriptions of a spoke. ``published`` returns how many events the spoke has published."""
+    """Tells the hub what this spoke's subscriptions have received, for metrics and receipts.
+
+    Args:
+        published: Returns how many events the spoke has published.
+    """
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager, published: Callable[[], int]) -> None:
         self._link, self._subscriptions, self._published, self._clock = link, subscriptions, published, link.clock
@@ -49,7 +55,7 @@ class Reporter(Component, Observer):
         self._schedule = ReportSchedule(shortest + (longest - shortest) * link.rng.random())
         self._alarm, self._clock_alarm = Alarm(link.clock, self._on_due), Alarm(link.clock, self._on_clock_due)
         self._arrivals: dict[SequenceKey, Arrivals] = {}
-        """Sequences with new events. They are reported first."""
+        """The sequences with new events since the last report. They are reported first."""
         self._changed: dict[SequenceKey, None] = {}
         """Sequences whose position may have changed without an event."""
         self._tallies: dict[SequenceKey, Tally] = {}
@@ -135,7 +141,7 @@ class Reporter(Component, Observer):
         sent = event.meta.get("ts")
         if type(sent) is not int or not 0 <= sent <= MAX_SEQ:
             return None
-        if any(one.replays(event) for one in self._subscriptions.matching(event.type)):
+        if any(subscription.replays(event) for subscription in self._subscriptions.matching(event.type)):
             return None
         return int(self._clock.time() * 1000) - sent
 
@@ -194,13 +200,13 @@ class Reporter(Component, Observer):
         return readings
 
     def _prune(self) -> None:
-        """Keep no more tallies than twice the sequences that the subscriptions track."""
+        """Discard the tallies of sequences that no subscription tracks any more, once the table has doubled in size."""
         if len(self._tallies) > self._prune_at:
             matching = self._subscriptions.matching
             self._tallies = {
                 key: tally
                 for key, tally in self._tallies.items()
-                if any(one.verdict_of(key) for one in matching(key[0]))
+                if any(subscription.verdict_of(key) for subscription in matching(key[0]))
             }
             self._prune_at = max(MAX_PENDING, 2 * len(self._tallies))
 
