@@ -1,8 +1,12 @@
-"""Topics, as machines without IO: an author numbers its events, the hub keeps the newest, a subscriber sees holes.
+"""The state machines for topics, without I/O.
 
-names, index           what a topic and a pattern are, and who wants what
-publication            the author's side
-ring                   the hub's side (entries, cursor, authors, patience)
-sequence, tracker      the subscriber's side, and its verdict
-positions              where somebody is in all of that
+A publisher numbers its events, the hub buffers the newest ones, and a subscriber detects gaps in the numbers.
+
+patterns, trie         topic names, patterns, and who is subscribed to what
+publication, retained  the publisher's side
+ring                   the hub's side, with entries, cursor, sequence_table and backpressure
+retention              which topics are durable, and for how long
+sequence, tracker      the subscriber's side: ordering, gaps and repair
+handshake, verdict     where a subscription starts, and what it reports about delivery
+positions              the offsets from which a subscriber resumes
 """

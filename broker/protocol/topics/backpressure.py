@@ -1,7 +1,8 @@
-"""How long the readers of a ring may hold it up: rule 4 of ring.py.
+"""Accounting for how long slow subscribers may delay a topic's publishers (rule 4 in ring.py).
 
-Each reader has a patience of its own; all together have four of them per capacity of events, the same speed that one
-reader must keep to hold the ring for ever. Not here: who holds it up, and what becomes of one whose patience is spent.
+Each lagging subscriber has its own backpressure budget, its ``max_block``. All of them together may use four budgets
+for each ring capacity of events published. That is the speed at which a single subscriber must read to keep its budget
+refilled. ring.py decides who is blocking, and what happens once a budget is used up.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from broker.protocol.topics.patterns import Peer
 __all__ = ["SHARED_BUDGET_FACTOR", "BackpressureClock"]
 
 SHARED_BUDGET_FACTOR: Final = 4
+"""The number of backpressure budgets that all subscribers of a topic may use together, per ring capacity of events."""
 _EPSILON: Final = 1e-6
-"""Seconds: sums of floats fall short of a deadline by less."""
+"""The tolerance, in seconds, for rounding errors when a sum of durations is compared with a budget."""
 
 
 class BackpressureClock:
-    """The clock of one ring. ``per`` is its capacity in events."""
+    """Measures the time for which the slow subscribers of one topic block its publishers, singly and together."""
 
     __slots__ = ("_blocked_since", "_budget", "_capacity_events", "_period_start", "_spent")
 
@@ -31,54 +33,64 @@ class BackpressureClock:
         self._period_start = 0
 
     def charge_all(
-        self, holders: Mapping[Peer, Cursor], readers: Mapping[Peer, Cursor], next_index: int, now: float
+        self, blockers: Mapping[Peer, Cursor], cursors: Mapping[Peer, Cursor], next_index: int, now: float
     ) -> list[Peer]:
-        """Time has passed in which ``holders`` held the ring up, or nobody did. Returns who has spent its patience."""
+        """Charge the time since the last call to the subscribers that block the ring, and return those out of budget.
+
+        ``blockers`` may be empty. ``cursors`` holds all lagging subscribers, and ``next_index`` is the end of the ring.
+        """
         if next_index - self._period_start >= self._capacity_events:
             self._period_start, self._spent = next_index, 0.0
-        if not holders and self._blocked_since is None:
+        if not blockers and self._blocked_since is None:
             return []
-        for peer, one in readers.items():
-            if peer not in holders:
-                one.blocking_since = None
-        if not holders:
+        for peer, cursor in cursors.items():
+            if peer not in blockers:
+                cursor.blocking_since = None
+        if not blockers:
             self._blocked_since = None
             return []
         self._spent += 0.0 if self._blocked_since is None else now - self._blocked_since
         self._blocked_since = now
-        for one in holders.values():
-            one.blocked_for += 0.0 if one.blocking_since is None else now - one.blocking_since
-            one.blocking_since = now
-        self._budget = _shared_budget(holders.values())
-        over = self._spent + _EPSILON >= self._budget
-        return [peer for peer, one in holders.items() if over or one.blocked_for + _EPSILON >= one.options.max_block]
+        for cursor in blockers.values():
+            cursor.blocked_for += 0.0 if cursor.blocking_since is None else now - cursor.blocking_since
+            cursor.blocking_since = now
+        self._budget = _shared_budget(blockers.values())
+        shared_budget_spent = self._spent + _EPSILON >= self._budget
+        return [
+            peer
+            for peer, cursor in blockers.items()
+            if shared_budget_spent or cursor.blocked_for + _EPSILON >= cursor.options.max_block
+        ]
 
-    def charge_one(self, one: Cursor, over: int, now: float) -> bool:
-        """One reader is about to move, or has moved: if it needs what comes before the place ``over``, its time until
-        now is counted, and that of all together, in one step however many there are. True: `count` has to be asked,
-        since somebody may have spent its patience, or has just begun to."""
-        if one.index >= over or not one.blocks:
-            one.blocking_since = None
+    def charge_one(self, cursor: Cursor, capacity_start: int, now: float) -> bool:
+        """Charge one subscriber whose cursor moves, and the shared budget, in constant time.
+
+        The subscriber is charged only if it needs events before the topic index ``capacity_start``. Returns True if
+        `charge_all` must be called, because a budget may be used up or the subscriber has just started to block.
+        """
+        if cursor.index >= capacity_start or not cursor.blocks:
+            cursor.blocking_since = None
             return False
-        if self._blocked_since is None or one.blocking_since is None:
+        if self._blocked_since is None or cursor.blocking_since is None:
             return True
         self._spent += now - self._blocked_since
-        one.blocked_for += now - one.blocking_since
-        self._blocked_since = one.blocking_since = now
-        return self._spent + _EPSILON >= self._budget or one.blocked_for + _EPSILON >= one.options.max_block
+        cursor.blocked_for += now - cursor.blocking_since
+        self._blocked_since = cursor.blocking_since = now
+        return self._spent + _EPSILON >= self._budget or cursor.blocked_for + _EPSILON >= cursor.options.max_block
 
-    def next_due(self, holders: Iterable[Cursor]) -> float:
-        """When the first of them will have spent its patience; 0 when that has yet to be counted."""
-        holders = list(holders)
+    def next_due(self, blockers: Iterable[Cursor]) -> float:
+        """Return the time at which the first of ``blockers`` runs out of budget, or 0 if one has not been
+        charged yet."""
+        blockers = list(blockers)
         dues = [
-            one.blocking_since + one.options.max_block - one.blocked_for
-            for one in holders
-            if one.blocking_since is not None
+            cursor.blocking_since + cursor.options.max_block - cursor.blocked_for
+            for cursor in blockers
+            if cursor.blocking_since is not None
         ]
-        if self._blocked_since is None or not dues or len(dues) < len(holders):
+        if self._blocked_since is None or not dues or len(dues) < len(blockers):
             return 0.0
-        return min(self._blocked_since + _shared_budget(holders) - self._spent, *dues)
+        return min(self._blocked_since + _shared_budget(blockers) - self._spent, *dues)
 
 
-def _shared_budget(holders: Iterable[Cursor]) -> float:
-    return SHARED_BUDGET_FACTOR * max((one.options.max_block for one in holders), default=0.0)
+def _shared_budget(blockers: Iterable[Cursor]) -> float:
+    return SHARED_BUDGET_FACTOR * max((cursor.options.max_block for cursor in blockers), default=0.0)

@@ -1,6 +1,6 @@
-"""What a ring is made of: the authors whose events it holds, the cursors of its readers, and the values it hands out.
+"""The data types of a topic's ring buffer: sequence records, cursors of lagging subscribers, and return values.
 
-Not here: any rule. They are all in ring.py.
+The rules that govern them are in ring.py.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ __all__ = [
 
 
 class AppendOutcome(Enum):
+    """The result of appending an event to a ring: it was either new or a duplicate."""
+
     ACCEPTED = "accepted"
     DUPLICATE = "duplicate"
 
 
 class SequenceHead(NamedTuple):
-    """The newest number of an author in an epoch."""
+    """The newest sequence number of one publisher in one epoch."""
 
     publisher: str
     epoch: str
@@ -39,7 +41,7 @@ class SequenceHead(NamedTuple):
 
 
 class LostSpan(NamedTuple):
-    """A range that a reader does not get any more, both ends included."""
+    """An inclusive range of one publisher's sequence numbers that a lagging subscriber will not receive."""
 
     publisher: str
     epoch: str
@@ -48,16 +50,25 @@ class LostSpan(NamedTuple):
 
 
 class RepairResult(NamedTuple):
-    """What the ring has of a range, and what of it nobody has any more. What neither names is not known yet."""
+    """The ring's answer to a repair request: the events that it has, and the inclusive ranges that are gone.
+
+    Requested numbers that appear in neither may still arrive from their publisher.
+    """
 
     frames: list[bytes]
     missing: list[tuple[int, int]]
 
 
 class ReadResult(NamedTuple):
-    """What `Ring.read` gives. Send ``lost`` before ``frames``. ``indexes[i]`` is the place of ``frames[i]`` in the
-    ring: what a connection refuses can be given back by `Ring.lag` from there. ``too_slow``: so many of the lost events
-    left the ring while it was a reader, the others before."""
+    """One batch for a lagging subscriber, as returned by `Ring.read`.
+
+    Attributes:
+        frames: The encoded events.
+        lost: The ranges that the subscriber has missed. Send them before ``frames``.
+        caught_up: Whether the subscriber has reached the end of the ring.
+        indexes: The topic index of each frame. If the connection refuses one, pass its index to `Ring.start_lagging`.
+        too_slow: How many of the lost events left the ring while the subscriber was lagging, and not before.
+    """
 
     frames: list[bytes]
     lost: list[LostSpan]
@@ -67,22 +78,34 @@ class ReadResult(NamedTuple):
 
 
 class Demoted(NamedTuple):
-    """A ``block`` reader has spent its patience: it is overtaken from now on, until it has caught up."""
+    """An effect of the ring: a ``block`` subscriber has used up its backpressure budget.
+
+    The subscriber does not delay publishers again until it has caught up.
+    """
 
     peer: Peer
 
 
 class Disconnect(NamedTuple):
-    """A reader with policy ``disconnect`` was overtaken, with ``pending`` events unread."""
+    """An effect of the ring: a subscriber with policy ``disconnect`` was overtaken with ``pending`` events unread."""
 
     peer: Peer
     pending: int
 
 
 class RingSequence:
-    """One (author, epoch). ``indexes`` are its entries in the ring, ``last`` is the newest one that has left it;
-    ``acked`` is what its author may have been told. Of a kept topic the store has the numbers after ``removed`` and up
-    to ``stored``; the newest came after the hub's ``mark``."""
+    """The hub's record of one sequence: the events of one publisher in one epoch on one topic.
+
+    Attributes:
+        first: The first sequence number that the hub received.
+        newest: The highest sequence number that the hub received.
+        acked: The highest sequence number that may have been acknowledged to the publisher.
+        dirty: Whether the publisher is owed an acknowledgement.
+        indexes: The topic indexes of the sequence's events that are in the ring.
+        last_evicted_index: The topic index of its newest event that has left the ring, or -1.
+        removed, stored: In a durable topic, the store has the numbers after ``removed`` and up to ``stored``.
+        watermark: In a durable topic, the last watermark that the hub issued before the newest stored event.
+    """
 
     __slots__ = (
         "acked",
@@ -98,8 +121,8 @@ class RingSequence:
         "watermark",
     )
 
-    def __init__(self, author: str, epoch: str, first: int) -> None:
-        self.publisher, self.epoch, self.first = author, epoch, first
+    def __init__(self, publisher: str, epoch: str, first: int) -> None:
+        self.publisher, self.epoch, self.first = publisher, epoch, first
         self.newest = self.acked = self.stored = self.removed = first - 1
         self.dirty = False
         self.indexes: deque[int] = deque()
@@ -107,14 +130,25 @@ class RingSequence:
 
     @property
     def newest_index(self) -> int:
-        """Where its newest event is, or was."""
+        """The topic index of the sequence's newest event, whether or not that is still in the ring."""
         return self.indexes[-1] if self.indexes else self.last_evicted_index
 
 
 class Cursor:
-    """One reader. ``marks``: it was overtaken, and had each source up to there (not named: from its first number on it
-    had nothing). ``skip``: what a seeker has already. ``since``: it holds the ring up, counted up to then.
-    ``past``: it is before the ring of a kept topic, and reads the store."""
+    """The read position and backpressure state of one lagging subscriber in one topic.
+
+    Attributes:
+        index: The topic index of the next event to send.
+        overtaken_at: Set when unread events were evicted: the number up to which the subscriber had each sequence then.
+            It had nothing of a sequence that is not listed.
+        skip: The number up to which a resuming subscriber already has each sequence.
+        lost: The ranges to report as lost at the next read.
+        reads_store: Whether ``index`` lies before the ring of a durable topic, so that the store serves it.
+        demoted: Whether the subscriber has used up its backpressure budget.
+        blocked_for: The seconds of that budget that are used.
+        blocking_since: While the subscriber blocks the ring, the time up to which it has been charged.
+        passed_events, passed_bytes: How much it has read since its budget was last refilled.
+    """
 
     __slots__ = (
         "blocked_for",
@@ -144,20 +178,21 @@ class Cursor:
 
     @property
     def in_ring(self) -> bool:
-        """Whether the ring has what it reads next."""
+        """Whether the subscriber's next event is still in the ring."""
         return self.overtaken_at is None and not self.reads_store
 
     @property
     def blocks(self) -> bool:
-        """Whether the ring waits for it."""
+        """Whether the ring must keep this subscriber's unread events, even if that delays publishers."""
         return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.in_ring
 
     @property
     def budget_left(self) -> float:
+        """The seconds for which this subscriber may still delay publishers."""
         return max(0.0, self.options.max_block - self.blocked_for) if self.blocks else 0.0
 
     def refill_budget(self, now: float) -> None:
-        """Give its patience back."""
+        """Restore the subscriber's full backpressure budget."""
         self.blocked_for = 0.0
         self.passed_events = self.passed_bytes = 0
         self.caught_up = False

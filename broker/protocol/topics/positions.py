@@ -1,6 +1,7 @@
-"""Where an event, or a subscriber, is in the sequences of a topic, as a peer may write it.
+"""Parsing and helpers for offsets on the wire: the origin of an event, and the positions from which a subscriber
+resumes.
 
-Not here: what follows from it (sequence.py at the subscriber, ring.py at the hub).
+sequence.py acts on them at the subscriber, and ring.py at the hub.
 """
 
 from __future__ import annotations
@@ -27,24 +28,27 @@ __all__ = [
     "parse_since",
     "received_up_to",
     "without_extra_epochs",
-]  # fmt: skip
+]
 
 MAX_ID_CHARS: Final = 128
-"""Characters of an author or epoch from a peer: a NodeId has 64, an epoch 16."""
+"""The maximum length of a publisher id or an epoch received from a peer. A NodeId has 64 characters, an epoch 16."""
 
 Positions = Mapping[str, Mapping[str, tuple[str, int]]]
 Since = Literal["start", "last"] | int | Positions | None
 RingSince = Literal["start"] | int | Mapping[str, tuple[str, int]] | None
-"""The same for one topic: positions are {author: (epoch, seq)}."""
+"""A subscriber's starting point within one topic. Positions have the form {publisher: (epoch, seq)}."""
 
 
 WATERMARKS_KEY: Final = ""
-"""The topic under which positions have marks and not authors: {hub's NodeId: [its life, number]}. No topic is called
-so."""
+"""The key under which positions hold watermarks, as {hub's NodeId: [incarnation id, number]}. It is not a
+valid topic."""
 
 
 class SequenceStart(NamedTuple):
-    """Where a subscriber begins in a sequence, and the newest number that there is; it is lower while there is none."""
+    """The hub's statement of where a subscriber starts in one sequence (``first``), and of its ``newest`` number.
+
+    ``newest`` is below ``first`` while there is no event to deliver.
+    """
 
     publisher: str
     epoch: str
@@ -53,16 +57,17 @@ class SequenceStart(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """Who sent an event, and as which of theirs."""
+    """The identity of an event within its topic: publisher, epoch and sequence number."""
 
     publisher: str
     epoch: str
     seq: int
 
 
-def check_seq(seq: int, least: int) -> None:
-    if type(seq) is not int or not least <= seq <= MAX_SEQ:
-        raise _bad_message(f"sequence number {seq!r} is not an integer from {least} to {MAX_SEQ}")
+def check_seq(seq: int, minimum: int) -> None:
+    """Raise FrameError unless ``seq`` is an integer from ``minimum`` to `MAX_SEQ`."""
+    if type(seq) is not int or not minimum <= seq <= MAX_SEQ:
+        raise _bad_message(f"a sequence number must be an integer from {minimum} to {MAX_SEQ}, not {seq!r}")
 
 
 def _bad_message(message: str) -> FrameError:
@@ -70,16 +75,18 @@ def _bad_message(message: str) -> FrameError:
 
 
 def parse_origin(meta: Mapping[str, Any] | None) -> Origin | None:
-    """Author, epoch and seq of a message's ``meta``; None when it has none (an upstream peer).
+    """Return the publisher, epoch and sequence number in a message's ``meta``, or None if it has none of them.
 
-    FrameError when it has some of them, or what cannot be one: taken for none it would be numbered a second time.
+    Raises:
+        FrameError: Only some are present, or one is invalid. Treating such an event as unsequenced would number it
+            twice.
     """
     if meta is None or not ("author" in meta or "epoch" in meta or "seq" in meta):
         return None
-    author, epoch, seq = meta.get("author"), meta.get("epoch"), meta.get("seq")
-    if not (_is_id(author) and _is_id(epoch) and type(seq) is int and 1 <= seq <= MAX_SEQ):
-        raise _bad_message("meta: author and epoch are strings, seq an integer from 1")
-    return Origin(author, epoch, seq)  # type: ignore[arg-type]
+    publisher, epoch, seq = meta.get("author"), meta.get("epoch"), meta.get("seq")
+    if not (_is_id(publisher) and _is_id(epoch) and type(seq) is int and 1 <= seq <= MAX_SEQ):
+        raise _bad_message("meta: author and epoch must be strings, and seq an integer from 1")
+    return Origin(publisher, epoch, seq)  # type: ignore[arg-type]
 
 
 def _is_id(value: object) -> bool:
@@ -87,7 +94,7 @@ def _is_id(value: object) -> bool:
 
 
 def parse_since(value: Any) -> Since:
-    """The ``since`` of a ``__subscribe``; FrameError when it is none of its five forms."""
+    """Validate and return the ``since`` field of a ``__subscribe`` message. Raises FrameError if it is malformed."""
     if value is None:
         return None
     if value == "start":
@@ -97,60 +104,65 @@ def parse_since(value: Any) -> Since:
     if type(value) is int and 0 <= value <= MAX_SEQ:
         return value
     if isinstance(value, dict):
-        return {topic: _parse_topic_positions(authors) for topic, authors in value.items()}
-    raise _bad_message("since: null, 'start', 'last', a number from 0, or {topic: {author: [epoch, seq]}}")
+        return {topic: _parse_topic_positions(publishers) for topic, publishers in value.items()}
+    raise _bad_message("since must be null, 'start', 'last', a number from 0, or {topic: {author: [epoch, seq]}}")
 
 
-def _parse_topic_positions(authors: Any) -> dict[str, tuple[str, int]]:
-    if isinstance(authors, dict):
-        found = {author: tuple(at) for author, at in authors.items() if isinstance(at, (list, tuple))}
-        if len(found) == len(authors) and all(
+def _parse_topic_positions(publishers: Any) -> dict[str, tuple[str, int]]:
+    if isinstance(publishers, dict):
+        found = {publisher: tuple(at) for publisher, at in publishers.items() if isinstance(at, (list, tuple))}
+        if len(found) == len(publishers) and all(
             len(at) == 2 and _is_id(at[0]) and type(at[1]) is int and 0 <= at[1] <= MAX_SEQ for at in found.values()
         ):
             return found
-    raise _bad_message("since: positions are {topic: {author: [epoch, seq]}}")
+    raise _bad_message("since: positions must be {topic: {author: [epoch, seq]}}")
 
 
-def extra_epoch_key(author: str, epoch: str) -> str:
-    """In the positions that a program keeps one epoch stands under its author's name, and any other under this one."""
-    return f"{author}/{epoch}"
+def extra_epoch_key(publisher: str, epoch: str) -> str:
+    """Return the key for an additional epoch of a publisher in saved positions. The main epoch uses the
+    plain NodeId."""
+    return f"{publisher}/{epoch}"
 
 
 def iter_positions(positions: Positions) -> Iterator[tuple[str, Origin]]:
-    """Each sequence with its topic, and how far it was read."""
-    for topic, authors in positions.items():
+    """Yield the topic and the last event read for each sequence in ``positions``, skipping the watermarks."""
+    for topic, publishers in positions.items():
         if topic != WATERMARKS_KEY:
-            for name, (epoch, seq) in authors.items():
+            for name, (epoch, seq) in publishers.items():
                 yield topic, Origin(name.removesuffix(extra_epoch_key("", epoch)), epoch, seq)
 
 
 def without_extra_epochs(positions: Positions) -> Positions:
-    """Without further epochs. A hub says how far those are, and the subscriber asks for what it lacks of them."""
+    """Return ``positions`` with only one epoch per publisher, which is the form that a hub accepts.
+
+    The hub reports how far the other epochs go, and the subscriber then requests what it lacks of them.
+    """
     return {
-        topic: {name: at for name, at in authors.items() if not name.endswith(extra_epoch_key("", at[0]))}
-        for topic, authors in positions.items()
+        topic: {name: at for name, at in publishers.items() if not name.endswith(extra_epoch_key("", at[0]))}
+        for topic, publishers in positions.items()
     }
 
 
-def received_up_to(since: RingSince, sources: Sequence[RingSequence]) -> dict[RingSequence, int]:
-    """Up to which number of each source a seeker has everything; ``sources`` are in the order of their first event.
+def received_up_to(since: RingSince, sequences: Sequence[RingSequence]) -> dict[RingSequence, int]:
+    """Return, for each sequence, the number up to which a subscriber that resumes from ``since`` has every event.
 
-    An author that positions do not name began after they were taken. Of several epochs of one author, those heard of
-    before the named one are behind it. It is never more than the newest: what comes after that nobody has had, or it
-    is for others to whom the seeker passes it on.
+    ``sequences`` must be in the order of their first event. A publisher that the positions do not name started after
+    they were saved. Of several epochs of one publisher, those seen before the named one count as fully received. The
+    result never exceeds a sequence's newest number: later events do not exist yet, or are meant for others to whom the
+    subscriber forwards them.
     """
     if not isinstance(since, Mapping):
-        had = max(0, since - 1) if isinstance(since, int) else 0
-        return {source: min(had, source.newest) for source in sources}
-    known = {(source.publisher, source.epoch) for source in sources}
+        received = max(0, since - 1) if isinstance(since, int) else 0
+        return {sequence: min(received, sequence.newest) for sequence in sequences}
+    known = {(sequence.publisher, sequence.epoch) for sequence in sequences}
     found: dict[RingSequence, int] = {}
     reached: set[str] = set()
-    for source in sources:
-        epoch, seq = since.get(source.publisher, ("", 0))
-        if epoch == source.epoch:
-            reached.add(source.publisher)
-            found[source] = min(seq, source.newest)
+    for sequence in sequences:
+        epoch, seq = since.get(sequence.publisher, ("", 0))
+        if epoch == sequence.epoch:
+            reached.add(sequence.publisher)
+            found[sequence] = min(seq, sequence.newest)
         else:
-            behind = source.publisher not in reached and (source.publisher, epoch) in known
-            found[source] = source.newest if behind else 0
+            behind = sequence.publisher not in reached and (sequence.publisher, epoch) in known
+            found[sequence] = sequence.newest if behind else 0
     return found

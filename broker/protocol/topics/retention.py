@@ -1,4 +1,4 @@
-"""Which topics are kept, and for how long. Not here: where (hub/store/)."""
+"""Retention rules: which topics are durable, and for how long their events are stored (by hub/store/)."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ __all__ = [
 ]
 
 MAX_KEY_CHARS: Final = 255
-"""Characters of an event's key."""
+"""The maximum length of an event's ordering key, in characters."""
 MAX_TTL: Final = 10 * 365 * 86_400
+"""The maximum time to live of an event, in seconds: ten years."""
 
 
 class RetentionPolicy(NamedTuple):
-    """Seconds, bytes and events beyond which a topic's oldest go; 0 is no bound."""
+    """The limits beyond which a durable topic's oldest events are deleted: seconds, bytes and events. 0
+    means no limit."""
 
     age: float = 604_800.0
     bytes: int = 1 << 30
@@ -32,35 +34,40 @@ class RetentionPolicy(NamedTuple):
 
 
 def matching_rule(rules: Mapping[str, object], topic: str) -> str | None:
-    """The pattern that counts for a topic: the longest that matches."""
+    """Return the pattern of the retention rule that applies to a topic: the longest one that matches, or None."""
     return max((pattern for pattern in rules if matches(pattern, topic)), key=_rank, default=None)
 
 
 def all_durable(rules: Mapping[str, bool], pattern: str) -> bool:
-    """Whether every topic of a pattern is kept, as those are for which there is no rule. In doubt, no."""
+    """Return whether every topic that matches ``pattern`` is durable. In doubt, return False.
+
+    ``rules`` maps patterns to whether their topics are durable. A topic without a rule is durable.
+    """
     return not _rule_may_apply(rules, pattern, False)
 
 
 def any_durable(rules: Mapping[str, bool], pattern: str) -> bool:
-    """Whether any is. In doubt, yes."""
+    """Return whether at least one topic that matches ``pattern`` is durable under ``rules``. In doubt, return True."""
     return pattern.startswith("hub.") or _rule_may_apply({">": True, **rules}, pattern, True)
 
 
 def _rule_may_apply(rules: Mapping[str, bool], pattern: str, durable: bool) -> bool:
-    """Whether a rule that ``says`` so meets the pattern, and longer ones do not cover all of the pattern."""
+    """Return whether a rule with the value ``durable`` overlaps ``pattern``, and higher-ranked rules do not
+    cover it."""
     return any(
         not contains([other for other in rules if _rank(other) > _rank(rule)], pattern)
-        for rule, kept in rules.items()
-        if kept is durable and _overlap(rule, pattern)
+        for rule, rule_is_durable in rules.items()
+        if rule_is_durable is durable and _overlap(rule, pattern)
     )
 
 
 def _rank(pattern: str) -> tuple[int, int, int, str]:
+    """Return the sort key of a rule's pattern: a longer one wins, then one with fewer wildcards."""
     return len(pattern), -pattern.count(">"), -pattern.count("*"), pattern
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Whether a topic can match both."""
+    """Return whether some topic matches both patterns."""
     for tokens in zip(one.split("."), other.split("."), strict=False):
         if ">" in tokens:
             return True
@@ -70,18 +77,22 @@ def _overlap(one: str, other: str) -> bool:
 
 
 def ttl_of(meta: Mapping[str, Any]) -> float | None:
-    """An event's time to live, if its meta has what can be one."""
+    """Return the time to live in an event's metadata, in seconds, or None if it is missing or invalid."""
     ttl = meta.get("ttl")
     return ttl if isinstance(ttl, int | float) and not isinstance(ttl, bool) and 0 <= ttl <= MAX_TTL else None
 
 
 def event_options(key: object, ttl: object, carrier: str) -> dict[str, Any]:
-    """What an author adds to an event's meta; None is left out. ValueError says what is wrong."""
+    """Validate the ``key`` and ``ttl`` of an event, and return those that are set as metadata fields.
+
+    Raises:
+        ValueError: One of them is invalid, or is set for a datagram.
+    """
     meta = {name: value for name, value in (("key", key), ("ttl", ttl)) if value is not None}
     if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY_CHARS):
-        raise ValueError(f"key {key!r:.60}: a string of 1 to {MAX_KEY_CHARS} characters")
+        raise ValueError(f"key must be a string of 1 to {MAX_KEY_CHARS} characters, not {key!r:.60}")
     if ttl is not None and ttl_of(meta) is None:
-        raise ValueError(f"ttl {ttl!r:.60}: seconds from 0 to {MAX_TTL}")
+        raise ValueError(f"ttl must be from 0 to {MAX_TTL} seconds, not {ttl!r:.60}")
     if meta and carrier == "datagram":
-        raise ValueError("a datagram is not kept, so it has neither key nor ttl")
+        raise ValueError("a datagram is not stored, so it cannot have a key or ttl; omit them or use another carrier")
     return meta

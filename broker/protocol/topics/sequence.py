@@ -1,24 +1,26 @@
-"""The subscriber's side of topics: puts events in order, sees what is missing, and says the truth about it.
+"""The subscriber's side of topics: orders events, drops duplicates, detects gaps and reports what was missed.
+
+A sequence is the events of one publisher on one topic in one epoch. A gap is a known range of missing numbers in it.
 
 Rules:
-1. Per (topic, author, epoch) items leave in rising order, each once. Nothing is kept between authors.
-2. A number leaves the state "missing" in exactly one way: delivered, or named lost. Lost is for ever: an event that
-   comes after its number was given up is counted `late` and not delivered, since its successors may be out already.
-3. In doubt the verdict is worse than the truth, never better. When a bound makes us forget, we forget in that
-   direction: an event that cannot be held back was not received, lost ranges too many to keep are merged outward.
-4. The hub says where a sequence begins (`listed`); one that it has not named begins at 1. Until it has said so that is
-   an assumption: what is missing before the beginning is asked for, and is no hole if the answer begins later.
-   With a hub that does not say it (`told` was never called) a sequence begins at the baseline
-   (`head(baseline=True)`), where ``since`` said, or else at the first event seen. Once `resumed` was called an unknown
-   author begins at 1: what it sent while we were away was ours to get.
-5. An event is *repaired* iff it fills a hole that was known before it came. What the first heads announce to a
-   subscriber that begins in the past (``since``) is no hole but still to come, unless it has to be asked for.
-6. Where events come by more than one path (gossip: a topic with an entry in ``patience``) a gap is mostly one that
-   closes by itself. It is a hole at once, as everywhere, is asked for when the topic's patience is over, and what fills
-   it before then is not repaired. There the first event seen may not be the first one sent: a sequence that is `new`
-   begins at 1, and those that were heard before the subscription began have their baseline (rule 4) from the start.
+1. The items of a sequence are delivered in increasing order, each once. There is no order between sequences.
+2. A missing number ends up either delivered or reported as lost, never both. Lost is final: an event that arrives after
+   that counts as ``late`` and is not delivered, since its successors may have been delivered already.
+3. In doubt the verdict is worse than the truth, never better. When a bound forces us to forget, we forget in that
+   direction: an event that cannot be held counts as not received, and too many lost ranges are merged into wider ones.
+4. The hub reports where a sequence starts (`on_start`), and one that it has not listed starts at 1. That is only an
+   assumption until the hub confirms it: earlier numbers are requested, and are no gap if the answer starts later.
+   With a hub that does not report starts (`expect_starts` was never called), a sequence starts at the baseline
+   (``on_head(baseline=True)``), or where ``since`` says, or else at the first event seen. After `on_resubscribe`, an
+   unknown publisher starts at 1, because what it sent while we were disconnected was due to us.
+5. An event is *repaired* if and only if it fills a gap that was known before it arrived. History that is announced to a
+   subscriber that starts in the past (``since``) does not count, unless it had to be requested.
+6. In a topic that arrives by gossip (it has an entry in ``repair_delays``), most gaps close by themselves. Such a gap
+   is recorded immediately, but its repair is requested only after the delay, and events that fill it before then do not
+   count as repaired. The first event seen there may not be the first one sent, so a sequence that is ``new`` starts at
+   1. Sequences that were seen before the subscription started have their baseline (rule 4) from the beginning.
 
-Not here: the wire, and when to ask (`wanted` and `expire` do it, `next_due` names the time).
+The caller sends the repair requests: it calls `due_repairs` and `expire` at the time that `next_due` returns.
 """
 
 from __future__ import annotations
@@ -69,28 +71,43 @@ __all__ = [
 ]
 
 MAX_TRACKERS: Final = 16_384
-"""A thousand authors on sixteen topics; about 1 KB each while nothing is missing."""
+"""The number of sequences that a subscription tracks in full: a thousand publishers on sixteen topics, at about 1 KB
+each."""
 MAX_REPAIR_REQUESTS: Final = 256
-"""Questions of one `wanted`: one batch of small frames. The rest is due at once again."""
+"""The most repair requests that one call of `due_repairs` returns: one batch of small frames. The rest stay due."""
 MAX_PARKED: Final = 65_536
-"""Sequences put away for lack of trackers, as a position alone. Beyond it they are forgotten; the verdict says so."""
+"""The number of sequences that are parked (reduced to a position) for lack of trackers.
+
+Beyond it they are forgotten, and the verdict becomes ``unknown``.
+"""
 MAX_POSITIONS_BYTES: Final = 512 * 1024
-"""Half a frame. What is left out of a positions object is sent again by the hub and dropped here as a duplicate."""
+"""The size limit for the positions in a subscribe request: half a frame.
+
+The hub sends the sequences that were left out again, and the subscriber drops their events as duplicates.
+"""
 T = TypeVar("T")
 Key = tuple[str, str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SequenceLimits:
+    """The memory limits of one `Sequences`: tracked sequences, parked sequences, and events held behind gaps."""
+
     trackers: int = MAX_TRACKERS
     parked: int = MAX_PARKED
     held_total: int = MAX_HELD_TOTAL
 
 
 class _Parked(NamedTuple):
-    """Where a sequence was that has no tracker now: ``sure`` if nothing before it is lost or forgotten, ``known`` the
-    newest number heard of. Its gaps were asked for ``asks`` times, and are due again at ``due``: resetting that
-    count whenever the sequence is tracked again would request them for ever."""
+    """The position of a sequence whose tracker was discarded to bound memory.
+
+    Attributes:
+        next: The first number that has not been delivered or reported as lost.
+        sure: Whether nothing before ``next`` is lost or unknown.
+        known: The highest number known to exist.
+        requests: How often its gaps were requested. Resetting this when it is tracked again would request them forever.
+        due: The time of the next repair request.
+    """
 
     next: int
     sure: bool
@@ -100,12 +117,18 @@ class _Parked(NamedTuple):
 
 
 class Sequences(Generic[T]):
-    """All sequences of one subscription. ``T`` is whatever the shell wants back in order.
+    """Orders the events of all sequences of one subscription, and tracks which are missing or lost.
 
-    It is driven by events (`event`, `run`), what the hub says about them (`head`, `lost`), and time (`wanted`, `expire`
-    at `next_due`). Topic, author, epoch and seq must come from `origin` or be checked alike. ``patience`` is the
-    shell's table, which it may change: seconds by topic, none for topics that come by stream alone.
-    At most ``max_held_bytes``, and one more item, wait behind gaps; ``size_of`` returns the bytes of an item.
+    ``T`` is the type of the items that the caller passes in and gets back in order. The inputs are events (`on_event`,
+    `on_run`), messages from the hub (`on_start`, `on_head`, `on_lost`) and time (`due_repairs` and `expire`, at
+    `next_due`). Publisher, epoch and sequence number must come from `parse_origin`, or be validated in the same way.
+
+    Args:
+        since: Where the subscription starts.
+        repair_delays: For each topic that arrives by gossip, the seconds before a gap is requested. The caller may
+            change the mapping.
+        max_held_bytes: At most this many bytes, plus one item, wait behind gaps.
+        size_of: Returns the size of an item in bytes.
     """
 
     def __init__(
@@ -124,11 +147,13 @@ class Sequences(Generic[T]):
         self._with_gaps: dict[Key, Tracker] = {}
         self._changed: dict[Key, Tracker] = {}
         self._base: int | None = None
+        """The number after which a sequence starts by default. None means that it starts at the first event seen."""
         self._resumed = self._from_positions = isinstance(since, Mapping)
         self._parked: dict[Key, _Parked] = {}
         self._parked_totals = Summary(0, 0, 0, 0, 0, 0, 0, 0)
         self._parked_with_gaps: dict[Key, None] = {}
-        """Sequences that were put away with a gap, oldest first. `wanted` tracks them again when there is room."""
+        """The parked sequences that have a gap, oldest first. `due_repairs` tracks them again when there is
+        capacity."""
         self._hub_reports_starts = False
         if since == "start":
             self._base = 0
@@ -136,20 +161,23 @@ class Sequences(Generic[T]):
             self._base = max(0, since - 1)
         elif isinstance(since, Mapping):
             self._base = 0
-            for topic, (author, epoch, seq) in iter_positions(since):
-                self._track((topic, author, epoch), seq + 1, now)
+            for topic, (publisher, epoch, seq) in iter_positions(since):
+                self._track((topic, publisher, epoch), seq + 1, now)
 
     def __len__(self) -> int:
         return len(self._trackers)
 
-    # -- events
+    # Events.
 
     def on_event(
-        self, topic: str, author: str, epoch: str, seq: int, item: T, now: float, *, new: bool = False
+        self, topic: str, publisher: str, epoch: str, seq: int, item: T, now: float, *, new: bool = False
     ) -> list[T]:
-        """One event. Returns what can be delivered now: ``[item]``, or nothing for a duplicate and behind a hole.
-        ``new``: if this sequence is not known here, all of it is the subscription's."""
-        key = (topic, author, epoch)
+        """Take one event, and return the items that can be delivered now. A duplicate or an event behind a gap yields
+        none.
+
+        With ``new``, a sequence that is not tracked yet starts at 1 rather than at this event.
+        """
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if tracker is not None and seq == tracker.next and seq > tracker.top:
             tracker.next += 1
@@ -161,15 +189,24 @@ class Sequences(Generic[T]):
         if tracker is None:
             tracker = self._track_first_seen(key, seq, now, new=new)
         tracker.repair_delay = self._repair_delays.get(topic, 0.0)
-        out: list[T] = tracker.on_event(seq, item, now)
+        ready: list[T] = tracker.on_event(seq, item, now)
         self._mark_changed(key, tracker)
-        return out
+        return ready
 
     def on_run(
-        self, topic: str, author: str, epoch: str, first_seq: int, items: Sequence[T], now: float, *, new: bool = False
+        self,
+        topic: str,
+        publisher: str,
+        epoch: str,
+        first_seq: int,
+        items: Sequence[T],
+        now: float,
+        *,
+        new: bool = False,
     ) -> Sequence[T]:
-        """Events ``first_seq``, ``first_seq + 1``, ... of one author: `event` for each, at the price of one."""
-        key = (topic, author, epoch)
+        """Take consecutive events of one sequence at about the cost of one `on_event`, and return those that can be
+        delivered."""
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if not (count := len(items)):
             return []
@@ -178,35 +215,36 @@ class Sequences(Generic[T]):
             tracker = self._track_first_seen(key, first_seq, now, new=new)
         end = first_seq + count
         if tracker.next == tracker.top + 1 and first_seq <= tracker.next < end <= MAX_SEQ:
-            again = tracker.next - first_seq
+            repeated = tracker.next - first_seq
             for seq in range(first_seq, tracker.next):
                 tracker.on_event(seq, None, now)
             tracker.next, tracker.top = end, end - 1
-            tracker.received += count - again
+            tracker.received += count - repeated
             tracker.touched = now
-            return items[again:] if again else items
-        out: list[T] = []
+            return items[repeated:] if repeated else items
+        ready: list[T] = []
         for seq, item in enumerate(items, first_seq):
-            out += self.on_event(topic, author, epoch, seq, item, now)
-        return out
+            ready += self.on_event(topic, publisher, epoch, seq, item, now)
+        return ready
 
-    def begin(self, topic: str, author: str, epoch: str, first_seq: int, now: float) -> None:
-        """What came before ``first_seq`` is settled elsewhere. Nothing for a sequence that is known already."""
+    def begin(self, topic: str, publisher: str, epoch: str, first_seq: int, now: float) -> None:
+        """Start tracking a sequence at ``first_seq``, because earlier events are handled elsewhere. Ignored if it is
+        tracked."""
         check_seq(first_seq, 1)
-        key = (topic, author, epoch)
+        key = (topic, publisher, epoch)
         if key not in self._trackers:
             self._track(key, first_seq, now)
 
-    # -- what the hub says about them
+    # Messages from the hub and the swarm.
 
     def expect_starts(self) -> None:
-        """From now on the hub names each sequence that does not begin at 1."""
+        """Record that from now on the hub reports the start of every sequence that does not start at 1."""
         self._base, self._hub_reports_starts = 0, True
 
     def on_start(
         self,
         topic: str,
-        author: str,
+        publisher: str,
         epoch: str,
         first: int,
         newest: int,
@@ -217,15 +255,23 @@ class Sequences(Generic[T]):
         missed: bool = False,
         asked: bool = False,
     ) -> list[T]:
-        """The hub says where a sequence begins and how far it is. ``coming``: it sends that by itself, and says when it
-        has (`sent`); ``new``: to a subscription that begins, so that what comes is not repaired.
-        ``missed``: a sequence that is new here may have begun earlier, before the hub lost its memory; so it is taken
-        to begin at 1 until that was ``asked`` for, and is unsure if it does not. Returns what can be delivered now."""
+        """Apply the hub's statement that a sequence starts at ``first`` and has reached ``newest``.
+
+        Args:
+            in_transit: The hub sends these events without being asked, and reports when it is done
+                (`on_hub_caught_up`).
+            new: The subscription is just starting, so these events do not count as repaired.
+            missed: The hub may have lost its memory, so a sequence that is new to us may have started earlier. It is
+                assumed to start at 1 until a repair request is answered, and is unsure if it then starts later.
+            asked: This statement answers such a repair request.
+        Returns:
+            The items that can be delivered now.
+        """
         check_seq(first, 1)
         check_seq(newest, 0)
-        key = (topic, author, epoch)
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
-        out: list[T] = []
+        ready: list[T] = []
         if tracker is None:
             tracker = self._track(key, 1 if missed else first, now, heard=newest + 1)
             tracker.may_have_been_read = missed and tracker.start_assumed and self._from_positions
@@ -233,22 +279,23 @@ class Sequences(Generic[T]):
             if new:
                 tracker.catchup = max(newest, tracker.catchup)
         elif tracker.start_assumed and (asked or not missed):
-            out = tracker.confirm_start(first, now)
+            ready = tracker.confirm_start(first, now)
             tracker.unsure |= missed and tracker.start > 1
         tracker.doubted = False
-        patience = self._repair_delays.get(topic, 0.0)
-        due = IN_TRANSIT if in_transit and not patience else now + (patience or ANNOUNCED_REPAIR_DELAY)
-        tracker.announce(newest, now, due, early=patience > 0)
+        repair_delay = self._repair_delays.get(topic, 0.0)
+        due = IN_TRANSIT if in_transit and not repair_delay else now + (repair_delay or ANNOUNCED_REPAIR_DELAY)
+        tracker.announce(newest, now, due, early=repair_delay > 0)
         self._mark_changed(key, tracker)
-        return out
+        return ready
 
     @property
     def is_gapless(self) -> bool:
-        """Nothing is missing that may yet come."""
+        """Whether no sequence has a missing event that may still arrive."""
         return not self._with_gaps and not self._parked_with_gaps
 
     def on_hub_caught_up(self, now: float) -> None:
-        """The hub has sent all that it had."""
+        """Record that the hub has sent everything it had, so that gaps still marked as in transit become due for
+        repair."""
         for tracker in self._with_gaps.values():
             tracker.on_hub_caught_up(now)
         for key in self._parked_with_gaps:
@@ -256,28 +303,30 @@ class Sequences(Generic[T]):
                 self._parked[key] = self._parked[key]._replace(due=now + ANNOUNCED_REPAIR_DELAY)
 
     def doubt_all(self, confirmed: Container[Key]) -> None:
-        """The hub cannot say of all sequences how far they are: of those that it has not named now nobody knows."""
+        """Mark every sequence that is not in ``confirmed`` as unknown, because the hub cannot tell how far
+        it has got."""
         for key, tracker in self._trackers.items():
             if key not in confirmed:
                 tracker.doubted = True
                 self._changed[key] = tracker
 
-    def on_swarm_head(self, topic: str, author: str, epoch: str, seq: int, now: float) -> None:
-        """The swarm says that the author's newest number is ``seq``. What comes before it has been sent already, so it
-        is asked for as a gap is."""
+    def on_swarm_head(self, topic: str, publisher: str, epoch: str, seq: int, now: float) -> None:
+        """Record that the swarm knows a sequence up to ``seq``. Those events were already sent, so missing ones are a
+        gap."""
         check_seq(seq, 0)
-        key = (topic, author, epoch)
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if tracker is None:
             tracker = self._track(key, (self._base or 0) + 1, now, heard=seq + 1)
-        patience = self._repair_delays.get(topic, 0.0)
-        tracker.announce(seq, now, now + patience, early=patience > 0)
+        repair_delay = self._repair_delays.get(topic, 0.0)
+        tracker.announce(seq, now, now + repair_delay, early=repair_delay > 0)
         self._mark_changed(key, tracker)
 
-    def on_head(self, topic: str, author: str, epoch: str, seq: int, now: float, *, baseline: bool = False) -> None:
-        """The author's newest number is ``seq``. ``baseline``: said in answer to the first subscribe."""
+    def on_head(self, topic: str, publisher: str, epoch: str, seq: int, now: float, *, baseline: bool = False) -> None:
+        """Record the newest number of a sequence from a ``topic.head``. A ``baseline`` head answers the first
+        subscribe."""
         check_seq(seq, 0)
-        key = (topic, author, epoch)
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if tracker is not None:
             tracker.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
@@ -290,40 +339,44 @@ class Sequences(Generic[T]):
             tracker.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
         self._mark_changed(key, tracker)
 
-    def on_lost(self, topic: str, author: str, epoch: str, a: int, b: int, now: float) -> list[T]:
-        """Nobody has ``a..b`` any more. Returns the items that waited for it."""
-        check_seq(a, 1)
-        check_seq(b, a)
-        key = (topic, author, epoch)
+    def on_lost(self, topic: str, publisher: str, epoch: str, first: int, last: int, now: float) -> list[T]:
+        """Record that the events ``first`` to ``last`` are lost, and return the items that were waiting behind them."""
+        check_seq(first, 1)
+        check_seq(last, first)
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if tracker is None:
-            tracker = self._track_first_seen(key, a, now)
-        out: list[T] = tracker.lose(a, b, now)
+            tracker = self._track_first_seen(key, first, now)
+        ready: list[T] = tracker.lose(first, last, now)
         self._mark_changed(key, tracker)
-        return out
+        return ready
 
-    def on_dropped(self, topic: str, author: str, epoch: str, seq: int) -> None:
-        """An item that was given out here was thrown away before its user saw it: named lost."""
-        key = (topic, author, epoch)
+    def on_dropped(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
+        """Report an event as lost that was already returned, but was discarded before the program read it."""
+        key = (topic, publisher, epoch)
         if (tracker := self._trackers.get(key)) is not None:
             tracker.drop(seq)
             self._mark_changed(key, tracker)
 
-    def on_overflow(self, topic: str, author: str, epoch: str, seq: int, now: float, *, new: bool = False) -> None:
-        """An event came for which there is no room here: a hole, to be had again. Not to be passed over in silence: of
-        an author not heard of before, the next event would begin the sequence."""
+    def on_overflow(self, topic: str, publisher: str, epoch: str, seq: int, now: float, *, new: bool = False) -> None:
+        """Record an event that arrived but did not fit into the caller's queue as a gap, so that it is requested again.
+
+        It must not simply be ignored: if its publisher is new, the sequence would then start at the next event.
+        """
         check_seq(seq, 1)
-        key = (topic, author, epoch)
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key) or self._track_first_seen(key, seq, now, new=new)
         tracker.on_overflow(seq, now)
         self._mark_changed(key, tracker)
 
-    # -- connection and time
+    # Reconnects, positions and repairs.
 
     def on_resubscribe(self, now: float, *, reconnected: bool = True) -> None:
-        """Call at every reconnect, before the hub's answers to the new subscribe (with `positions`) are handled; not
-        ``anew`` at a new subscribe over the same connection, where questions were heard: if that happens again and
-        again, what nobody has is lost all the same."""
+        """Prepare for the hub to send what was missed. Call this before handling the replies to a repeated subscribe.
+
+        Only a new connection (``reconnected``) resets the count of repair requests. On the same connection the hub did
+        receive them, so events that nobody has are still reported as lost, however often the subscribe is repeated.
+        """
         self._resumed = True
         if self._base is None:
             self._base = 0
@@ -335,109 +388,127 @@ class Sequences(Generic[T]):
     def positions(
         self, max_bytes: float = MAX_POSITIONS_BYTES, topics: Container[str] | None = None
     ) -> dict[str, dict[str, tuple[str, int]]]:
-        """The ``since`` object: how far each author is settled. The oldest epoch with a hole speaks for its author."""
+        """Return the ``since`` for a subscribe request: how far each publisher's events are delivered or lost.
+
+        Each publisher is represented by its oldest epoch with a gap, or else by its newest. ``topics`` restricts the
+        result.
+        """
         chosen: dict[tuple[str, str], tuple[str, Tracker]] = {}
-        for (topic, author, epoch), tracker in self._trackers.items():
+        for (topic, publisher, epoch), tracker in self._trackers.items():
             if topics is not None and topic not in topics:
                 continue
-            known = chosen.get((topic, author))
+            known = chosen.get((topic, publisher))
             if known is None or not known[1].gaps:
-                chosen[topic, author] = (epoch, tracker)
+                chosen[topic, publisher] = (epoch, tracker)
         found: dict[str, dict[str, tuple[str, int]]] = {}
-        for (topic, author), (epoch, tracker) in chosen.items():
-            max_bytes -= len(author) + len(epoch) + 32 + (0 if topic in found else len(topic) + 8)
+        for (topic, publisher), (epoch, tracker) in chosen.items():
+            max_bytes -= len(publisher) + len(epoch) + 32 + (0 if topic in found else len(topic) + 8)
             if max_bytes < 0:
                 break
-            found.setdefault(topic, {})[author] = (epoch, tracker.next - 1)
+            found.setdefault(topic, {})[publisher] = (epoch, tracker.next - 1)
         return found
 
-    def consumed_positions(self, unread: Mapping[Key, int], marked: float) -> dict[str, dict[str, tuple[str, int]]]:
-        """Positions for a program to keep, which has yet to read some sequences from the ``unread`` numbers on. The
-        oldest epoch that it has not finished speaks for its author. Others stand beside it, unless they are finished
-        and have been silent since the time ``marked``: for those a mark speaks."""
+    def consumed_positions(
+        self, unread: Mapping[Key, int], watermark_time: float
+    ) -> dict[str, dict[str, tuple[str, int]]]:
+        """Return the positions for a program to save. ``unread`` holds the first number of each sequence that is still
+        queued.
+
+        Each publisher is represented by its oldest unfinished epoch. Its other epochs get extra keys, unless they are
+        finished and have been idle since ``watermark_time``, in which case the saved watermark covers them.
+        """
         unfinished = {key: self._parked[key].next for key in self._parked_with_gaps}
         unfinished |= {key: tracker.next for key, tracker in self._with_gaps.items()}
         unfinished |= unread
-        following = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
-        speakers: dict[tuple[str, str], Key] = {}
-        for key in following:
-            if speakers.get(key[:2]) not in unfinished:
-                speakers[key[:2]] = key
+        next_seqs = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
+        main_epochs: dict[tuple[str, str], Key] = {}
+        for key in next_seqs:
+            if main_epochs.get(key[:2]) not in unfinished:
+                main_epochs[key[:2]] = key
         found: dict[str, dict[str, tuple[str, int]]] = {}
-        for key, seq in following.items():
-            topic, author, epoch = key
-            speaks = speakers[topic, author] == key
-            if speaks or key in unfinished or self._trackers[key].touched > marked:
-                found.setdefault(topic, {})[author if speaks else extra_epoch_key(author, epoch)] = epoch, seq - 1
+        for key, seq in next_seqs.items():
+            topic, publisher, epoch = key
+            is_main = main_epochs[topic, publisher] == key
+            if is_main or key in unfinished or self._trackers[key].touched > watermark_time:
+                found.setdefault(topic, {})[publisher if is_main else extra_epoch_key(publisher, epoch)] = (
+                    epoch,
+                    seq - 1,
+                )
         return found
 
     def due_repairs(self, now: float, *, unlimited: bool = False) -> list[Repair]:
-        """The holes to ask for now: a gap when its topic's patience is over (in a stream: at once), an announced one
-        after a second, then at growing intervals. ``on``: without an end, where nobody is asked who could know that a
-        thing is lost, and `expire` is not called."""
+        """Return the repair requests to send now.
+
+        A gap is first requested after its topic's repair delay (immediately on a stream), and an announced event after
+        one second. Further requests follow at growing intervals. With ``unlimited`` they never stop. That is for
+        requests to peers that cannot know whether an event is lost, and the caller then does not call `expire`.
+        """
         while (key := self._next_to_restore()) is not None and self._parked[key].due <= now:
             self._restore(key, now)
         repairs: list[Repair] = []
         for key, tracker in self._with_gaps.items():
-            room = MAX_REPAIR_REQUESTS - len(repairs)
-            if not room:
+            remaining = MAX_REPAIR_REQUESTS - len(repairs)
+            if not remaining:
                 break
-            repairs += (Repair(*key, a, b) for a, b in tracker.due_repairs(now, room, unlimited=unlimited))
+            repairs += (
+                Repair(*key, first, last) for first, last in tracker.due_repairs(now, remaining, unlimited=unlimited)
+            )
         return repairs
 
-    def postpone(self, topic: str, author: str, epoch: str, seq: int, due: float) -> None:
-        """An event is arriving in chunks: it is not asked for before ``due``."""
-        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
+    def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
+        """Delay the repair request for an event until ``due``, because its chunks are still arriving."""
+        if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.postpone(seq, due)
 
-    def keep_asking(self, topic: str, author: str, epoch: str) -> None:
-        """The holes of a sequence are asked of somebody who is known to answer, so they do not expire now."""
-        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
+    def keep_asking(self, topic: str, publisher: str, epoch: str) -> None:
+        """Keep the gaps of a sequence from expiring now, because the peer that is asked for them is known to answer."""
+        if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.keep_asking()
 
-    def expect(self, topic: str, author: str, epoch: str, a: int, b: int) -> None:
-        """Restart the time after which the gaps in ``a..b`` are given up."""
-        if (tracker := self._with_gaps.get((topic, author, epoch))) is not None:
-            tracker.expect(a, b)
+    def expect(self, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
+        """Restart the time after which the gaps from ``first`` to ``last`` are reported as lost."""
+        if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
+            tracker.expect(first, last)
 
     def expire(self, now: float) -> list[T]:
-        """Give up holes that were asked for in vain: they are lost. Returns the items that waited for them."""
-        out: list[T] = []
+        """Report the gaps whose repair requests all went unanswered as lost, and return the items that waited behind
+        them."""
+        ready: list[T] = []
         for key, tracker in list(self._with_gaps.items()):
-            out += tracker.expire(now)
+            ready += tracker.expire(now)
             self._mark_changed(key, tracker)
-        return out
+        return ready
 
     def next_due(self) -> float | None:
-        """When `wanted` and `expire` have something to do."""
-        if not (self._with_gaps or self._parked_with_gaps):  # it is asked after each batch
+        """Return the time at which `due_repairs` or `expire` next has something to do, or None."""
+        if not (self._with_gaps or self._parked_with_gaps):  # a fast path: this is called after every batch
             return None
-        dues = [one.next_due() for one in self._with_gaps.values()]
+        dues = [tracker.next_due() for tracker in self._with_gaps.values()]
         if (key := self._next_to_restore()) is not None:
             dues.append(self._parked[key].due)
         return min((due for due in dues if due is not None and due != IN_TRANSIT), default=None)
 
-    # -- the truth
+    # Queries and verdicts.
 
     def heads_with_gaps(self) -> Iterator[tuple[str, str, int]]:
-        """Author, epoch and the newest number known of sequences that have holes."""
-        for (_, author, epoch), tracker in self._with_gaps.items():
-            yield author, epoch, max(tracker.top, tracker.beyond)
+        """Yield the publisher, the epoch and the highest known number of each sequence that has a gap."""
+        for (_, publisher, epoch), tracker in self._with_gaps.items():
+            yield publisher, epoch, max(tracker.top, tracker.beyond)
 
-    def held_run(self, topic: str, author: str, epoch: str, first: int, last: int) -> list[T]:
-        """What is held back of a range, as far as it is all there from ``first`` on."""
-        tracker, found = self._trackers.get((topic, author, epoch)), list[T]()
+    def held_run(self, topic: str, publisher: str, epoch: str, first: int, last: int) -> list[T]:
+        """Return the items held behind a gap from ``first`` on, up to ``last`` or the first one that is missing."""
+        tracker, found = self._trackers.get((topic, publisher, epoch)), list[T]()
         while tracker is not None and first <= last and first in tracker.held:
             found.append(tracker.held[first])
             first += 1
         return found
 
     def held_and_lost(
-        self, topic: str, author: str, epoch: str, first: int, last: int, max_items: int
+        self, topic: str, publisher: str, epoch: str, first: int, last: int, max_items: int
     ) -> tuple[list[T], list[Range], int]:
-        """Of a range, ``most`` of the items that are held back, what is lost, and the number from which on neither was
-        looked for."""
-        if (tracker := self._trackers.get((topic, author, epoch))) is None:
+        """Return up to ``max_items`` held items of a range, its lost ranges, and the first number that was not
+        examined."""
+        if (tracker := self._trackers.get((topic, publisher, epoch))) is None:
             return [], [], last + 1
         held = sorted(seq for seq in tracker.held if first <= seq <= last)[:max_items]
         if len(held) == max_items:
@@ -445,8 +516,8 @@ class Sequences(Generic[T]):
         lost = [(max(a, first), min(b, last)) for a, b in tracker.lost if a <= last and b >= first]
         return [tracker.held[seq] for seq in held], lost, last + 1
 
-    def verdict(self, topic: str, author: str, epoch: str) -> Verdict | None:
-        key = (topic, author, epoch)
+    def verdict(self, topic: str, publisher: str, epoch: str) -> Verdict | None:
+        key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         return None if tracker is None else _verdict(key, tracker)
 
@@ -454,7 +525,7 @@ class Sequences(Generic[T]):
         return [_verdict(key, tracker) for key, tracker in self._trackers.items()]
 
     def take_changed(self) -> list[Verdict]:
-        """The verdicts whose word is another than when this was last called."""
+        """Return the verdicts whose status has changed since the last call."""
         found: list[Verdict] = []
         for key, tracker in self._changed.items():
             verdict = _verdict(key, tracker)
@@ -466,24 +537,29 @@ class Sequences(Generic[T]):
 
     @property
     def parked_summary(self) -> Summary:
-        """Of the sequences that were put away: `verdicts` does not speak of them. One with a hole counts as forgotten
-        until it is tracked again."""
+        """The totals of the parked sequences, which `verdicts` does not list.
+
+        A parked sequence with a gap counts as forgotten until it is tracked again.
+        """
         return self._parked_totals._replace(forgotten=self._parked_totals.forgotten + len(self._parked_with_gaps))
 
     def summary(self) -> Summary:
-        sums = self.parked_summary
+        """Return the event counts over all sequences, tracked and parked."""
+        totals = self.parked_summary
         for tracker in self._trackers.values():
-            sums = _add_to_summary(sums, tracker)
-        return sums
+            totals = _add_to_summary(totals, tracker)
+        return totals
 
-    # -- trackers
+    # Trackers.
 
     def _track_first_seen(self, key: Key, seq: int, now: float, *, new: bool = False) -> Tracker:
-        """A sequence of which the number ``seq`` is the first that is heard."""
+        """Create the tracker for a sequence of which ``seq`` is the first number seen."""
         start = (1 if new else seq) if self._base is None else self._base + 1
         return self._track(key, start, now, heard=seq)
 
     def _track(self, key: Key, start: int, now: float, *, heard: int = 1) -> Tracker:
+        """Create the tracker for a sequence at ``start``, or at its parked position. ``heard`` is the first number seen
+        of it."""
         if len(self._trackers) >= self._limits.trackers:
             self._park_oldest()
         sure = True
@@ -491,20 +567,20 @@ class Sequences(Generic[T]):
             start, sure = known.next, known.sure
             self._parked_with_gaps.pop(key, None)
         elif self._parked_totals.forgotten and heard > 1:
-            # It may be one of the forgotten: what came before may be out already, so it is not asked for again.
+            # This may be a forgotten sequence whose earlier events were delivered, so those are not requested again.
             start, sure = max(start, heard), False
         tracker = self._trackers[key] = Tracker(start, self._budget, now)
         tracker.unsure, tracker.start_assumed = not sure, self._hub_reports_starts and known is None
         if known is not None:
             tracker.catchup = known.known
             tracker.announce(known.known, now, known.due if known.requests else now + ANNOUNCED_REPAIR_DELAY)
-            for hole in tracker.gaps:
-                hole.requests = known.requests
+            for gap in tracker.gaps:
+                gap.requests = known.requests
         self._changed[key] = tracker
         return tracker
 
     def _next_to_restore(self) -> Key | None:
-        """Return the oldest sequence that was put away with a gap, if tracking it would evict no other with a gap."""
+        """Return the oldest parked sequence with a gap, unless tracking it again would park another one with a gap."""
         trackers = self._limits.trackers
         return (
             next(iter(self._parked_with_gaps), None)
@@ -513,14 +589,15 @@ class Sequences(Generic[T]):
         )
 
     def _restore(self, key: Key, now: float) -> None:
-        """Track a sequence again that was put away with a gap, and make its repair due."""
+        """Track a parked sequence that has a gap again, and make its repair due."""
         tracker = self._track(key, 1, now)
-        for hole in tracker.gaps:
-            hole.due = now
+        for gap in tracker.gaps:
+            gap.due = now
         self._mark_changed(key, tracker)
 
     def _park_oldest(self) -> None:
-        """A sixteenth goes at once, so that sorting is rare. Whole ones first, the longest idle first."""
+        """Park a sixteenth of the tracked sequences, so that sorting is rare: first those without gaps, longest idle
+        first."""
         order = sorted(self._trackers, key=lambda key: (key in self._with_gaps, self._trackers[key].touched))
         for key in order[: max(1, len(order) // 16)]:
             tracker = self._trackers.pop(key)
@@ -529,11 +606,13 @@ class Sequences(Generic[T]):
             self._budget.events_left += len(tracker.held)
             self._budget.bytes_left += sum(tracker.held_sizes.values())
             self._parked_totals = _add_to_summary(self._parked_totals, tracker, parked=True)
-            asks, due = min(((hole.requests, hole.due) for hole in tracker.gaps), default=(0, 0.0))
+            requests, due = min(((gap.requests, gap.due) for gap in tracker.gaps), default=(0, 0.0))
             if tracker.held:
-                asks = min(asks, len(REPAIR_WAITS) - 1)  # that has to come again
+                requests = min(
+                    requests, len(REPAIR_WAITS) - 1
+                )  # the held events are discarded, and must be requested again
             sure = not (tracker.lost or tracker.unsure)
-            self._parked[key] = _Parked(tracker.next, sure, max(tracker.top, tracker.beyond), asks, due)
+            self._parked[key] = _Parked(tracker.next, sure, max(tracker.top, tracker.beyond), requests, due)
             if tracker.gaps:
                 self._parked_with_gaps[key] = None
         while len(self._parked) > self._limits.parked:
@@ -550,10 +629,10 @@ class Sequences(Generic[T]):
 
 
 def _verdict(key: Key, tracker: Tracker) -> Verdict:
-    topic, author, epoch = key
+    topic, publisher, epoch = key
     return Verdict(
         topic=topic,
-        author=author,
+        author=publisher,
         epoch=epoch,
         start=tracker.start,
         known=max(tracker.top, tracker.beyond),
@@ -568,17 +647,20 @@ def _verdict(key: Key, tracker: Tracker) -> Verdict:
     )
 
 
-def _add_to_summary(sums: Summary, tracker: Tracker, *, parked: bool = False) -> Summary:
-    """``sums`` and one tracker. Of one put away only what is settled counts: the rest comes, or is lost, anew."""
+def _add_to_summary(totals: Summary, tracker: Tracker, *, parked: bool = False) -> Summary:
+    """Return ``totals`` plus the counts of one tracker.
+
+    For a ``parked`` tracker only settled events count, because the others will arrive or be reported as lost later.
+    """
     return Summary(
-        sequences=sums.sequences + (not parked),
-        received=sums.received + tracker.received - (len(tracker.held) if parked else 0),
-        duplicates=sums.duplicates + tracker.duplicates,
-        repaired=sums.repaired + tracker.repaired,
-        late=sums.late + tracker.late,
-        lost=sums.lost + _size(tracker.lost) - tracker.merged,
-        missing=sums.missing + (0 if parked else _size(tracker.missing())),
-        forgotten=sums.forgotten,
+        sequences=totals.sequences + (not parked),
+        received=totals.received + tracker.received - (len(tracker.held) if parked else 0),
+        duplicates=totals.duplicates + tracker.duplicates,
+        repaired=totals.repaired + tracker.repaired,
+        late=totals.late + tracker.late,
+        lost=totals.lost + _size(tracker.lost) - tracker.merged,
+        missing=totals.missing + (0 if parked else _size(tracker.missing())),
+        forgotten=totals.forgotten,
     )
 
 

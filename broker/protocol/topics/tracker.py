@@ -1,13 +1,13 @@
-"""One sequence of one author as one subscriber sees it: what is next, what is held back, what is missing, what is lost.
+"""A subscriber's view of one sequence: the next number to deliver, and which events are held, missing or lost.
 
-`sequence.Sequences` keeps one Tracker for each (topic, author, epoch) and answers its fast path itself.
+`sequence.Sequences` keeps one `Tracker` for each (topic, publisher, epoch), and handles in-order events itself.
 
-Invariants, with ``next`` the first number not yet decided and ``top`` the newest number known to exist:
-1. Each number of ``next..top`` is in exactly one place: held back, in a hole, or lost. ``holes[0].a == next`` if
-   ``next <= top``; without a hole ``next == top + 1`` and nothing is held.
-2. Numbers ``top+1..beyond`` are known to exist but found no room as a hole. They become one as soon as there is room,
-   so ``beyond > top`` only while holes are open.
-3. Each number of ``start..next-1`` was delivered, or lies in a lost range.
+Invariants, where ``next`` is the first number that is not settled and ``top`` the highest number accounted for:
+1. Each number in ``next..top`` is exactly one of: held, in a gap, or lost. ``gaps[0].first == next`` if
+   ``next <= top``. Without a gap, ``next == top + 1`` and nothing is held.
+2. The numbers ``top+1..beyond`` are known to exist, but the list of gaps was full. They become a gap as soon as there
+   is capacity, so ``beyond > top`` only while there are gaps.
+3. Each number in ``start..next-1`` was delivered, or lies in a lost range.
 """
 
 from __future__ import annotations
@@ -32,49 +32,68 @@ __all__ = [
 ]
 
 MAX_SEQ: Final = 2**53 - 1
-"""The largest integer that JavaScript's JSON keeps exactly."""
+"""The highest sequence number: the largest integer that JavaScript's JSON represents exactly."""
 MAX_HELD_EVENTS: Final = 16_384
-"""One sequence: a second of a flood, in which a hole is seen and filled. What finds no room must come again."""
+"""The number of events of one sequence that may wait behind a gap. Further ones are discarded and requested again.
+
+This is one second of a flood, which is enough time to detect and repair a gap.
+"""
 MAX_HELD_TOTAL: Final = 65_536
-"""All sequences of a subscription together."""
+"""The number of events that may wait behind gaps in all sequences of one subscription together."""
 MAX_RANGES: Final = 1_024
-"""Holes, and lost ranges, of one sequence: some 100 KB each at the very worst."""
+"""The maximum number of gaps, and of lost ranges, in one sequence. Each list takes about 100 KB at worst."""
 REPAIR_WAITS: Final = (1.0, 2.0, 4.0, 8.0, 14.0, 2.0)
-"""Seconds after each question for a hole; after the last it is lost, if none of it came. That is asked shortly before
-the end: who was asked may have got it meanwhile, from an author that came back."""
+"""The seconds to wait after each repair request for a gap. After the last wait the gap is lost, if none of it arrived.
+
+The last request is sent shortly before the end, because the hub may meanwhile have got the events from a publisher that
+reconnected.
+"""
 REPAIR_IDLE: Final = 0.1
-"""Seconds of silence after which the answer to a question counts as ended."""
+"""The seconds without a further event after which the answer to a repair request is considered finished."""
 ANNOUNCED_REPAIR_DELAY: Final = 1.0
-"""Seconds before the first question for what a head announced: after a reconnect it is usually on its way already."""
+"""The seconds before announced events are first requested. After a reconnect they are usually in transit already."""
 
 IN_TRANSIT: Final = math.inf
-"""When a hole is due that the hub fills by itself. It says when it has sent everything (`Tracker.sent`)."""
+"""The due time of a gap that the hub fills without being asked. `Tracker.on_hub_caught_up` replaces it with a real
+time."""
 
 Range = tuple[int, int]
 
 
 class ReorderBudget:
-    """The events and bytes that may still be held back, shared by the trackers of one subscription.
-    ``size_of`` returns the bytes of an item."""
+    """The number of events and bytes that may still wait behind gaps, shared by the trackers of one subscription.
+
+    ``size_of`` returns the size of an item in bytes.
+    """
 
     __slots__ = ("bytes_left", "events_left", "size_of")
 
-    def __init__(self, left: int, bytes_left: float, size_of: Callable[[Any], int]) -> None:
-        self.events_left, self.bytes_left, self.size_of = left, bytes_left, size_of
+    def __init__(self, events_left: int, bytes_left: float, size_of: Callable[[Any], int]) -> None:
+        self.events_left, self.bytes_left, self.size_of = events_left, bytes_left, size_of
 
 
 class Gap:
-    """Missing numbers ``a..b``, asked for ``asks`` times, next to be acted on at ``due``. ``early``: what is in it is
-    probably on its way by another path, and not missed before it has been asked for."""
+    """An inclusive range of missing sequence numbers, with the state of its repair.
+
+    Attributes:
+        requests: How many repair requests were sent.
+        due: The time of the next request, or at which the gap is reported as lost.
+        early: The events are probably arriving by another gossip path. Before the first request they do not count as
+            repaired.
+    """
 
     __slots__ = ("due", "early", "first", "last", "requests")
 
-    def __init__(self, a: int, b: int, due: float, asks: int = 0, *, early: bool = False) -> None:
-        self.first, self.last, self.due, self.requests, self.early = a, b, due, asks, early
+    def __init__(self, first: int, last: int, due: float, requests: int = 0, *, early: bool = False) -> None:
+        self.first, self.last, self.due, self.requests, self.early = first, last, due, requests, early
 
 
 class Tracker:
-    """See the module. Numbers given in are integers from 1 to MAX_SEQ: the caller checks."""
+    """Orders the events of one sequence at a subscriber, and tracks its gaps and lost ranges.
+
+    The caller must check that all sequence numbers are integers from 1 to `MAX_SEQ`. Events up to ``catchup`` are
+    history that was announced in advance, so they only count as repaired if they had to be requested.
+    """
 
     __slots__ = (
         "beyond",
@@ -113,23 +132,23 @@ class Tracker:
         self.received = self.duplicates = self.repaired = self.late = self.overflowed = self.merged = 0
         self.budget = budget
         self.repair_delay = 0.0
-        """Seconds before the first question for a gap: none where order is kept on the way, as in a stream."""
+        """The seconds before a gap is first requested. It is 0 where the path preserves order, as a stream does."""
         self.touched = now
         self.unsure = False
         self.doubted = False
-        """The hub has lost track of some sequences, and has not named this one since."""
+        """Whether the hub has reported unknown history, and has not listed this sequence since."""
         self.start_assumed = False
-        """Nobody has said yet where it begins: it was taken to be at 1."""
+        """Whether the sequence is only assumed to start at 1, because the hub has not confirmed its start."""
         self.first_arrived = MAX_SEQ
-        """The first number that has come and waits, or has to come again for lack of room."""
+        """The lowest number that has arrived out of order, whether it is held or was discarded for lack of capacity."""
         self.may_have_been_read = False
-        """The program's former life may have read its beginning, and nobody knows how far."""
+        """Whether an earlier run of the program may have read the start of this sequence, up to an unknown point."""
         self.reported_status = ""
 
-    # -- what comes in
+    # Inputs.
 
     def on_event(self, seq: int, item: Any, now: float) -> list[Any]:
-        """An event. Returns the items that can be delivered now, in order."""
+        """Take one event, and return the items that can be delivered now, in order."""
         self.touched = now
         if seq < self.next or seq in self.held:
             self._count_repeat(seq)
@@ -137,18 +156,18 @@ class Tracker:
         self.first_arrived = min(self.first_arrived, seq)
         if seq > self.top:
             return self._on_newer_event(seq, item, now)
-        place = self._find_gap(seq)
-        if place is None:
+        index = self._find_gap(seq)
+        if index is None:
             self.late += 1
             return []
-        if seq != self.next and not self._can_hold(place, seq):
+        if seq != self.next and not self._can_hold(index, seq):
             self.overflowed += 1
             return []
-        hole = self.gaps[place]
-        if hole.requests or (seq > self.catchup and not hole.early):
+        gap = self.gaps[index]
+        if gap.requests or (seq > self.catchup and not gap.early):
             self.repaired += 1
         self.received += 1
-        self._cut(place, seq, seq, now)
+        self._cut(index, seq, seq, now)
         self._promote(now)
         if seq != self.next:
             self._hold(seq, item)
@@ -157,22 +176,24 @@ class Tracker:
         return [item, *self._release()]
 
     def _count_repeat(self, seq: int) -> None:
+        """Count an event that is not needed: as late if it was reported as lost, otherwise as a duplicate."""
         if seq >= self.start and covers(self.lost, seq):
             self.late += 1
         else:
             self.duplicates += 1
 
     def _on_newer_event(self, seq: int, item: Any, now: float) -> list[Any]:
+        """Take an event above ``top``, and return it if it is the next in order."""
         if seq == self.next:
             self.next, self.top = seq + 1, seq
             self.received += 1
             return [item]
-        gap = seq > self.top + 1
-        if not self._has_capacity() or (gap and len(self.gaps) >= MAX_RANGES):
+        opens_gap = seq > self.top + 1
+        if not self._has_capacity() or (opens_gap and len(self.gaps) >= MAX_RANGES):
             self.overflowed += 1
             self.announce(seq, now, now)
             return []
-        if gap:
+        if opens_gap:
             self.announce(seq - 1, now, now + self.repair_delay, early=self.repair_delay > 0)
         self.repaired += seq <= self.beyond
         self.received += 1
@@ -181,55 +202,60 @@ class Tracker:
         return []
 
     def announce(self, seq: int, now: float, due: float, *, early: bool = False) -> None:
-        """Numbers up to ``seq`` are known to exist."""
+        """Record that the numbers up to ``seq`` exist. Those not yet accounted for become a gap whose repair is
+        ``due``."""
         if seq <= self.top:
             return
-        last = self.gaps[-1] if self.gaps else None
-        if last is not None and last.last == self.top and not last.requests:
-            last.last = self.top = seq
-            last.due = min(last.due, due)
-            last.early = last.early and early
+        last_gap = self.gaps[-1] if self.gaps else None
+        if last_gap is not None and last_gap.last == self.top and not last_gap.requests:
+            last_gap.last = self.top = seq
+            last_gap.due = min(last_gap.due, due)
+            last_gap.early = last_gap.early and early
         elif len(self.gaps) < MAX_RANGES:
             self.gaps.append(Gap(self.top + 1, seq, due, early=early))
             self.top = seq
         self.beyond = max(self.beyond, seq)
 
     def on_overflow(self, seq: int, now: float) -> None:
-        """It came and found no room. So it can be had, and questions for it were not in vain."""
+        """Record an event that arrived but had to be discarded. It is evidently available, so its gap must not expire
+        yet."""
         self.first_arrived = min(self.first_arrived, seq)
         self.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
-        if (place := self._find_gap(seq)) is not None:
-            hole = self.gaps[place]
-            hole.requests, hole.due = min(hole.requests, 1), now + ANNOUNCED_REPAIR_DELAY
+        if (index := self._find_gap(seq)) is not None:
+            gap = self.gaps[index]
+            gap.requests, gap.due = min(gap.requests, 1), now + ANNOUNCED_REPAIR_DELAY
 
-    def lose(self, a: int, b: int, now: float) -> list[Any]:
-        """Nobody has ``a..b`` any more. What of it was received, stays received. Returns items that can go now."""
-        a = max(a, self.next)
-        if a > b:
+    def lose(self, lost_first: int, lost_last: int, now: float) -> list[Any]:
+        """Mark the missing events in an inclusive range as lost, and return the items that can be delivered now.
+
+        Events of the range that were already received stay received.
+        """
+        lost_first = max(lost_first, self.next)
+        if lost_first > lost_last:
             return []
-        if self.may_have_been_read and a == self.start < self.first_arrived:
+        if self.may_have_been_read and lost_first == self.start < self.first_arrived:
             self.unsure = self.start_assumed = True
-            return [*self.confirm_start(b + 1, now), *self.lose(self.next, b, now)]
-        self.announce(b, now, now)
-        if b > self.top:
-            b = self.top
-        place = max(0, bisect_right(self.gaps, a, key=_gap_start) - 1)
-        while place < len(self.gaps) and self.gaps[place].first <= b:
-            hole = self.gaps[place]
-            first, last = max(a, hole.first), min(b, hole.last)
-            inside = hole.first < first and last < hole.last
+            return [*self.confirm_start(lost_last + 1, now), *self.lose(self.next, lost_last, now)]
+        self.announce(lost_last, now, now)
+        if lost_last > self.top:
+            lost_last = self.top
+        index = max(0, bisect_right(self.gaps, lost_first, key=_gap_start) - 1)
+        while index < len(self.gaps) and self.gaps[index].first <= lost_last:
+            gap = self.gaps[index]
+            first, last = max(lost_first, gap.first), min(lost_last, gap.last)
+            inside = gap.first < first and last < gap.last
             if first > last or (inside and len(self.gaps) >= MAX_RANGES):
-                place += 1
+                index += 1
                 continue
             before = len(self.gaps)
-            self._cut(place, first, last, now, progress=False)
+            self._cut(index, first, last, now, progress=False)
             add_range(self.lost, first, last)
-            place += 1 + len(self.gaps) - before
+            index += 1 + len(self.gaps) - before
         self._promote(now)
         return self._release()
 
     def drop(self, seq: int) -> None:
-        """An item that was given out did not reach the user after all: it counts as lost."""
+        """Count an event as lost that was already delivered to the caller, but did not reach the program."""
         if not self.start <= seq < self.next:
             return
         if covers(self.lost, seq):
@@ -242,8 +268,10 @@ class Tracker:
         self.received -= 1
 
     def confirm_start(self, first: int, now: float) -> list[Any]:
-        """Where it begins, if that was only assumed: what is before it was no hole, unless some of it has come. Returns
-        the items that waited for it."""
+        """Replace an assumed start with ``first``, and return the items that were waiting for earlier events.
+
+        The numbers before ``first`` stop being a gap, except from the first one that has actually arrived.
+        """
         if not self.start_assumed:
             return []
         self.start_assumed = False
@@ -252,116 +280,122 @@ class Tracker:
             return []
         self.start = self.next = first
         self.top, self.beyond = max(self.top, first - 1), max(self.beyond, first - 1)
-        self.gaps = [hole for hole in self.gaps if hole.last >= first]
+        self.gaps = [gap for gap in self.gaps if gap.last >= first]
         if self.gaps and self.gaps[0].first < first:
             self.gaps[0].first = first
         self._promote(now)
         return self._release()
 
-    # -- holes
+    # Gaps.
 
     def _find_gap(self, seq: int) -> int | None:
-        place = bisect_right(self.gaps, seq, key=_gap_start) - 1
-        return place if place >= 0 and seq <= self.gaps[place].last else None
+        """Return the list index of the gap that contains ``seq``, or None."""
+        index = bisect_right(self.gaps, seq, key=_gap_start) - 1
+        return index if index >= 0 and seq <= self.gaps[index].last else None
 
-    def _cut(self, place: int, first: int, last: int, now: float, *, progress: bool = True) -> None:
-        """Take ``first..last`` out of a hole that covers it; splitting it if it lies inside."""
-        hole = self.gaps[place]
-        if progress and hole.due != IN_TRANSIT:
-            # It is being filled: whoever sends it needs no second question yet. An answer may be a part of what was
-            # asked for, though: then a short silence is its end.
-            hole.requests, hole.due = (
-                (1, now + REPAIR_IDLE) if hole.requests else (0, now + (self.repair_delay or ANNOUNCED_REPAIR_DELAY))
+    def _cut(self, index: int, first: int, last: int, now: float, *, progress: bool = True) -> None:
+        """Remove ``first`` to ``last`` from the gap at ``index``, splitting the gap if necessary.
+
+        ``progress`` means that the events arrived, rather than being lost.
+        """
+        gap = self.gaps[index]
+        if progress and gap.due != IN_TRANSIT:
+            # The gap is being filled, so a second request is not needed yet. An answer may cover only part of the
+            # request, though, so after a short silence the rest is requested.
+            gap.requests, gap.due = (
+                (1, now + REPAIR_IDLE) if gap.requests else (0, now + (self.repair_delay or ANNOUNCED_REPAIR_DELAY))
             )
-        if hole.first == first and hole.last == last:
-            del self.gaps[place]
-        elif hole.first == first:
-            hole.first = last + 1
-        elif hole.last == last:
-            hole.last = first - 1
+        if gap.first == first and gap.last == last:
+            del self.gaps[index]
+        elif gap.first == first:
+            gap.first = last + 1
+        elif gap.last == last:
+            gap.last = first - 1
         else:
-            self.gaps.insert(place + 1, Gap(last + 1, hole.last, hole.due, hole.requests, early=hole.early))
-            hole.last = first - 1
+            self.gaps.insert(index + 1, Gap(last + 1, gap.last, gap.due, gap.requests, early=gap.early))
+            gap.last = first - 1
 
     def _promote(self, now: float) -> None:
+        """Turn the numbers up to ``beyond`` into a gap, if the list of gaps has capacity again."""
         if self.beyond > self.top and len(self.gaps) < MAX_RANGES:
             self.announce(self.beyond, now, now)
 
     def next_due(self) -> float | None:
-        return min((hole.due for hole in self.gaps if hole.due != IN_TRANSIT), default=None)
+        return min((gap.due for gap in self.gaps if gap.due != IN_TRANSIT), default=None)
 
     def due_repairs(self, now: float, max_requests: int, *, unlimited: bool = False) -> list[Range]:
-        """The holes to ask for now; each is due again later. ``on``: also those that were asked for often enough."""
+        """Return the gaps to request now, and schedule their next request. ``unlimited`` ignores the limit
+        on requests."""
         asked: list[Range] = []
-        for hole in self.gaps:
+        for gap in self.gaps:
             if len(asked) >= max_requests:
                 break
-            if hole.due <= now and (unlimited or hole.requests < len(REPAIR_WAITS)):
-                hole.due = now + (
-                    REPAIR_WAITS[hole.requests] if hole.requests < len(REPAIR_WAITS) else max(REPAIR_WAITS)
-                )
-                hole.requests = min(hole.requests + 1, len(REPAIR_WAITS))
-                asked.append((hole.first, hole.last))
+            if gap.due <= now and (unlimited or gap.requests < len(REPAIR_WAITS)):
+                gap.due = now + (REPAIR_WAITS[gap.requests] if gap.requests < len(REPAIR_WAITS) else max(REPAIR_WAITS))
+                gap.requests = min(gap.requests + 1, len(REPAIR_WAITS))
+                asked.append((gap.first, gap.last))
         return asked
 
     def expire(self, now: float) -> list[Any]:
-        """Holes that were asked for often enough are lost. Returns items that can go now."""
-        spent = [
-            (hole.first, hole.last) for hole in self.gaps if hole.due <= now and hole.requests >= len(REPAIR_WAITS)
-        ]
+        """Mark the gaps whose last repair request has timed out as lost, and return the items that can be delivered
+        now."""
+        expired = [(gap.first, gap.last) for gap in self.gaps if gap.due <= now and gap.requests >= len(REPAIR_WAITS)]
         released: list[Any] = []
-        if (
-            self.start_assumed and spent and spent[0][0] == self.start
-        ):  # nobody knows whether there ever was such a beginning
-            released += self.confirm_start(spent[0][1] + 1, now)
+        if self.start_assumed and expired and expired[0][0] == self.start:
+            # These events may never have existed, so the verdict is unknown rather than lost.
+            released += self.confirm_start(expired[0][1] + 1, now)
             self.unsure = True
-        for a, b in spent:
-            released += self.lose(a, b, now)
+        for first, last in expired:
+            released += self.lose(first, last, now)
         return released
 
     def on_hub_caught_up(self, now: float) -> None:
-        """The hub has sent all that it had: what has not come is missing."""
-        for hole in self.gaps:
-            if hole.due == IN_TRANSIT:
-                hole.due = now + ANNOUNCED_REPAIR_DELAY
+        """Make the gaps that were in transit due for repair, because the hub has sent everything it had."""
+        for gap in self.gaps:
+            if gap.due == IN_TRANSIT:
+                gap.due = now + ANNOUNCED_REPAIR_DELAY
 
     def postpone(self, seq: int, due: float) -> None:
-        """An event is arriving in chunks: its hole is not asked for before ``due``."""
-        if (place := self._find_gap(seq)) is not None:
-            self.gaps[place].due = max(self.gaps[place].due, due)
+        """Delay the repair request for the gap that contains ``seq`` until ``due``, because its chunks are still
+        arriving."""
+        if (index := self._find_gap(seq)) is not None:
+            self.gaps[index].due = max(self.gaps[index].due, due)
 
     def keep_asking(self) -> None:
-        """Whoever is asked is known to answer, however late: no hole is given up for having been asked for."""
-        for hole in self.gaps:
-            hole.requests = min(hole.requests, len(REPAIR_WAITS) - 2)
+        """Lower the request count of all gaps so that none expires, because the peer is known to answer,
+        however late."""
+        for gap in self.gaps:
+            gap.requests = min(gap.requests, len(REPAIR_WAITS) - 2)
 
-    def expect(self, a: int, b: int) -> None:
-        """Count the last repair request for the gaps that overlap ``a..b`` as their first."""
-        for hole in self.gaps:
-            if hole.first <= b and a <= hole.last:
-                hole.requests = min(hole.requests, 1)
+    def expect(self, first: int, last: int) -> None:
+        """Count the last repair request for the gaps that overlap ``first`` to ``last`` as their first."""
+        for gap in self.gaps:
+            if gap.first <= last and first <= gap.last:
+                gap.requests = min(gap.requests, 1)
 
     def delay_repairs(self, due: float, *, reconnected: bool) -> None:
-        """What is missing is probably on its way. ``anew``: over a new connection, so that questions count anew."""
-        for hole in self.gaps:
-            hole.requests, hole.due, hole.early = (
-                (0, due, False) if reconnected else (hole.requests, max(hole.due, due), False)
+        """Delay all repair requests until ``due``, since the events are probably in transit. A reconnect resets their
+        count."""
+        for gap in self.gaps:
+            gap.requests, gap.due, gap.early = (
+                (0, due, False) if reconnected else (gap.requests, max(gap.due, due), False)
             )
 
     def missing(self) -> tuple[Range, ...]:
-        found = [(hole.first, hole.last) for hole in self.gaps]
+        """Return the inclusive ranges of the numbers that are known to exist and have neither arrived nor been lost."""
+        found = [(gap.first, gap.last) for gap in self.gaps]
         if self.beyond > self.top:
             found.append((self.top + 1, self.beyond))
         return tuple(found)
 
-    # -- held back
+    # Events held behind a gap.
 
     def _has_capacity(self) -> bool:
         return len(self.held) < MAX_HELD_EVENTS and self.budget.events_left > 0 and self.budget.bytes_left > 0
 
-    def _can_hold(self, place: int, seq: int) -> bool:
-        hole = self.gaps[place]
-        return self._has_capacity() and (seq in (hole.first, hole.last) or len(self.gaps) < MAX_RANGES)
+    def _can_hold(self, index: int, seq: int) -> bool:
+        gap = self.gaps[index]
+        return self._has_capacity() and (seq in (gap.first, gap.last) or len(self.gaps) < MAX_RANGES)
 
     def _hold(self, seq: int, item: Any) -> None:
         self.held[seq] = item
@@ -370,25 +404,27 @@ class Tracker:
         self.budget.bytes_left -= size
 
     def _release(self) -> list[Any]:
-        out: list[Any] = []
+        """Advance ``next`` past held and lost events, and return the held ones in order."""
+        ready: list[Any] = []
         held = self.held
         while self.next <= self.top:
             if self.next in held:
-                out.append(held.pop(self.next))
+                ready.append(held.pop(self.next))
                 self.budget.bytes_left += self.held_sizes.pop(self.next)
                 self.next += 1
             elif covers(self.lost, self.next):
                 self.next = self.lost[bisect_right(self.lost, self.next, key=_first) - 1][1] + 1
             else:
                 break
-        self.budget.events_left += len(out)
+        self.budget.events_left += len(ready)
         self._merge_lost_ranges()
-        return out
+        return ready
 
     def _merge_lost_ranges(self) -> None:
-        """Keep the settled lost ranges few: the two with the least between them become one, delivered events included.
+        """Bound the number of settled lost ranges by merging the two closest ones, including the delivered events
+        between.
 
-        Ranges ahead of ``next`` stay exact, since they decide what is delivered; held events keep them apart, so their
+        Ranges ahead of ``next`` stay exact, since they decide what is delivered. Held events separate them, so their
         number is bounded too.
         """
         lost = self.lost
@@ -402,8 +438,8 @@ class Tracker:
             self.merged += gap - 1
 
 
-def _gap_start(hole: Gap) -> int:
-    return hole.first
+def _gap_start(gap: Gap) -> int:
+    return gap.first
 
 
 def _first(span: Range) -> int:
@@ -415,15 +451,15 @@ def _last(span: Range) -> int:
 
 
 def covers(ranges: list[Range], seq: int) -> bool:
-    """Whether a sorted list of ranges has ``seq``."""
-    place = bisect_right(ranges, seq, key=_first) - 1
-    return place >= 0 and seq <= ranges[place][1]
+    """Return whether one of the sorted, inclusive ``ranges`` contains ``seq``."""
+    index = bisect_right(ranges, seq, key=_first) - 1
+    return index >= 0 and seq <= ranges[index][1]
 
 
-def add_range(ranges: list[Range], a: int, b: int) -> None:
-    """Add ``a..b`` to a sorted list of ranges that neither overlap nor touch, keeping it so."""
-    low = bisect_right(ranges, a - 2, key=_last)
-    high = bisect_right(ranges, b + 1, key=_first)
+def add_range(ranges: list[Range], first: int, last: int) -> None:
+    """Add an inclusive range to a sorted list, merging it with the ranges that it overlaps or touches."""
+    low = bisect_right(ranges, first - 2, key=_last)
+    high = bisect_right(ranges, last + 1, key=_first)
     if low < high:
-        a, b = min(a, ranges[low][0]), max(b, ranges[high - 1][1])
-    ranges[low:high] = [(a, b)]
+        first, last = min(first, ranges[low][0]), max(last, ranges[high - 1][1])
+    ranges[low:high] = [(first, last)]
