@@ -1,12 +1,10 @@
-"""Messages with lists or a long text that may not fit in one frame: cut into several of a type, and put together again.
+"""Splits a control message that exceeds the frame limit into several messages of the same type, and reassembles them.
 
 Rules:
-1. A message that fits is one part, as it is. Otherwise its lists, maps and texts are halved until each part fits.
-2. Parts that mean something each (``hub.peers``) are taken as they come. Those that only count together say ``more``
-   on all but the last, and `Gathered` puts them together.
-3. What cannot be cut stays too large. Who sends it must look.
-
-Not here: which message has which lists.
+1. A message that fits is sent unchanged. Otherwise its lists, maps and strings are halved until every chunk fits.
+2. Chunks that are meaningful on their own (``hub.peers``) are handled as they arrive. Chunks that only count together
+   carry ``more`` on all but the last, and `ChunkAssembler` joins them.
+3. A message that cannot be split stays too large. The sender must check for that.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from broker.protocol.codec import encode
 __all__ = ["MORE", "ChunkAssembler", "split_message"]
 
 MORE: Final = {"more": True}
-"""What all parts but the last say."""
+"""The field that marks every chunk of a split message except the last."""
 
 
 def split_message(
@@ -33,9 +31,14 @@ def split_message(
     rest: Mapping[str, Any] | None = None,
     max_items: float = math.inf,
 ) -> list[bytes]:
-    """The frames of one message, each of at most ``most`` bytes. ``cut``: keys whose lists, maps or texts may be cut.
-    ``first`` and ``rest`` are what the parts before a cut and after it say besides. ``max_items``: the length
-    that a value under ``cut`` may have in one part."""
+    """Encode a message as one or more frames of at most ``max_bytes`` each.
+
+    Args:
+        cut: The keys of ``detail`` whose lists, maps or strings may be split.
+        first: Extra fields for every chunk but the last.
+        rest: Extra fields for every chunk but the first.
+        max_items: The maximum length of a value under ``cut`` in one chunk.
+    """
     frame = encode(type, detail)
     longest = max(cut, key=lambda key: len(detail[key]))
     if (len(frame) <= max_bytes and len(detail[longest]) <= max_items) or sum(len(detail[key]) for key in cut) < 2:
@@ -52,7 +55,7 @@ def split_message(
 
 
 def _split_in_half(value: Any) -> tuple[Any, Any]:
-    """The second half is never empty."""
+    """Split a non-empty list, map or string in two. The second half is never empty."""
     half = len(value) // 2
     if isinstance(value, dict):
         rows = list(value.items())
@@ -61,14 +64,15 @@ def _split_in_half(value: Any) -> tuple[Any, Any]:
 
 
 class ChunkAssembler:
-    """Parts of one message that came, until it is whole. ``most``: entries of its lists and maps that are held."""
+    """Collects the chunks of one split message. ``max_entries`` bounds the total length of its lists and maps."""
 
     def __init__(self, max_entries: int) -> None:
         self._max_entries, self._entry_count = max_entries, 0
         self._detail: dict[str, Any] = {}
 
     def add(self, detail: Mapping[str, Any]) -> dict[str, Any] | None:
-        """The whole once the last part is there. ValueError when it grows too large."""
+        """Add a chunk, and return the complete message if it was the last one. Raises ValueError if that grows too
+        large."""
         for key, value in detail.items():
             known = self._detail.get(key)
             if isinstance(value, list | dict):
@@ -80,7 +84,7 @@ class ChunkAssembler:
             else:
                 self._detail[key] = value
         if self._entry_count > self._max_entries:
-            raise ValueError(f"its parts have more than {self._max_entries} entries")
+            raise ValueError(f"the chunks of the message have more than {self._max_entries} entries")
         if detail.get("more") is True:
             return None
         whole, self._detail, self._entry_count = self._detail, {}, 0

@@ -1,14 +1,14 @@
-"""Messages to bytes and back: the JSON object of a frame, the length before it, and the reader that splits a stream.
+"""Encodes and decodes messages, and splits a byte stream into frames.
 
 Rules:
 
-1. A frame is 4 bytes, big-endian length N, then N bytes of JSON: ``{"type": string, "detail": any, "meta"?: object}``.
-2. Whatever the bytes are, reading gives a :class:`Message` or one FrameError with the close code of the fault.
-3. What was read can be written again: nesting that orjson would read but not write is refused on reading, so a
-   hub that passes a message on cannot be made to fail by it.
+1. A frame is a 4-byte big-endian length N, followed by N bytes of JSON:
+   ``{"type": string, "detail": any, "meta"?: object}``.
+2. Decoding any bytes gives either a :class:`Message` or one FrameError with the close code for the fault.
+3. Whatever was decoded can be encoded again. Nesting that orjson would read but not write is refused when decoding, so
+   a message cannot make the hub fail when it forwards it.
 
-Not here: what a message means (calls, registration, routing), and splitting on the data path, which the extension does
-in Rust; :class:`FrameReader` serves streams of other libraries.
+On the data path the Rust extension splits frames. :class:`FrameReader` is for the streams of other libraries.
 """
 
 from __future__ import annotations
@@ -44,19 +44,25 @@ __all__ = [
 ]
 
 MAX_FRAME_BYTES = 1_048_576
-"""Default bound of one frame: the largest message that one peer can make another hold."""
+"""The default size limit of one frame, in bytes: the largest message that one peer can make another hold."""
 
 MAX_REQUEST_ID = 128
-"""Characters of a requestId: a UUID with a prefix fits three times, and each live call keeps one."""
+"""The maximum length of a call's ``requestId``, in characters. A prefixed UUID fits three times."""
 
 HEADER_BYTES = 4
 
 new_tuple = tuple.__new__
-"""A NamedTuple's own constructor is a function in Python; this is half its price, and one is made for every message."""
+"""Builds a NamedTuple in half the time of its own constructor, which is written in Python. Every message needs one."""
 
 
 class Message(NamedTuple):
-    """One message. ``detail`` is any JSON (None when absent); ``meta`` is None when absent or not an object."""
+    """A decoded message.
+
+    Attributes:
+        type: The message type, which for an event is its topic.
+        detail: The payload: any JSON value, or None if absent.
+        meta: The metadata, or None if it is absent or not an object.
+    """
 
     type: str
     detail: Any
@@ -66,7 +72,7 @@ class Message(NamedTuple):
 M = TypeVar("M", bound=Message)
 
 Parts = tuple[int, bytes]
-"""How many events, and a JSON list of each one's detail and of an object with what it adds to ``meta``."""
+"""A batch of events in compact form: their number, and a JSON array that alternates payloads and extra metadata."""
 
 
 @overload
@@ -74,19 +80,27 @@ def decode(frame: bytes) -> Message: ...
 @overload
 def decode(frame: bytes, into: type[M]) -> M: ...
 def decode(frame: bytes, into: type[Message] = Message) -> Message:
-    """The message in one frame's payload, as one of a class of the caller's. FrameError with code 16, 19, 20, 21 or 22
-    names what is wrong with it."""
+    """Decode the payload of one frame.
+
+    Args:
+        frame: The payload, without the length header.
+        into: The class of the result: :class:`Message` or a subclass.
+    Returns:
+        The decoded message.
+    Raises:
+        FrameError: The payload is not a valid message. The close code is 16, 19, 20, 21 or 22.
+    """
     try:
         value = orjson.loads(frame)
     except orjson.JSONDecodeError as error:
         raise _decode_error(frame, error) from None
     if type(value) is not dict:
-        raise FrameError(f"the frame is {_json_type(value)}, not an object", close_code=CloseCode.NOT_AN_OBJECT)
+        raise FrameError(f"the frame must be an object, not {_json_type(value)}", close_code=CloseCode.NOT_AN_OBJECT)
     kind = value.get("type")
     if type(kind) is not str:
         what = "has no type" if kind is None else f"has a type that is {_json_type(kind)}, not a string"
         raise FrameError(f"the message {what}", close_code=CloseCode.NO_TYPE)
-    # A level takes two bytes. The exact check costs a third of counting the brackets in the frame.
+    # Each level of nesting takes two bytes. The exact check costs a third as much as counting the brackets.
     if len(frame) > 2 * MAX_NESTING:
         _check_nesting(value)
     meta = value.get("meta")
@@ -94,14 +108,30 @@ def decode(frame: bytes, into: type[Message] = Message) -> Message:
 
 
 def decode_batch(frames: list[bytes], into: type[M]) -> list[M]:
-    """The messages of a signed batch's events, read as one JSON text, which costs two thirds of reading each. Only for
-    frames of which the extension has seen that each, if it is JSON, is one object with a type and an object as meta
-    (gossip_ext/src/wire/event.rs). FrameError 19 or 20 when one is no JSON, or too nested."""
+    """Decode the events of a signed gossip batch as one JSON text, in two thirds of the time of decoding each.
+
+    Args:
+        frames: The events. The extension must have checked that each, if it is JSON at all, is one object with a type
+            and a ``meta`` object (gossip_ext/src/wire/event.rs).
+        into: The class of the results.
+    Returns:
+        One message per frame.
+    Raises:
+        FrameError: An event is not valid JSON, or is nested too deeply (close code 19 or 20).
+    """
     return [new_tuple(into, (value["type"], value.get("detail"), value["meta"])) for value in check_batch(frames)]
 
 
 def check_batch(frames: list[bytes]) -> list[dict[str, Any]]:
-    """The same for whoever passes them on: what the JSON is."""
+    """Validate the events of a signed gossip batch without building messages, for a peer that only forwards them.
+
+    Args:
+        frames: The events, checked by the extension as for :func:`decode_batch`.
+    Returns:
+        The JSON object of each frame.
+    Raises:
+        FrameError: An event is not valid JSON, or is nested too deeply (close code 19 or 20).
+    """
     text = b"[%b]" % b",".join(frames)
     values = _decode_list(text, len(frames), len(frames))
     if max(map(len, frames), default=0) > 2 * MAX_NESTING:
@@ -111,9 +141,22 @@ def check_batch(frames: list[bytes]) -> list[dict[str, Any]]:
 
 
 def decode_parts(parts: Parts, topic: str, author: str, epoch: str, first_seq: int, into: type[M]) -> Run[M]:
-    """The same of events that came in parts: without what their batch says of them, which is half of what there is to
-    read. Of each the extension has seen that it is one value and one object, if the list is JSON, and no deeper than 64
-    levels (gossip_ext/src/wire/event.rs). FrameError 19 or 20 when the list is none."""
+    """Decode consecutive events from the compact form, which omits their shared fields and so halves the bytes to
+    parse.
+
+    Args:
+        parts: The events. The extension must have checked that each, if the array is JSON at all, is one value and one
+            object, at most 64 levels deep (gossip_ext/src/wire/event.rs).
+        topic: The topic of all the events.
+        author: The NodeId of their publisher.
+        epoch: The epoch of their sequence.
+        first_seq: The sequence number of the first one.
+        into: The class of the messages.
+    Returns:
+        The events, as a lazy sequence.
+    Raises:
+        FrameError: The array is not valid JSON (close code 19 or 20).
+    """
     count, text = parts
     values = _decode_list(text, 2 * count, count)
     seqs = range(first_seq, first_seq + count)
@@ -121,8 +164,11 @@ def decode_parts(parts: Parts, topic: str, author: str, epoch: str, first_seq: i
 
 
 class Run(Sequence[M]):
-    """Events that follow each other in one sequence, as their batch told of them: each one's detail and what else is in
-    its meta, or only how many they are. A message is made when it is looked at: that is half of what reading costs."""
+    """A lazy sequence of consecutive events of one publisher on one topic.
+
+    It holds the payloads and extra metadata of the events, or only their number. A message object is built when it is
+    accessed, because building it is half the cost of decoding.
+    """
 
     __slots__ = ("_into", "_origin", "_payloads", "_seqs")
 
@@ -140,7 +186,7 @@ class Run(Sequence[M]):
 
     @property
     def details(self) -> list[Any]:
-        """Not to be changed. Each is None when only their number was told."""
+        """The payloads of the events; do not modify the list. Each is None if only the number of events is known."""
         return [None] * len(self._seqs) if self._payloads is None else self._payloads[0]
 
     def __len__(self) -> int:
@@ -152,10 +198,10 @@ class Run(Sequence[M]):
     def __getitem__(self, at: slice) -> Run[M]: ...
     def __getitem__(self, at: int | slice) -> M | Run[M]:
         if isinstance(at, slice):
-            told = None if self._payloads is None else (self._payloads[0][at], self._payloads[1][at])
-            return Run(self._seqs[at], *self._origin, self._into, told)
-        place = range(len(self._seqs))[at]
-        return next(iter(self[place : place + 1]))
+            payloads = None if self._payloads is None else (self._payloads[0][at], self._payloads[1][at])
+            return Run(self._seqs[at], *self._origin, self._into, payloads)
+        index = range(len(self._seqs))[at]
+        return next(iter(self[index : index + 1]))
 
     def __iter__(self) -> Iterator[M]:
         topic, author, epoch = self._origin
@@ -167,26 +213,36 @@ class Run(Sequence[M]):
 
 
 class Places(Run[M]):
-    """Its other name, for programs that know it."""
+    """An older name of :class:`Run`, kept for compatibility."""
 
     __slots__ = ()
 
 
 def _decode_list(text: bytes, length: int, events: int) -> list[Any]:
-    """What a batch's events read as: if they are fewer or more, the numbers of the rest would be wrong."""
+    """Parse a batch's JSON array, and check its length: with too few or too many values, events would be
+    misnumbered."""
     try:
         values: list[Any] = orjson.loads(text)
     except orjson.JSONDecodeError as error:
         raise _decode_error(text, error) from None
     if len(values) != length:
-        what = f"{events} events of a batch read as {len(values)} values in place of {length}"
-        raise FrameError(what, close_code=CloseCode.BAD_JSON)
+        message = f"{events} events of a batch read as {len(values)} values instead of {length}"
+        raise FrameError(message, close_code=CloseCode.BAD_JSON)
     return values
 
 
 def encode(type: str, detail: Any, meta: dict[str, Any] | None = None) -> bytes:
-    """The payload of one frame, of what a program gives: pydantic writes what orjson does not know. NotJson says
-    what JSON cannot carry, or a peer would not read (rule 3)."""
+    """Encode a message as the payload of one frame. Values that orjson does not support are serialized by pydantic.
+
+    Args:
+        type: The message type, which for an event is its topic.
+        detail: The payload.
+        meta: The metadata; omitted if None.
+    Returns:
+        The JSON text, without the length header.
+    Raises:
+        NotJson: JSON cannot carry a value unchanged, or it is nested too deeply for a peer to read.
+    """
     message = {"type": type, "detail": detail} if meta is None else {"type": type, "detail": detail, "meta": meta}
     try:
         return dumps(message)
@@ -195,40 +251,61 @@ def encode(type: str, detail: Any, meta: dict[str, Any] | None = None) -> bytes:
 
 
 def encode_again(type: str, detail: Any) -> bytes:
-    """The same of what was read, with up to four levels more around it: nothing can be wrong with it."""
-    return b"%b" % orjson.dumps({"type": type, "detail": detail})  # as `compact`
+    """Encode a message whose payload was decoded from a frame, without the checks of :func:`encode`.
+
+    Args:
+        type: The message type.
+        detail: A decoded value, wrapped in at most four more levels. Such a value can always be encoded.
+    Returns:
+        The JSON text, without the length header.
+    """
+    return b"%b" % orjson.dumps({"type": type, "detail": detail})  # the same copy as in `compact`
 
 
 def compact(text: bytes) -> bytes:
-    """A copy without the room that orjson leaves behind what it has written: 4 KiB after a small message, ten times the
-    size of a large one. What is kept would hold it, whatever a bound counts, and touch as many pages of memory."""
+    """Return a copy of orjson's output without its spare capacity.
+
+    That capacity is 4 KiB after a small message, and ten times the size of a large one. A buffered message would keep
+    it allocated without any byte limit counting it.
+    """
     return b"%b" % text
 
 
 def frame(payload: bytes) -> bytes:
-    """The payload with its length before it. ValueError for an empty one, and for one that 4 bytes cannot count."""
+    """Return ``payload`` with its 4-byte length header.
+
+    Raises:
+        ValueError: The payload is empty, or has 4 GiB or more.
+    """
     if not 0 < len(payload) < 1 << 32:
-        raise ValueError(f"a frame holds 1 to 4294967295 bytes, not {len(payload)}")
+        raise ValueError(f"a frame must hold 1 to 4294967295 bytes, not {len(payload)}")
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
 def request_id_of(detail: Any, type: str) -> str:
-    """The requestId of a ``call.*`` message. Without one there is nobody to answer: FrameError 24."""
+    """Return the ``requestId`` in the ``detail`` of a ``call.*`` message of the given ``type``.
+
+    Raises:
+        FrameError: It is missing or invalid (close code 24), so there is no call to which an error could be sent.
+    """
     if isinstance(detail, dict):
         request_id = detail.get("requestId")
         if isinstance(request_id, str) and 0 < len(request_id) <= MAX_REQUEST_ID:
             return request_id
         raise FrameError(
-            f"{type}: requestId is not a string of 1 to {MAX_REQUEST_ID} characters", close_code=CloseCode.BAD_MESSAGE
+            f"{type}: requestId must be a string of 1 to {MAX_REQUEST_ID} characters", close_code=CloseCode.BAD_MESSAGE
         )
-    raise FrameError(f"{type}: detail is {_json_type(detail)}, not an object", close_code=CloseCode.BAD_MESSAGE)
+    raise FrameError(f"{type}: detail must be an object, not {_json_type(detail)}", close_code=CloseCode.BAD_MESSAGE)
 
 
 class FrameReader:
-    """Splits a byte stream into frames. Holds less than one frame; a length over the limit is refused by its header.
+    """Splits a byte stream into frames. It buffers less than one frame, and refuses an oversized one by its header.
 
-    Frames that came whole before a fault are handed out first: :meth:`feed` then returns them, ``fault`` is set, and
-    the next call raises it. After a fault nothing is read any more.
+    Frames that were complete before a fault are delivered first: :meth:`feed` returns them and sets ``fault``, and the
+    next call raises it. Nothing is read after a fault.
+
+    Args:
+        max_frame_bytes: The size limit of a frame, without its header.
     """
 
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES):
@@ -237,7 +314,13 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The frames that are whole now. Raises FrameError 16 or 17 when the stream has reached a bad header."""
+        """Add bytes from the stream.
+
+        Returns:
+            The payloads of the frames that are now complete.
+        Raises:
+            FrameError: A header announces an empty frame (close code 16) or one over the limit (17).
+        """
         if self.fault is None:
             self._buffer += data
             frames = self._split()
@@ -246,7 +329,11 @@ class FrameReader:
         raise self.fault
 
     def finish(self) -> None:
-        """Call at the end of the stream. FrameError 18 when it ended inside a frame."""
+        """Signal the end of the stream.
+
+        Raises:
+            FrameError: The stream ended inside a frame (close code 18), or had an earlier fault.
+        """
         if self.fault is None and self._buffer:
             self._fail(f"the stream ended {len(self._buffer)} bytes into a frame", CloseCode.FRAME_CUT_SHORT)
         if self.fault is not None:
@@ -277,7 +364,11 @@ class FrameReader:
 
 
 def _decode_error(frame: bytes, error: orjson.JSONDecodeError) -> FrameError:
-    """orjson tells bad UTF-8 only in words, so ask Python; this is the path of a connection that ends."""
+    """Return the FrameError for a frame that orjson could not parse.
+
+    orjson reports bad UTF-8 only in its message, so Python checks again. Speed does not matter, since the connection
+    ends.
+    """
     if not frame:
         return FrameError("empty frame", close_code=CloseCode.EMPTY_FRAME)
     try:
@@ -290,9 +381,10 @@ def _decode_error(frame: bytes, error: orjson.JSONDecodeError) -> FrameError:
 
 
 def _check_nesting(value: Any) -> None:
-    """Writes it once with the margin around it: orjson counts levels far faster than Python could walk them."""
+    """Raise FrameError if a value is nested too deeply. It is encoded once, as orjson counts levels far faster than
+    Python."""
     try:
-        orjson.dumps([[[[value]]]])  # 254 levels are written, MAX_NESTING are left
+        orjson.dumps([[[[value]]]])  # orjson writes 254 levels, which leaves MAX_NESTING
     except orjson.JSONEncodeError:
         raise _nesting_error() from None
 

@@ -1,8 +1,7 @@
-"""When calls are due: a heap of deadlines, for the hub's table (calls/table.py) and for a spoke's own calls
+"""A heap of call deadlines, used by the hub's call table (calls/table.py) and for a spoke's own calls
 (calls/caller.py).
 
-Not here: a clock or a timer (``now`` is given, the shell sleeps until :meth:`~Deadlines.next`), and what being late
-means.
+It has no clock or timer. The caller passes ``now``, and sleeps until :meth:`Deadlines.next_due`.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Generic, Protocol, TypeVar
 __all__ = ["Deadlines"]
 
 MAX_STALE_DEADLINES = 1_024
-"""Ended entries that a heap of deadlines may hold beside as many as are live, before it is swept."""
+"""The number of cancelled entries that a deadline heap may hold, beyond one per live entry, before it is rebuilt."""
 
 
 class _Cancellable(Protocol):
@@ -25,7 +24,10 @@ T = TypeVar("T", bound=_Cancellable)
 
 
 class Deadlines(Generic[T]):
-    """Ending an item costs nothing: its entry goes when it comes up, or when ended ones dominate."""
+    """A min-heap of items by deadline. Setting an item's ``live`` to False cancels it at no cost.
+
+    A cancelled entry is removed when it reaches the top, or when cancelled entries make up most of the heap.
+    """
 
     __slots__ = ("_added", "_heap")
 
@@ -37,7 +39,10 @@ class Deadlines(Generic[T]):
         return len(self._heap)
 
     def add(self, when: float, item: T, live: int) -> None:
-        """``live`` is how many items are live; the heap stays under twice that and a constant."""
+        """Add an item that is due at ``when``.
+
+        ``live`` is the current number of live items. The heap stays below twice that plus `MAX_STALE_DEADLINES`.
+        """
         self._added += 1
         heapq.heappush(self._heap, (when, self._added, item))
         if len(self._heap) > 2 * live + MAX_STALE_DEADLINES:
@@ -45,12 +50,14 @@ class Deadlines(Generic[T]):
             heapq.heapify(self._heap)
 
     def next_due(self) -> float | None:
+        """Return the earliest deadline of a live item, or None."""
         heap = self._heap
         while heap and not heap[0][2].live:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
     def pop_due(self, now: float) -> Iterator[T]:
-        """Live items whose time has come, each once, earliest first. An item ended meanwhile is not given."""
+        """Remove and yield the live items whose deadline has passed, earliest first. Items cancelled meanwhile are
+        skipped."""
         while (when := self.next_due()) is not None and when <= now:
             yield heapq.heappop(self._heap)[2]

@@ -1,4 +1,4 @@
-"""Text of others that people will see: what of it may reach a terminal as it is, and how the rest is written."""
+"""Escaping of untrusted text before it is shown in a terminal or a log."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from typing import Final
 __all__ = ["escape_unprintable"]
 
 SAFE_UNPRINTABLE: Final = "\u00a0\u00ad\u2007\u200c\u200d\u200e\u200f\u202f\u3000"
-"""Python calls them unprintable, and Persian, emoji, French, Hebrew and Japanese are written with them. They move no
-other character, as what is left out here does."""
+"""Characters that Python considers unprintable, but that Persian, emoji, French, Hebrew and Japanese text needs.
+
+They are not escaped because, unlike other control and format characters, they do not move other characters.
+"""
 
 
 def escape_unprintable(text: str, keep: str = "", *, json: bool = False) -> str:
-    """With escapes in the place of what could steer a terminal or hide what is there, but for what is in ``keep``. Of a
-    ``json`` text they are JSON's, and it means the same."""
+    """Return ``text`` with escapes for the characters that could control a terminal or hide content.
+
+    Characters in ``keep`` stay as they are. With ``json``, JSON escapes are used, so a JSON text keeps its meaning.
+    """
     if text.isprintable():
         return text
     escape = _json_escape if json else _python_escape

@@ -1,7 +1,7 @@
-"""Python's values as JSON, and JSON as Python's values. Nothing changes on the way: what would is refused, with its
-place and what to do about it.
+"""Converts Python values to JSON and back without changing them.
 
-Whatever pydantic can write is taken: models, dataclasses, dates, decimals. Not here: messages (codec.py).
+A value that JSON would change is refused, with an error that gives its path and what to send instead. Anything that
+pydantic can serialize is accepted, such as models, dataclasses, dates and decimals.
 """
 
 from __future__ import annotations
@@ -34,25 +34,29 @@ __all__ = [
 ]
 
 MAX_NESTING: Final = 250
-"""Levels of arrays and objects in a message. orjson reads 1,024 levels but writes only 254, so 254 is the true limit of
-one that is passed on; four are left for what the hub wraps around a peer's JSON (a schema in a listing)."""
+"""The maximum depth of arrays and objects in a message.
+
+orjson reads 1,024 levels but writes only 254, so 254 is the real limit for a message that is forwarded. Four levels are
+reserved for what the hub wraps around a peer's JSON, such as a schema in a listing.
+"""
 MIN_INT, MAX_INT = -(2**63), 2**64 - 1
-"""Whole numbers that survive: orjson reads others as floating point."""
+"""The range of integers that survive a round trip. orjson reads larger ones as floating point."""
 DIGIT_MASK: Final = bytes(48 if chr(byte).isdecimal() and byte < 128 else 32 for byte in range(256))
-SEND_AS_STRING: Final = "send it as a text"
+"""A table for `bytes.translate` that maps digits to ``0`` and other bytes to spaces, to find long numbers quickly."""
+SEND_AS_STRING: Final = "send it as a string"
 LONG_NUMBER: Final = b"0" * len(str(2**63))
 REJECTED_TYPES: Final[dict[type, str]] = {
-    **dict.fromkeys((bytes, bytearray, memoryview), "send a text, such as their base64"),
+    **dict.fromkeys((bytes, bytearray, memoryview), "send a string, such as their base64 encoding"),
     **dict.fromkeys((set, frozenset), "it has no order; send a list"),
 }
-"""What pydantic would write, to anybody's surprise."""
+"""Types that pydantic would serialize in a surprising way, each with advice on what to send instead."""
 FLOAT_FREE_TYPES: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
-"""Types that contain no NaN."""
+"""Types whose values cannot contain a NaN or an infinity."""
 AMPLE_BYTES: Final = 2**31
-"""A process that can allocate this much is not short of memory: orjson needs less for a string of 250 MB."""
+"""The allocation size that proves that a process is not short of memory. orjson needs less for a string of 250 MB."""
 
 _find_null = re.compile(b"null").search
-"""Half the price of ``in``, on texts of this size."""
+"""Searches JSON for ``null``. On typical messages this takes half the time of the ``in`` operator."""
 
 T = TypeVar("T")
 
@@ -67,67 +71,70 @@ def dumps(value: Any) -> bytes:
     if _SHORT_OF_MEMORY and not _can_allocate(needed := _buffer_bytes(value)):
         raise MemoryError(f"the value is too large to send: encoding it needs {needed >> 20} MiB of memory")
     try:
-        text = orjson.dumps([[[[value]]]], _serialize_default)  # of 254 levels MAX_NESTING are left, at no price
+        text = orjson.dumps([[[[value]]]], _serialize_default)  # the brackets cheaply limit the depth to MAX_NESTING
     except orjson.JSONEncodeError as error:
         raise NotJson(_find_unserializable(value) or str(error)) from None
     if (
         _find_null(text) and _may_contain_nan(value) and (fault := _find_unserializable(value))
-    ):  # orjson makes null of NaN
+    ):  # orjson writes NaN as null
         raise NotJson(fault)
-    return text[4:-4]  # a copy without the room that orjson leaves behind (codec.compact)
+    return text[4:-4]  # the copy drops orjson's spare capacity (see codec.compact)
 
 
 def as_utf8(content: bytes, errors: str = "replace") -> bytes:
-    """A file's text as people save it: editors of Windows write UTF-16, or a byte order mark."""
+    """Return a text file's content as plain UTF-8. Windows editors may write UTF-16 or add a byte order mark."""
     if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return content.decode("utf-16", errors).encode()
     return content.removeprefix(BOM_UTF8)
 
 
 def loads(text: bytes | str) -> Any:
-    """JSON that somebody has written by hand or with another program, on Windows too. ValueError, also for what could
-    not be sent as it is: a whole number that would be changed, nesting that is too deep."""
+    """Parse JSON that was written by hand or by another program, including UTF-16 from Windows.
+
+    Raises:
+        ValueError: The text is invalid, or could not be sent unchanged: an integer is too large or nesting too deep.
+    """
     data = as_utf8(text.encode(errors="surrogatepass") if isinstance(text, str) else text, "strict")
     value = orjson.loads(data)
     if LONG_NUMBER in data.translate(DIGIT_MASK):
         json.loads(data, parse_int=_check_integer)
     if len(data) >= 2 * (MAX_NESTING - 1):
-        dumps([value])  # it will be part of a message
+        dumps([value])  # it will be nested in a message
     return value
 
 
 def convert_to(kind: type[T], value: Any) -> T:
-    """JSON as one of a class, or of any other type that pydantic knows. ValueError says where it is none."""
+    """Convert a decoded JSON value to ``kind``, which may be any type that pydantic supports. Raises ValueError."""
     try:
         return cast("T", validate_value(type_adapter(cast("Any", kind)), value))
     except ValidationError as error:
         name = getattr(kind, "__name__", None) or str(kind)
-        raise ValueError(f"{value!r:.60} is no {name}: {describe_validation_error(error)}") from None
+        raise ValueError(f"{value!r:.60} is not a valid {name}: {describe_validation_error(error)}") from None
 
 
 @lru_cache(maxsize=1_024)
 def type_adapter(kind: Any) -> TypeAdapter[Any]:
-    """Kept: to make one takes a thousand times as long as to use it."""
+    """Return a cached pydantic adapter for a type. Creating one takes a thousand times as long as using it."""
     return TypeAdapter(kind)
 
 
 def validate_value(adapter: TypeAdapter[Any], value: Any) -> Any:
-    """What JSON is in Python's types; fields go by their names or aliases. Raises pydantic's ValidationError."""
+    """Validate a decoded JSON value, accepting fields by name or by alias. Raises pydantic's ValidationError."""
     try:
         return adapter.validate_python(value, by_alias=True, by_name=True)
-    except ValidationError:  # strict types take a date, say, from a JSON text and not from a str
+    except ValidationError:  # strict types accept a date, for example, from JSON but not from a str
         return adapter.validate_json(orjson.dumps(value), by_alias=True, by_name=True)
 
 
 def describe_validation_error(error: ValidationError) -> str:
-    """The first thing that is wrong, and where."""
+    """Return the first problem of a pydantic validation error as one line, with the path of the field."""
     first = error.errors(include_url=False, include_context=False, include_input=False)[0]
-    place = ".".join(map(str, first["loc"]))
-    return f"{place}: {first['msg']}" if place else first["msg"]
+    path = ".".join(map(str, first["loc"]))
+    return f"{path}: {first['msg']}" if path else first["msg"]
 
 
 def _serialize_default(value: Any) -> Any:
-    """For orjson: what it does not know itself."""
+    """Convert a value that orjson cannot serialize by itself, unless its type is in `REJECTED_TYPES`."""
     if isinstance(value, tuple(REJECTED_TYPES)):
         raise TypeError
     return to_jsonable_python(value)
@@ -139,7 +146,7 @@ def _check_integer(digits: str) -> None:
 
 
 def _may_contain_nan(value: Any) -> bool:
-    """Whether there may be a NaN or an infinity in it. Quick, since each null in a text leads here."""
+    """Return whether a value may contain a NaN or an infinity. This must be fast: it runs for any JSON with a null."""
     todo = [value]
     for one in todo:
         kind = type(one)
@@ -171,8 +178,11 @@ def _can_allocate(size: int) -> bool:
 
 
 _SHORT_OF_MEMORY: Final = not _can_allocate(AMPLE_BYTES)
-"""True under a low ``ulimit`` and on small devices. orjson crashes the process when an allocation fails, so `dumps`
-then measures each value first. Other processes skip that, because it takes longer than the encoding."""
+"""Whether this process cannot allocate `AMPLE_BYTES`, as under a low ``ulimit`` or on a small device.
+
+orjson crashes the process when an allocation fails, so `dumps` then measures each value first. Other processes skip
+that, because it takes longer than the encoding.
+"""
 
 
 def _buffer_bytes(value: Any) -> int:
@@ -204,43 +214,44 @@ def _members(value: Any) -> Iterable[Any]:
 
 
 def _find_unserializable(value: Any) -> str | None:
-    """What JSON cannot carry, where, and what to send in its place. None: nothing is wrong."""
+    """Describe the first part of a value that JSON cannot carry, with its path and an alternative. None if there is
+    none."""
     todo: list[tuple[str, Any, int]] = [("", value, 1)]
     while todo:
-        place, one, level = todo.pop()
-        where = place.removeprefix("detail.") or "it"
-        match one:
+        path, item, level = todo.pop()
+        where = path.removeprefix("detail.") or "the value"
+        match item:
             case None | bool():
                 pass
             case str():
-                if not _is_valid_unicode(one):
-                    return f"{where} has half a character (a surrogate), as names of files may"
+                if not _is_valid_unicode(item):
+                    return f"{where} is not valid Unicode: it has a lone surrogate, as a file name can"
             case int():
-                if not MIN_INT <= one <= MAX_INT:
+                if not MIN_INT <= item <= MAX_INT:
                     return f"{where} is a whole number over 64 bits: {SEND_AS_STRING}"
             case float():
-                if not isfinite(one):
-                    return f"{where} is {one}, which JSON does not have: send null or a text"
+                if not isfinite(item):
+                    return f"{where} is {item}, which JSON cannot represent: send null or a string"
             case dict() | list() | tuple():
                 if level > MAX_NESTING:
-                    return f"nested deeper than {MAX_NESTING} levels, or part of itself"
-                if isinstance(one, dict):
-                    for key in one:
+                    return f"nested deeper than {MAX_NESTING} levels, or it contains itself"
+                if isinstance(item, dict):
+                    for key in item:
                         if type(key) is not str or not _is_valid_unicode(key):
-                            return f"{where} has the key {key!r}, and keys are texts"
-                    inner = [(f"{place}.{key}".lstrip("."), each) for key, each in one.items()]
+                            return f"{where} has the key {key!r}, but keys must be strings"
+                    inner = [(f"{path}.{key}".lstrip("."), each) for key, each in item.items()]
                 else:
-                    inner = [(f"{place}[{at}]", each) for at, each in enumerate(one)]
+                    inner = [(f"{path}[{at}]", each) for at, each in enumerate(item)]
                 todo += [(name, each, level + 1) for name, each in reversed(inner)]
             case orjson.Fragment():
                 pass
-            case _ if instead := REJECTED_TYPES.get(type(one)):
-                return f"{where} is of the type {type(one).__name__}: {instead}"
+            case _ if instead := REJECTED_TYPES.get(type(item)):
+                return f"{where} is of the type {type(item).__name__}: {instead}"
             case _:
                 try:
-                    todo.append((place, to_jsonable_python(one), level))
+                    todo.append((path, to_jsonable_python(item), level))
                 except (PydanticSerializationError, ValueError, TypeError, RecursionError):
-                    kind = type(one).__name__
+                    kind = type(item).__name__
                     return f"{where} is of the type {kind}: send JSON, a pydantic model or a dataclass"
     return None
 

@@ -1,5 +1,7 @@
-"""The words of the wire: close codes, complaint codes and the names of our own messages. The table in docs/protocol.md
-is checked against this file. Not here: what any of them does."""
+"""Constants of the wire protocol: close codes, capabilities and reserved names.
+
+A test checks the table of close codes in docs/protocol.md against this file.
+"""
 
 from __future__ import annotations
 
@@ -14,32 +16,33 @@ RESERVED_PREFIXES: Final = ("call.", "hub.", "topic.", "__")
 DEAD_LETTER_PREFIX: Final = "hub.dead."
 PRESENCE_PREFIX: Final = "hub.presence."
 HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
-"""How the topics begin that the hub alone publishes on: a name's dead letters, and whether a NodeId is online."""
+"""The prefixes of the topics on which only the hub publishes: dead letters of consumer groups, and presence."""
 GOSSIP: Final = "gossip/1"
-"""The capability of a peer that can be in a topic's swarm."""
+"""The capability of a peer that can join a topic's gossip swarm."""
 MANAGED_GOSSIP: Final = "gossip/2"
 """The capability of a hub that decides who is in a swarm and watches the members' progress, and of a spoke that follows
 those decisions, reports its progress and takes large events in chunks."""
 SYNC: Final = "topic.sync"
-"""The capability of a hub that answers this message after all that it has sent before."""
+"""A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
 PENDING: Final = "topic.pending"
-"""The capability of a subscriber that keeps waiting for events while the hub answers with this message."""
+"""A message type and subscriber capability: while the hub answers a repair with it, the subscriber keeps waiting."""
 CLUSTER_CAPABILITY: Final = "realm/1"
-"""The capability of a hub that shares topics with this one."""
+"""The capability by which a peer identifies itself as another hub of the same cluster."""
 BEGIN: Final = "topic.begin"
-"""The capability of a hub that says where sequences begin, and of a spoke that wants to be told."""
+"""The capability of a hub that reports where sequences start (``topic.begin``), and of a spoke that wants those
+reports."""
 GROUPS_CAPABILITY: Final = "lasting/1"
-"""The capability of a hub that knows last values, times to live and named subscriptions."""
+"""The capability of a hub that supports consumer groups, presence, ``ttl`` and ``since="last"``."""
 DIRECT: Final = "direct/1"
-"""The capability of a spoke that takes introductions to others, and of a hub that makes them."""
+"""The capability of a spoke that accepts direct connections from other spokes, and of a hub that introduces them."""
 DIRECT_STREAMS: Final = "direct.streams/1"
-"""The capability of a spoke that goes on with a stream when it is asked again by way of the hub."""
+"""The capability of a spoke that can resume a stream through the hub after its direct connection has failed."""
 CLUSTER_SCOPE: Final = "realm"
-"""The scope of an invite that lets a further hub into the realm."""
+"""The scope of an invite that admits another hub to the cluster."""
 
 
 class CloseCode(IntEnum):
-    """Why a connection was ended, as QUIC application close codes."""
+    """The reasons for closing a connection, sent as QUIC application close codes."""
 
     NORMAL = 0
     GOING_AWAY = 1

@@ -46,15 +46,15 @@ def test_json_is_written_as_it_is(value: Any) -> None:
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        ({1: 2}, "detail has the key 1, and keys are texts"),
+        ({1: 2}, "detail has the key 1, but keys must be strings"),
         ({"a": {3, 4}}, "a is of the type set: it has no order; send a list"),
-        ([b"bytes"], r"detail\[0\] is of the type bytes: send a text"),
+        ([b"bytes"], r"detail\[0\] is of the type bytes: send a string"),
         ({"input": {"rows": [1, {"sum": 2**64}]}}, r"input\.rows\[1\]\.sum is a whole number over 64 bits: send it as"),
         (-(2**63) - 1, "detail is a whole number over 64 bits"),
-        ("\ud800", "detail has half a character"),
+        ("\ud800", "detail is not valid Unicode"),
         (object(), "detail is of the type object: send JSON, a pydantic model or a dataclass"),
         (nested(300), "nested deeper than 250 levels"),
-        (math.nan, "detail is nan, which JSON does not have"),
+        (math.nan, "detail is nan, which JSON cannot represent"),
         ({"a": None, "b": [0.5, math.inf]}, r"b\[1\] is inf"),
         (Parcel(Order(id=2**70)), r"order\.id is a whole number over 64 bits"),
         ({"p": (Order(id=1), -math.inf)}, r"p\[1\] is -inf"),
@@ -78,7 +78,7 @@ def test_a_strict_type_takes_what_json_has_for_it() -> None:
 
 
 def test_what_is_no_such_thing_is_said_in_one_line() -> None:
-    with pytest.raises(ValueError, match=r"^\{'id': 'x'\} is no Order: id: [^\n]*$"):
+    with pytest.raises(ValueError, match=r"^\{'id': 'x'\} is not a valid Order: id: [^\n]*$"):
         convert_to(Order, {"id": "x"})
 
 

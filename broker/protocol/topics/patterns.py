@@ -1,12 +1,12 @@
-"""Topic names, subscription patterns, and who gets which topic. Not here: what is sent, when, or in which order.
+"""Topic names and subscription patterns: validation, matching, and the tables of who is subscribed to what.
 
 Rules:
-1. A topic is 1 to 16 tokens of ``[A-Za-z0-9_-]`` joined by dots, at most 255 bytes.
-2. A pattern is a topic in which ``*`` stands for exactly one token and a last ``>`` for one or more (NATS's rules). It
+1. A topic is 1 to 16 tokens of ``[A-Za-z0-9_-]`` joined by dots, at most 255 bytes in all.
+2. A pattern is a topic in which ``*`` stands for exactly one token and a final ``>`` for one or more, as in NATS. It
    has at most three ``*``.
-3. ``call.``, ``hub.``, ``topic.`` and anything that starts with ``__`` belong to the protocol: no topic, no pattern.
-   The hub's own topics may be subscribed to, and no pattern that begins with a wildcard matches them.
-4. One peer gets one copy of an event, however many of its patterns match; the strictest of their options holds.
+3. Names that start with ``call.``, ``hub.``, ``topic.`` or ``__`` are reserved for the protocol. The hub's own topics
+   (dead letters and presence) may be subscribed to, but no pattern that starts with a wildcard matches them.
+4. A peer gets one copy of an event, however many of its patterns match. The strictest of their options applies.
 """
 
 from __future__ import annotations
@@ -41,20 +41,22 @@ Peer = int
 Policy = Literal["block", "drop_oldest", "disconnect"]
 
 MAX_TOPIC_BYTES: Final = 255
-"""NATS's own advice for subjects; a name also becomes a metric label and a table row."""
+"""The maximum length of a topic or pattern. NATS advises the same, and a topic also becomes a metric label."""
 MAX_TOKENS: Final = 16
-"""The depth of the trie."""
+"""The maximum number of dot-separated tokens in a topic or pattern, which bounds the depth of the trie."""
 MAX_STARS: Final = 3
-"""In a pattern. So a match visits some 3,000 nodes at most, whatever subscribers have built: without this, one spoke's
-patterns of ``a`` and ``*`` took 20 ms of the hub for each event of a new topic."""
+"""The maximum number of ``*`` wildcards in a pattern, so that a match visits at most about 3,000 trie nodes.
+
+Without this limit, one spoke's patterns of ``a`` and ``*`` cost the hub 20 ms for each event on a new topic.
+"""
 MAX_PATTERNS_PER_PEER: Final = 10_000
-"""About 2 MB of trie a peer at the usual length of a name."""
+"""The maximum number of patterns that one connection may subscribe to: about 2 MB of trie at usual name lengths."""
 MAX_REFERENCES: Final = 100_000
-"""Patterns that one spoke counts references for: ten hubs' worth of patterns."""
+"""The maximum number of distinct patterns that one spoke may use at a time: ten times what a hub accepts."""
 MAX_BLOCK_SECONDS: Final = 60.0
-"""Seconds. What one subscriber may ask for is time taken from every publisher of the topic."""
+"""The highest ``max_block`` that a subscriber may ask for. That time is taken from every publisher of the topic."""
 MAX_CACHED_MATCHES: Final = 4_096
-"""Topics whose subscribers are remembered between events; dropped at every change of a subscription."""
+"""The number of topics whose subscribers are cached. Any change to a subscription clears the cache."""
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+")
 _TOPIC: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*")
@@ -62,7 +64,7 @@ _STRICTNESS: Final[dict[str, int]] = {"disconnect": 0, "drop_oldest": 1, "block"
 
 
 def is_reserved(name: str) -> bool:
-    """Whether a message type belongs to the protocol and so can never be a topic."""
+    """Return whether a message type is reserved for the protocol, so that it cannot be used as a topic."""
     return name.startswith(RESERVED_PREFIXES)
 
 
@@ -75,9 +77,11 @@ def check_topic(name: object) -> None:
         return
     for token in name.split("."):
         if token in ("*", ">"):
-            raise TopicError(f"{token!r} in topic {name!r}: wildcards are for subscriptions only", code="BAD_TOPIC")
+            raise TopicError(
+                f"{token!r} in topic {name!r}: wildcards are allowed only in subscriptions", code="BAD_TOPIC"
+            )
         _check_token(token, name, "topic", "BAD_TOPIC")
-    raise TopicError(f"topic {name!r} is not tokens joined by dots", code="BAD_TOPIC")
+    raise TopicError(f"topic {name!r} must consist of tokens joined by dots", code="BAD_TOPIC")
 
 
 def check_pattern(pattern: object) -> None:
@@ -91,8 +95,8 @@ def check_pattern(pattern: object) -> None:
         if token not in ("*", ">"):
             _check_token(token, pattern, "pattern", "BAD_PATTERN")
     if tokens.count("*") > MAX_STARS:
-        why = f"pattern {pattern!r} has more than {MAX_STARS} '*'; a '>' at its end stands for any number of tokens"
-        raise TopicError(why, code="BAD_PATTERN")
+        message = f"pattern {pattern!r} has more than {MAX_STARS} '*'; a '>' at its end stands for any number of tokens"
+        raise TopicError(message, code="BAD_PATTERN")
     if is_reserved(pattern) and not pattern.startswith(HUB_TOPIC_PREFIXES):
         raise TopicError(_reserved_message(pattern), code="RESERVED_TOPIC")
 
@@ -101,25 +105,27 @@ def _reserved_message(name: str) -> str:
     return f"{name!r} is reserved: names that start with call. hub. topic. or __ belong to the protocol"
 
 
-def _check_size(name: object, what: str, code: str) -> str:
+def _check_size(name: object, kind: str, code: str) -> str:
     if not isinstance(name, str) or not name:
-        raise TopicError(f"a {what} is a string that is not empty", code=code)
+        raise TopicError(f"a {kind} must be a non-empty string, not {name!r:.60}", code=code)
     if len(name) > MAX_TOPIC_BYTES:
-        raise TopicError(f"{what} {name[:40]!r}... has {len(name)} characters, at most {MAX_TOPIC_BYTES} go", code=code)
+        raise TopicError(
+            f"{kind} {name[:40]!r}... has {len(name)} characters; the limit is {MAX_TOPIC_BYTES}", code=code
+        )
     if name.count(".") >= MAX_TOKENS:
-        raise TopicError(f"{what} {name[:40]!r}... has more than {MAX_TOKENS} tokens", code=code)
+        raise TopicError(f"{kind} {name[:40]!r}... has more than {MAX_TOKENS} tokens", code=code)
     return name
 
 
-def _check_token(token: str, name: str, what: str, code: str) -> None:
+def _check_token(token: str, name: str, kind: str, code: str) -> None:
     if not token:
-        raise TopicError(f"{what} {name!r} has an empty token (a dot at an end, or two together)", code=code)
+        raise TopicError(f"{kind} {name!r} has an empty token (a dot at an end, or two together)", code=code)
     if not _TOKEN.fullmatch(token):
-        raise TopicError(f"{token!r} in {what} {name!r}: tokens are letters, digits, '_' and '-'", code=code)
+        raise TopicError(f"{token!r} in {kind} {name!r}: use only letters, digits, '_' and '-'", code=code)
 
 
 def matches(pattern: str, topic: str) -> bool:
-    """Whether a valid ``pattern`` covers a valid ``topic``."""
+    """Return whether ``topic`` matches ``pattern``. Both must be valid."""
     wanted, tokens = pattern.split("."), topic.split(".")
     if wanted[0] != "hub" and topic.startswith(HUB_TOPIC_PREFIXES):
         return False
@@ -151,26 +157,33 @@ def contains(allowed: Iterable[str], pattern: str, depth: int = MAX_TOKENS) -> b
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubscribeOptions:
-    """What is done for a subscriber that cannot keep up. ``patience`` (seconds) counts for ``block`` alone."""
+    """How the hub treats a subscriber that cannot keep up.
+
+    ``max_block`` is the time in seconds for which it may delay publishers. It applies only to the policy ``block``.
+    """
 
     policy: Policy = "block"
     max_block: float = 2.0
 
     def __post_init__(self) -> None:
         if self.policy not in get_args(Policy):
-            raise ValueError(f"policy {self.policy!r}: one of {', '.join(get_args(Policy))}")
+            raise ValueError(f"policy must be one of {', '.join(get_args(Policy))}, not {self.policy!r}")
         if not 0 <= self.max_block <= MAX_BLOCK_SECONDS:
             raise ValueError(f"max_block must be from 0 to {MAX_BLOCK_SECONDS:g} seconds, not {self.max_block!r}")
 
     def stricter(self, other: SubscribeOptions) -> SubscribeOptions:
-        """The stricter of two: ``block`` over ``drop_oldest`` over ``disconnect``, then the longer patience."""
+        """Return the stricter options: ``block`` over ``drop_oldest`` over ``disconnect``, then the longer
+        ``max_block``."""
         mine, theirs = (_STRICTNESS[self.policy], self.max_block), (_STRICTNESS[other.policy], other.max_block)
         return self if mine >= theirs else other
 
 
 @dataclass(slots=True)
 class _TrieNode:
-    """One token of the trie. ``here``: patterns that end at it; ``rest``: patterns that go on with ``>``."""
+    """One token in the subscription trie.
+
+    ``exact`` holds the subscribers whose pattern ends here, and ``tail`` those whose pattern continues with ``>``.
+    """
 
     children: dict[str, _TrieNode] = field(default_factory=dict)
     exact: dict[Peer, SubscribeOptions] = field(default_factory=dict)
@@ -181,7 +194,7 @@ class _TrieNode:
 
 
 class SubscriptionTable:
-    """The hub's table of who subscribed to what: a trie by tokens."""
+    """The hub's table of which peer is subscribed to which patterns, stored as a trie of tokens."""
 
     def __init__(self) -> None:
         self._root = _TrieNode()
@@ -190,33 +203,39 @@ class SubscriptionTable:
         self._cache: dict[str, Mapping[Peer, SubscribeOptions]] = {}
 
     def __len__(self) -> int:
-        """Subscriptions: pairs of peer and pattern."""
+        """Return the number of subscriptions, counting each pair of peer and pattern."""
         return sum(map(len, self._patterns.values()))
 
     def add(self, peer: Peer, pattern: str, options: SubscribeOptions) -> bool:
-        """Subscribe, or replace the options of a subscription. True when it is new; TopicError when it may not be."""
+        """Subscribe a peer to a pattern, or replace its options, and return whether the subscription is new.
+
+        Raises TopicError if the pattern is invalid or the peer has too many.
+        """
         check_pattern(pattern)
-        mine = self._patterns.setdefault(peer, {})
-        new = pattern not in mine
-        if new and len(mine) >= MAX_PATTERNS_PER_PEER:
-            raise TopicError(f"no more than {MAX_PATTERNS_PER_PEER} patterns a connection: {pattern!r}", code="LIMIT")
-        mine[pattern] = options
+        peer_patterns = self._patterns.setdefault(peer, {})
+        new = pattern not in peer_patterns
+        if new and len(peer_patterns) >= MAX_PATTERNS_PER_PEER:
+            raise TopicError(
+                f"cannot subscribe to {pattern!r}: a connection may have at most {MAX_PATTERNS_PER_PEER} patterns",
+                code="LIMIT",
+            )
+        peer_patterns[pattern] = options
         self._counts[pattern] = self._counts.get(pattern, 0) + new
         tokens = pattern.split(".")
-        rest = tokens[-1] == ">"
+        has_tail = tokens[-1] == ">"
         node = self._root
-        for token in tokens[:-1] if rest else tokens:
+        for token in tokens[:-1] if has_tail else tokens:
             node = node.children.setdefault(token, _TrieNode())
-        (node.tail if rest else node.exact)[peer] = options
+        (node.tail if has_tail else node.exact)[peer] = options
         self._cache.clear()
         return new
 
     def remove(self, peer: Peer, pattern: str) -> bool:
-        """Unsubscribe. False when there was no such subscription."""
-        mine = self._patterns.get(peer)
-        if mine is None or mine.pop(pattern, None) is None:
+        """Unsubscribe a peer from a pattern, and return whether it was subscribed."""
+        peer_patterns = self._patterns.get(peer)
+        if peer_patterns is None or peer_patterns.pop(pattern, None) is None:
             return False
-        if not mine:
+        if not peer_patterns:
             del self._patterns[peer]
         self._counts[pattern] -= 1
         if not self._counts[pattern]:
@@ -226,20 +245,21 @@ class SubscriptionTable:
         return True
 
     def _prune(self, peer: Peer, pattern: str) -> None:
+        """Remove a subscription from the trie, together with the nodes that become empty."""
         tokens = pattern.split(".")
-        rest = tokens[-1] == ">"
+        has_tail = tokens[-1] == ">"
         path = [self._root]
-        steps = tokens[:-1] if rest else tokens
+        steps = tokens[:-1] if has_tail else tokens
         for token in steps:
             path.append(path[-1].children[token])
-        del (path[-1].tail if rest else path[-1].exact)[peer]
+        del (path[-1].tail if has_tail else path[-1].exact)[peer]
         for parent, token, child in zip(path[-2::-1], reversed(steps), path[:0:-1], strict=True):
             if not child.is_empty():
                 break
             del parent.children[token]
 
     def remove_peer(self, peer: Peer) -> list[str]:
-        """Forget a peer; returns the patterns it had."""
+        """Remove all subscriptions of a peer, and return their patterns."""
         patterns = self.patterns(peer)
         for pattern in patterns:
             self.remove(peer, pattern)
@@ -249,15 +269,15 @@ class SubscriptionTable:
         return list(self._patterns.get(peer, ()))
 
     def count(self, peer: Peer) -> int:
-        """How many patterns a peer has."""
+        """Return the number of patterns that a peer is subscribed to."""
         return len(self._patterns.get(peer, ()))
 
     def rows(self) -> list[tuple[str, int]]:
-        """(pattern, number of subscribers), sorted by pattern."""
+        """Return each pattern with its number of subscribers, sorted by pattern."""
         return sorted(self._counts.items())
 
     def match(self, topic: str) -> Mapping[Peer, SubscribeOptions]:
-        """Who gets an event of ``topic``. The mapping is shared between calls: read it, do not change it."""
+        """Return the subscribers of ``topic`` with their options. The mapping is cached, so do not modify it."""
         found = self._cache.get(topic)
         if found is None:
             found = self._collect(topic)
@@ -267,19 +287,20 @@ class SubscriptionTable:
         return found
 
     def count_matching(self, peer: Peer, topic: str) -> int:
-        """How many of a peer's patterns match ``topic``."""
-        return sum(peer in holders for holders in _walk(self._root, topic.split(".")))
+        """Return how many of a peer's patterns match ``topic``."""
+        return sum(peer in subscribers for subscribers in _walk(self._root, topic.split(".")))
 
     def _collect(self, topic: str) -> dict[Peer, SubscribeOptions]:
         found: dict[Peer, SubscribeOptions] = {}
-        for holders in _walk(self._root, topic.split(".")):
-            for peer, options in holders.items():
+        for subscribers in _walk(self._root, topic.split(".")):
+            for peer, options in subscribers.items():
                 known = found.get(peer)
                 found[peer] = options if known is None else known.stricter(options)
         return found
 
 
 def _walk(root: _TrieNode, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOptions]]:
+    """Yield the subscribers of each pattern in the trie that matches the topic with these ``tokens``."""
     level = [root]
     if tokens[0] == "hub" and tokens[1:]:
         level, tokens = [root.children.get("hub", _TrieNode())], tokens[1:]
@@ -298,22 +319,26 @@ def _walk(root: _TrieNode, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOp
 
 
 class PatternRefCounts:
-    """A spoke's count of local listeners by pattern: the first subscribes at the hub, the last one unsubscribes."""
+    """Counts a spoke's subscriptions per pattern, so that the spoke unsubscribes at the hub only when the last one
+    ends."""
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
 
     def add(self, pattern: str) -> bool:
-        """One listener more. True for the first: subscribe now."""
+        """Count one more subscription to a pattern, and return whether it is the first."""
         check_pattern(pattern)
         count = self._counts.get(pattern, 0)
         if not count and len(self._counts) >= MAX_REFERENCES:
-            raise TopicError(f"no more than {MAX_REFERENCES} patterns at a time: {pattern!r}", code="LIMIT")
+            raise TopicError(
+                f"cannot subscribe to {pattern!r}: a spoke may use at most {MAX_REFERENCES} patterns at a time",
+                code="LIMIT",
+            )
         self._counts[pattern] = count + 1
         return not count
 
     def remove(self, pattern: str) -> bool:
-        """One listener less. True for the last: unsubscribe now. False, too, when nobody listened."""
+        """Count one subscription less, and return whether it was the last. An unused pattern returns False."""
         count = self._counts.get(pattern, 0)
         if count > 1:
             self._counts[pattern] = count - 1
@@ -322,5 +347,5 @@ class PatternRefCounts:
         return count == 1
 
     def patterns(self) -> list[str]:
-        """What to subscribe to again after a reconnect."""
+        """Return the patterns that are in use."""
         return list(self._counts)

@@ -1,17 +1,15 @@
-"""The author's side of a topic: numbers its events, keeps them until (and a while after) the hub acknowledges them.
+"""The publisher's side of one topic: numbers events, and retains them until some time after the hub acknowledges them.
 
 Rules:
-1. Sequence numbers are 1, 2, 3, ... without a hole in one (topic, author, epoch). An event that cannot be encoded or is
-   too large takes no number.
-2. What is not acknowledged is never thrown away; `full` says when to wait, so memory is bounded all the same. There
-   are two exceptions. What is larger than a hub takes (`limit`): its number stays empty, and subscribers see a hole
-   that nobody can fill. And while no hub is there to acknowledge, but others hear the events (``given``): then the
-   oldest that they have had make room, and `resume` names them `gone`.
-3. What is acknowledged is kept too, newest first, up to a bound: it refills a hub that lost its memory.
-4. After a (re)connect: send `head()`, wait for the hub's `topic.ack`, send what `resume(seq)` returns, in that order,
-   and only then new events. The hub takes a number once: a new event sent before the refill makes the refill old news.
-
-Not here: when to send, to whom, and whether the hub is there at all.
+1. Sequence numbers are 1, 2, 3, ... without a gap within one (topic, publisher, epoch). An event that cannot be encoded
+   or is too large does not use up a number.
+2. Unacknowledged events are never discarded. `Publication.full` tells the caller when to wait, so memory is bounded all
+   the same. There are two exceptions. An event that exceeds the limit of a later hub (`set_max_event_bytes`) is
+   discarded, and subscribers see a gap that nobody can fill. And while the hub is disconnected but a swarm receives the
+   events (``gossiped_offline``), the oldest of those are evicted, and `resume` reports them as ``gone``.
+3. The newest acknowledged events are retained too, up to a bound. They refill a hub that has lost its memory.
+4. After connecting, the caller sends `head()`, waits for the hub's ``topic.ack``, sends what `resume(seq)` returns, and
+   only then sends new events. The hub ignores numbers below its newest, so a new event must not overtake the refill.
 """
 
 from __future__ import annotations
@@ -35,19 +33,27 @@ __all__ = [
 ]
 
 MAX_UNACKED_EVENTS: Final = 4_096
-"""Some ten times the hub's acknowledgement interval: a publisher in full flight never waits for a prompt hub."""
+"""The number of unacknowledged events per topic at which ``publish`` waits.
+
+It is about ten times the hub's acknowledgement interval, so a publisher at full speed never waits for a prompt hub.
+"""
 MAX_UNACKED_TOPIC_BYTES: Final = 8 * 1024 * 1024
 MAX_RETAINED_EVENTS: Final = 65_536
-"""The same as a hub's ring, so that a refill can restore all that the ring held of this author."""
+"""The number of acknowledged events that a publisher retains per topic.
+
+It equals the capacity of a hub's ring, so a refill can restore all that the ring held from this publisher.
+"""
 MAX_RETAINED_TOPIC_BYTES: Final = 16 * 1024 * 1024
 MAX_EVENT_BYTES: Final = 1_048_576
-"""The wire's frame limit (codec.MAX_FRAME_BYTES)."""
+"""The default size limit of an encoded event. It equals the default frame limit, `codec.MAX_FRAME_BYTES`."""
 DISCARDED: Final = b""
-"""In the place of an event that the hub does not take."""
+"""The placeholder for an event that was discarded because it exceeds the hub's size limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublicationLimits:
+    """The bounds on a publisher's buffer for one topic, in events and in bytes."""
+
     unacked_events: int = MAX_UNACKED_EVENTS
     unacked_bytes: int = MAX_UNACKED_TOPIC_BYTES
     retained_events: int = MAX_RETAINED_EVENTS
@@ -56,8 +62,13 @@ class PublicationLimits:
 
 
 class ResumeResult(NamedTuple):
-    """What to send again, without what was given up. ``first`` is the first number that is held (that of the next event
-    when there is none); ``gone`` is the range between what the hub has and ``first``, or None."""
+    """The events that a publisher must send again after connecting to a hub.
+
+    Attributes:
+        frames: The encoded events, without the discarded ones.
+        first: The number from which on the publisher still has them, or the next number if it has none.
+        gone: The inclusive range between what the hub has and ``first``, or None.
+    """
 
     frames: list[bytes]
     first: int
@@ -65,7 +76,7 @@ class ResumeResult(NamedTuple):
 
 
 class Publication:
-    """One (topic, author, epoch) at its author."""
+    """A publisher's buffer for one topic in one epoch. It assigns sequence numbers, and keeps events for resending."""
 
     __slots__ = (
         "_acked",
@@ -83,17 +94,20 @@ class Publication:
         "topic",
     )
 
-    def __init__(self, topic: str, author: str, epoch: str, limits: PublicationLimits | None = None) -> None:
-        self.topic, self.publisher, self.epoch = topic, author, epoch
+    def __init__(self, topic: str, publisher: str, epoch: str, limits: PublicationLimits | None = None) -> None:
+        self.topic, self.publisher, self.epoch = topic, publisher, epoch
         self.next_seq = 1
         self.gossiped_offline: int | None = None
-        """While there is nobody to acknowledge: up to which number others have had the events."""
+        """While the hub is disconnected, the highest number that was handed to the topic's swarm; otherwise None."""
         self._limits = limits or PublicationLimits()
         self._max_event_bytes = self._limits.max_event_bytes
         self._frames: deque[bytes] = deque()
         self._sizes: deque[int] = deque()
-        """Of the frames that are not acknowledged. Without it each acknowledgement walks past all that are kept, in a
-        flood a quarter of the author's time."""
+        """The sizes of the unacknowledged frames.
+
+        Without them each acknowledgement would walk past all retained frames, which took a quarter of the publisher's
+        time in a flood.
+        """
         self._first = 1
         self._acked = 0
         self._unacked_bytes = 0
@@ -109,7 +123,7 @@ class Publication:
 
     @property
     def retained(self) -> int:
-        """Events that are kept though acknowledged."""
+        """The number of acknowledged events that are still in the buffer."""
         return max(0, self._acked + 1 - self._first)
 
     @property
@@ -122,16 +136,17 @@ class Publication:
 
     @property
     def first(self) -> int:
-        """The oldest number that is held."""
+        """The oldest sequence number that is still in the buffer."""
         return self._first
 
     @property
     def full(self) -> bool:
-        """Whether to wait before the next `publish`: for an acknowledgement, or until others have had more."""
+        """Whether the caller must wait before the next `publish`: for an acknowledgement, or for the swarm to take
+        more."""
         limits, settled = self._limits, max(self._acked, self._first - 1, self.gossiped_offline or 0)
-        makes_room = self.gossiped_offline is not None and self._first <= settled
+        can_evict = self.gossiped_offline is not None and self._first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
-            self._unacked_bytes >= limits.unacked_bytes and not makes_room
+            self._unacked_bytes >= limits.unacked_bytes and not can_evict
         )
 
     def publish(
@@ -143,9 +158,12 @@ class Publication:
         traceparent: str | None = None,
         extra_meta: dict[str, Any] | None = None,
     ) -> bytes:
-        """Number an event and keep it; returns the message to send (no length header). ``more``: for its meta.
+        """Number an event, add it to the buffer, and return the encoded message without its length header.
 
-        ValueError for what JSON cannot carry, and EventTooLarge: neither takes a number. RuntimeError when `full`.
+        Raises:
+            ValueError: The payload cannot be encoded as JSON. No number is used.
+            EventTooLarge: The encoded event exceeds the size limit. No number is used.
+            RuntimeError: The buffer is `full`.
         """
         if self.full:
             raise RuntimeError(f"topic {self.topic!r}: publish() while full; wait for an acknowledgement")
@@ -172,7 +190,10 @@ class Publication:
         return frame
 
     def _evict_gossiped(self) -> None:
-        """Lets go of the oldest beyond what is kept of acknowledged ones: so much a hub that comes back may get."""
+        """Evict the oldest events that the swarm has had, down to the limits for retained events.
+
+        The remaining ones are sent to the hub when it is back.
+        """
         limits, settled = self._limits, max(self._acked, self.gossiped_offline or 0)
         while self._first <= settled and (
             len(self._frames) > limits.retained_events
@@ -195,27 +216,29 @@ class Publication:
         )
 
     def set_max_event_bytes(self, max_event_bytes: int) -> list[tuple[int, int]]:
-        """This hub takes no larger event. Returns (seq, size) of those that were numbered for another hub, are not
-        acknowledged, and are given up now."""
+        """Apply the size limit of a newly connected hub, discarding the buffered events that exceed it.
+
+        Returns the sequence number and size of each discarded event that was not acknowledged yet.
+        """
         self._max_event_bytes = max_event_bytes
-        gone: list[tuple[int, int]] = []
+        discarded: list[tuple[int, int]] = []
         if all(len(frame) <= max_event_bytes for frame in self._frames):
-            return gone
+            return discarded
         for at, frame in enumerate(self._frames):
             if (size := len(frame)) <= max_event_bytes:
                 continue
             self._frames[at] = DISCARDED
             if self._first + at > self._acked:
-                gone.append((self._first + at, size))
+                discarded.append((self._first + at, size))
                 self._sizes[at - len(self._frames)] = 0
                 self._unacked_bytes -= size
             else:
                 self._retained_bytes -= size
         self._skip_discarded()
-        return gone
+        return discarded
 
     def _skip_discarded(self) -> None:
-        """The hub acknowledges no number that it never gets."""
+        """Count discarded events that are next in line as acknowledged, since the hub will never receive them."""
         while self._first <= self._acked + 1 < self.next_seq and (
             self._frames[self._acked + 1 - self._first] is DISCARDED
         ):
@@ -223,7 +246,10 @@ class Publication:
             self._acked += 1
 
     def ack(self, seq: int) -> int:
-        """The hub has everything up to ``seq``. Returns how many events that settles; 0 for a stale or wrong one."""
+        """Record that the hub has all events up to ``seq``, and return how many that newly acknowledges.
+
+        A number that is outdated or was never assigned is ignored.
+        """
         if not self._acked < seq < self.next_seq:
             return 0
         settled = seq - self._acked
@@ -246,9 +272,9 @@ class Publication:
             self._first += 1
 
     def resume(self, acked_seq: int) -> ResumeResult:
-        """The hub said after a (re)connect that it has up to ``acked_seq`` (0: nothing): what to send it again.
+        """Return the events to send again to a newly connected hub that has those up to ``acked_seq`` (0 for none).
 
-        A number beyond the newest cannot be about this epoch; it is ignored and nothing is sent.
+        A number above the newest cannot refer to this epoch. It is ignored, and nothing is sent.
         """
         if acked_seq >= self.next_seq:
             return ResumeResult([], self.next_seq, None)
@@ -258,13 +284,15 @@ class Publication:
         frames = [frame for frame in islice(self._frames, first - self._first, None) if frame is not DISCARDED]
         return ResumeResult(frames, first, gone)
 
-    def runs(self, a: int, b: int, max_bytes: int | None = None) -> list[tuple[int, list[bytes]]]:
-        """What is held of ``a..b``, as runs of consecutive numbers with the first of each; the oldest ``max_bytes`` of
-        it, and one event at least."""
+    def runs(self, first: int, last: int, max_bytes: int | None = None) -> list[tuple[int, list[bytes]]]:
+        """Return the buffered events ``first`` to ``last`` as runs of consecutive numbers, each with its first number.
+
+        ``max_bytes`` limits the result to the oldest events that fit, but to no less than one.
+        """
         runs: list[tuple[int, list[bytes]]] = []
-        a, b = max(a, self._first), min(b, self.next_seq - 1)
+        first, last = max(first, self._first), min(last, self.next_seq - 1)
         left, end = max_bytes, 0
-        for seq, frame in enumerate(self._slice(a, b), a):
+        for seq, frame in enumerate(self._slice(first, last), first):
             if frame is DISCARDED:
                 continue
             if left is not None:
@@ -278,19 +306,25 @@ class Publication:
             end = seq + 1
         return runs
 
-    def _slice(self, a: int, b: int) -> list[bytes]:
-        """A deque is walked from its nearer end: what is sent is at the far one, beside thousands that are kept."""
-        if a > b:
+    def _slice(self, first: int, last: int) -> list[bytes]:
+        """Return the frames ``first`` to ``last``, walking the deque from its nearer end.
+
+        Events that are being sent are at the far end, behind thousands of retained ones.
+        """
+        if first > last:
             return []
-        if a - self._first <= self.next_seq - a:
-            return list(islice(self._frames, a - self._first, b + 1 - self._first))
-        newest = list(islice(reversed(self._frames), self.next_seq - a))
+        if first - self._first <= self.next_seq - first:
+            return list(islice(self._frames, first - self._first, last + 1 - self._first))
+        newest = list(islice(reversed(self._frames), self.next_seq - first))
         newest.reverse()
-        return newest[: b + 1 - a]
+        return newest[: last + 1 - first]
 
     def head(self) -> dict[str, Any]:
-        """The detail of ``topic.head``: the newest number, and the oldest that can still be sent again. If the
-        newest events were given up, ``last`` is the newest that can."""
+        """Return the detail of a ``topic.head`` message: the newest number, and the oldest that can still be sent
+        again.
+
+        If the newest events were discarded, the field ``last`` holds the newest one that was not.
+        """
         head = {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self._first}
-        given_up = sum(1 for _ in takewhile(lambda frame: frame is DISCARDED, reversed(self._frames)))
-        return head | {"last": self.next_seq - 1 - given_up} if given_up else head
+        discarded = sum(1 for _ in takewhile(lambda frame: frame is DISCARDED, reversed(self._frames)))
+        return head | {"last": self.next_seq - 1 - discarded} if discarded else head

@@ -14,15 +14,22 @@ from broker.protocol.topics.publication import Publication
 __all__ = ["MAX_RETAINED_BYTES", "MAX_RETAINED_DURABLE_BYTES", "RetentionBudget"]
 
 MAX_RETAINED_BYTES: Final = 64 * 1024 * 1024
-"""For events that the hub holds in memory only, and needs again after a restart."""
+"""The bytes of acknowledged events that a publisher retains for topics that the hub holds only in memory.
+
+The hub needs them again after a restart.
+"""
 MAX_RETAINED_DURABLE_BYTES: Final = 16 * 1024 * 1024
-"""For events in the hub's persistent store. The newest are needed after a move to another hub or a Redis failover."""
+"""The bytes of acknowledged events that a publisher retains for topics in the hub's persistent store.
+
+The newest ones are needed after a move to another hub or a Redis failover.
+"""
 LOW_WATER: Final = 7 / 8
-"""The part of the budget that is in use after trimming. Trimming visits every topic, so it must be rare."""
+"""The fraction of the budget that remains in use after trimming. Trimming visits every topic, so it must be rare."""
 
 
 class RetentionBudget:
-    """Keeps the retained bytes of its publications within ``max_bytes``."""
+    """Keeps the total size of the acknowledged events that a publisher retains over several topics within
+    ``max_bytes``."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes

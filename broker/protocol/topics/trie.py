@@ -1,6 +1,6 @@
-"""Topics, or patterns, that are found by each other without a look at all of them.
+"""An index of topic names or patterns that finds matches without scanning all entries.
 
-Not here: what a topic or pattern may be, and who subscribed to what (names.py).
+patterns.py defines which names and patterns are valid.
 """
 
 from __future__ import annotations
@@ -12,17 +12,19 @@ from broker.protocol.wire import HUB_TOPIC_PREFIXES
 __all__ = ["TopicTrie"]
 
 _END: Final = ""
-"""The key of a whole name in its last token's node; no token is empty."""
+"""The key under which a trie node stores the name that ends there. It cannot clash, because no token is empty."""
 
 
 class TopicTrie:
-    """A trie by tokens. Names are valid, and in it once."""
+    """A set of topic names or of patterns, stored as a trie of their tokens. Each must be valid, and added
+    only once."""
 
     def __init__(self) -> None:
         self._roots: tuple[dict[str, Any], dict[str, Any]] = {}, {}
 
     def _root(self, name: str) -> dict[str, Any]:
-        """The hub's own topics are in a trie by themselves, where no other pattern finds them."""
+        """Return the root node for a name. The hub's own topics have a separate trie, so that other patterns never
+        match them."""
         return self._roots[name.startswith(HUB_TOPIC_PREFIXES)]
 
     def add(self, name: str) -> None:
@@ -32,7 +34,7 @@ class TopicTrie:
         node[_END] = name
 
     def remove(self, name: str) -> None:
-        """KeyError when it is not there."""
+        """Remove a name from the trie. Raises KeyError if it is not there."""
         tokens, path = name.split("."), [self._root(name)]
         for token in tokens:
             path.append(path[-1][token])
@@ -41,19 +43,19 @@ class TopicTrie:
             del path.pop()[token]
 
     def topics_matching(self, pattern: str) -> list[str]:
-        """The topics in it that a pattern matches."""
+        """Return the stored topic names that match ``pattern``."""
         level = [self._root(pattern)]
         for token in pattern.split("."):
             if token == "*":
-                level = [below for node in level for key, below in node.items() if key != _END]
+                level = [child for node in level for key, child in node.items() if key != _END]
             elif token == ">":
-                return [name for node in level for key, below in node.items() if key != _END for name in _names(below)]
+                return [name for node in level for key, child in node.items() if key != _END for name in _names(child)]
             else:
                 level = [node[token] for node in level if token in node]
         return [node[_END] for node in level if _END in node]
 
     def patterns_matching(self, topic: str) -> list[str]:
-        """The patterns in it that match a topic."""
+        """Return the stored patterns that match ``topic``."""
         level, found = [self._root(topic)], list[str]()
         for token in topic.split("."):
             found += [node[">"][_END] for node in level if ">" in node]
@@ -62,9 +64,9 @@ class TopicTrie:
 
 
 def _names(node: dict[str, Any]) -> list[str]:
-    """All names at and below a node."""
-    found, waiting = list[str](), [node]
-    while waiting:
-        for key, below in waiting.pop().items():
-            (found if key == _END else waiting).append(below)
+    """Return all names stored at or below a trie node."""
+    found, stack = list[str](), [node]
+    while stack:
+        for key, child in stack.pop().items():
+            (found if key == _END else stack).append(child)
     return found

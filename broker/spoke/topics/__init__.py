@@ -1,1 +1,1 @@
-"""Topics of a spoke: what it publishes (publisher, outbox), and what it is subscribed to."""
+"""A spoke's side of topics: publishing (publisher.py, outbox.py) and subscribing (manager.py, subscription.py)."""

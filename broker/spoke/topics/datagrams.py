@@ -1,6 +1,6 @@
-"""Events as datagrams, both ways: sent once and forgotten, and handed to whoever subscribes to their topic.
+"""Sends and receives events as datagrams, which are sent once and are neither acknowledged nor repaired.
 
-They have no number, so no verdict speaks of them. Not here: the events of sequences (publisher.py, subscriptions.py).
+Datagrams have no sequence numbers, so verdicts do not cover them.
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ from broker.spoke.topics.publisher import Published
 __all__ = ["UNSEQUENCED", "SpokeDatagrams"]
 
 UNSEQUENCED: Final = Published("", 0)
-"""What ``publish`` returns for a datagram: it has no place in a sequence."""
+"""The return value of ``publish`` for a datagram, which has no epoch or sequence number."""
 
 
 class SpokeDatagrams:
-    """Of one spoke."""
+    """Publishes a spoke's datagrams, passes received ones to its subscriptions, and counts both."""
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager) -> None:
         self._link, self._subscriptions = link, subscriptions
         self.sent = self.unsent = self.received = self.bad = 0
 
     def publish(self, topic: str, detail: Any) -> Published:
-        """Sends it once, if there is a hub and its QUIC has room. EventTooLarge names what the path takes."""
+        """Send an event as a datagram. It is dropped if the hub is disconnected or the QUIC send buffer is full.
+
+        Raises EventTooLarge, with the limit of the network path, if it does not fit.
+        """
         check_topic(topic)
         meta = {"author": self._link.node_id, "ts": int(self._link.clock.time() * 1000)}
         if self._link.send_datagram(encode(topic, detail, meta)):
@@ -39,7 +42,8 @@ class SpokeDatagrams:
         return UNSEQUENCED
 
     def on_datagram(self, payload: bytes) -> None:
-        """From the hub. A bad one is not worth the connection."""
+        """Deliver a datagram from the hub. A malformed one is only counted, since it does not justify closing the
+        connection."""
         try:
             message = decode(payload)
             check_topic(message.type)
@@ -47,13 +51,17 @@ class SpokeDatagrams:
             self.bad += 1
             return
         self.received += 1
-        said = message.meta or {}
-        meta = {key: value for key, value in said.items() if key not in ("epoch", "seq")}
+        received_meta = message.meta or {}
+        meta = {key: value for key, value in received_meta.items() if key not in ("epoch", "seq")}
         event = Event(message.type, message.detail, {**meta, "carrier": "datagram"})
         self._subscriptions.on_datagram(event)
 
     def counts(self) -> dict[str, int]:
-        """``datagrams_unsent``: there was no hub, or no room. ``datagrams_bad``: what came was no event."""
+        """Return the datagram counters by name.
+
+        ``datagrams_unsent`` counts those dropped for lack of a hub or of buffer space, and ``datagrams_bad`` malformed
+        ones.
+        """
         return {
             "datagrams_sent": self.sent,
             "datagrams_unsent": self.unsent,

@@ -22,8 +22,7 @@ from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
 from broker.runtime.owner_loop import NotStarted, OwnerLoop
 from broker.spoke.component import Component
-from broker.spoke.draining import LEAVE_TIMEOUT
-from broker.spoke.link.link import Link
+from broker.spoke.link.link import LEAVE_TIMEOUT, Link
 from broker.spoke.topics.publisher import Published, Publisher
 from broker.spoke.topics.refusals import remember_publishing_task
 
@@ -34,12 +33,12 @@ log = logging.getLogger("broker.spoke")
 DEFER_AFTER: Final = 1.0
 """Seconds for which a thread waits for the spoke's loop before its event is queued instead."""
 MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
-"""Beyond this a thread waits for the loop, as any other call does."""
+"""The size limit of the queue of deferred events. Beyond it a thread waits for the loop, as for any other call."""
 ENTRY_BYTES: Final = 512
-"""Memory that a queued event takes besides its payload."""
+"""The estimated memory that a queued event takes in addition to its payload."""
 
 PublishFunction = Callable[[Any, float | None], Awaitable[Published]]
-"""Publishes a payload, with a timeout, on the spoke's loop."""
+"""A function that publishes a payload, with a timeout, on the spoke's event loop."""
 
 
 class _DeferredEvent(NamedTuple):
@@ -49,16 +48,20 @@ class _DeferredEvent(NamedTuple):
 
 
 class DeferredEvents(Component):
-    """The queue of one spoke. `hand_over` runs in the publishing thread, everything else on the spoke's loop."""
+    """Queues the events that other threads publish while the spoke's event loop is blocked.
+
+    `hand_over` runs in the publishing thread. Everything else runs on the spoke's loop.
+    """
 
     def __init__(self, owner: OwnerLoop, link: Link, publisher: Publisher) -> None:
         self._owner, self._link, self._publisher = owner, link, publisher
         self.queue: deque[_DeferredEvent] = deque()
-        """An event stays in here until it is published. Whatever must not overtake it calls `wait` first."""
+        """The deferred events. Each stays queued until it is published, and an operation that must not overtake it
+        calls `wait`."""
         self._lock = threading.Lock()
         self._bytes = 0
         self._blocked = False
-        """Whether the loop has had no turn since an event was queued."""
+        """Whether the spoke's event loop has not run since an event was queued."""
         self._warned = False
         self._task: asyncio.Task[None] | None = None
 

@@ -18,10 +18,11 @@ T = TypeVar("T")
 
 
 class ForeignSubscription(Subscription):
-    """Hands every access to the spoke's loop. A subclass, so that readers on that loop pay nothing for it.
+    """A subscription for a reader on another event loop, which runs every access on the spoke's loop.
 
-    A read has two steps: a wait that can be cancelled, and a take that cannot. So a cancelled read never removes an
-    event from the queue without returning it.
+    This is a subclass so that readers on the spoke's own loop pay nothing for it. A read has two steps: a wait that can
+    be cancelled, and a take that cannot. So a cancelled read never removes an event from the queue without returning
+    it.
     """
 
     def __init__(self, owner_loop: OwnerLoop, patterns: tuple[str, ...], **options: Any) -> None:

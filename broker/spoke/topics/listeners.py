@@ -1,5 +1,8 @@
-"""The functions of a program that get events (``@spoke.on``). Each has a subscription while its spoke runs, and when a
-hub does not take it asks again at the next connection. Not here: subscriptions (subscription.py)."""
+"""Runs the event listeners that a program declares with ``@spoke.on``.
+
+Each listener has a subscription while its spoke runs. If the hub refuses that, the listener subscribes again on the
+next connection.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +24,18 @@ log = logging.getLogger("broker.spoke")
 
 Listener = Callable[[Event], Awaitable[None]]
 ListenerLoop = Callable[[], Awaitable[None]]
-"""Subscribes, and gives a listener its events until the subscription ends."""
+"""A coroutine function that subscribes, and passes events to one listener until the subscription ends."""
 
 
 class TopicListeners(Component):
-    """``subscribe`` gives a subscription to a pattern."""
+    """The component that runs one task for each ``@spoke.on`` listener. ``subscribe`` creates a subscription to a
+    pattern."""
 
     def __init__(self, subscribe: Callable[[str], Subscription]) -> None:
         self._subscribe = subscribe
         self._all: list[tuple[str, ListenerLoop]] = []
         self._tasks: list[asyncio.Task[None]] | None = None
-        """None: the spoke does not run."""
+        """The tasks of the listeners, or None while the spoke is not running."""
         self._reconnected = asyncio.Event()
 
     @property
@@ -39,50 +43,50 @@ class TopicListeners(Component):
         return tuple(pattern for pattern, _ in self._all)
 
     def add(self, pattern: str, listener: Listener, join_group: Callable[[], NamedSubscription] | None = None) -> None:
-        """``named`` gives its subscription, if that has a name."""
+        """Register a listener for a pattern. For a consumer group, ``join_group`` creates its subscription."""
         if not inspect.iscoroutinefunction(listener):
-            raise TypeError(f"a listener is an async function; {listener!r} is not")
+            raise TypeError(f"a listener must be an async function, and {listener!r} is not")
         if join_group is not None:
             check_handler(listener)
-        hear = partial(self._deliver_events, pattern, listener, join_group)
-        self._all.append((pattern, hear))
-        self._start(pattern, hear)
+        run_listener = partial(self._deliver_events, pattern, listener, join_group)
+        self._all.append((pattern, run_listener))
+        self._start(pattern, run_listener)
 
     def on_started(self) -> None:
         self._tasks = []
-        for pattern, hear in self._all:
-            self._start(pattern, hear)
+        for pattern, run_listener in self._all:
+            self._start(pattern, run_listener)
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """It may have another mind."""
+        """Let the listeners whose subscription was refused try again, since the hub or its rules may have changed."""
         self._reconnected.set()
         self._reconnected = asyncio.Event()
 
     async def leave(self) -> None:
-        """A listener that itself ends its spoke goes on."""
+        """Cancel all listeners and wait for them, except one that is itself closing the spoke."""
         tasks, self._tasks = set(self._tasks or ()) - {asyncio.current_task()}, None
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _start(self, pattern: str, hear: ListenerLoop) -> None:
+    def _start(self, pattern: str, run_listener: ListenerLoop) -> None:
         if self._tasks is not None:
-            self._tasks.append(asyncio.create_task(self._listen(pattern, hear), name=f"broker-on-{pattern}"))
+            self._tasks.append(asyncio.create_task(self._listen(pattern, run_listener), name=f"broker-on-{pattern}"))
 
-    async def _listen(self, pattern: str, hear: ListenerLoop) -> None:
+    async def _listen(self, pattern: str, run_listener: ListenerLoop) -> None:
         while True:
             try:
-                await hear()
+                await run_listener()
                 return
             except BrokerError as error:
-                log.warning("the listener of %s hears nothing until the spoke connects anew: %s", pattern, error)
+                log.warning("the listener of %s receives no events until the spoke reconnects: %s", pattern, error)
             await self._reconnected.wait()
 
     async def _deliver_events(
-        self, pattern: str, listener: Listener, named: Callable[[], NamedSubscription] | None
+        self, pattern: str, listener: Listener, join_group: Callable[[], NamedSubscription] | None
     ) -> None:
-        if named is not None:
-            await named().serve(listener)
+        if join_group is not None:
+            await join_group().serve(listener)
             return
         async with self._subscribe(pattern) as events:
             async for event in events:
@@ -95,4 +99,4 @@ async def _call_listener(event: Event, pattern: str, listener: Listener) -> None
     except (Exception, asyncio.CancelledError):
         if (task := asyncio.current_task()) is not None and task.cancelling():
             raise
-        log.exception("the listener of %s failed on an event; it goes on with the next", pattern)
+        log.exception("the listener of %s failed on an event; it continues with the next one", pattern)

@@ -1,7 +1,6 @@
-"""All subscriptions of a spoke: which patterns the hub is asked for, and who gets what arrives.
+"""Manages all subscriptions of a spoke: subscribes at the hub, routes arriving events, and requests repairs.
 
-Patterns are counted by reference: the first subscription to a pattern asks the hub, the last one leaves. Not here: what
-happens inside a subscription (subscription.py).
+Patterns are reference-counted, so the spoke unsubscribes from one only when its last subscription ends.
 """
 
 from __future__ import annotations
@@ -35,24 +34,26 @@ __all__ = ["SubscriptionManager"]
 log = logging.getLogger("broker.spoke")
 
 MAX_PATTERNS_PER_MESSAGE = 1_000
-"""So that a subscribe fits in a frame, with its positions."""
+"""The number of patterns in one subscribe request, chosen so that it fits in a frame together with its positions."""
 
 STRICTNESS: tuple[Policy, ...] = ("disconnect", "drop_oldest", "block")
 
 ASSUMED_MAX_BLOCK = 2.0
-"""The default patience, in seconds, of a hub that does not announce its own."""
+"""The default ``max_block``, in seconds, that is assumed for a hub that does not announce its own."""
 
 MAX_CACHED_ROUTES = 10_000
-"""Topics whose subscriptions are remembered; beyond it the memory starts anew."""
+"""The number of topics whose matching subscriptions are cached. The cache is cleared when it is full."""
 
 MAX_RUN_EVENTS = 1_024
-"""Events handled as one: enough that what is done once does not count, few beside a subscription's queue."""
+"""The most consecutive events that are decoded together: enough to amortize the overhead, and few compared with a
+queue."""
 
 MAX_REASON_CHARS = 16
-"""Characters of the hub's word for a loss."""
+"""The length to which the hub's reason code for lost events is truncated."""
 
 SYNC_TIMEOUT = 300.0
-"""Seconds that the answer to ``topic.sync`` is waited for: the megabytes ahead of it, on a link of 100 kbit/s."""
+"""The seconds to wait for the reply to ``topic.sync``. It allows for megabytes queued ahead of it on a 100
+kbit/s link."""
 
 CHUNK_WAIT = 0.5
 """Seconds by which the repair of an event is postponed while its chunks arrive."""
@@ -61,17 +62,21 @@ REFUSAL_CODES = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
 
 async def _no_swarm(topic: str) -> None:
-    raise TopicError(f"{topic}: this spoke does not gossip", code="NO_SWARM")
+    raise TopicError(f"{topic}: this spoke does not gossip; use another carrier", code="NO_SWARM")
 
 
 class SubscriptionManager(Component):
-    """``send`` hands the hub a control message, which it hears unless the connection ends. The owner of every
-    subscription here. ``swarm`` returns when the swarm of a topic is heard; ``ask_members`` asks others than the hub
-    for a hole; ``arriving`` names topic, author, epoch and number of the events whose chunks are arriving.
+    """The component that owns all subscriptions of a spoke and passes the hub's messages to them.
 
-    What is missing may be waiting in a queue on the way. So before holes are asked for or given up, the hub is sent
-    ``topic.sync``, which it answers behind all that it has sent. No event is sent twice or counts as lost for being
-    late.
+    A missing event may only be waiting in a queue on its way here. So before a gap is requested or given up, the
+    manager sends ``topic.sync``, which the hub answers after everything that it has already sent. That way no event is
+    sent twice, or reported as lost, merely for being late.
+
+    Args:
+        send: Sends a control message, which the hub receives unless the connection ends.
+        swarm: Joins the gossip swarm of a topic, and returns once this spoke receives from it.
+        ask_members: Requests a repair from other swarm members while there is no hub; returns whether it did.
+        arriving: Returns the topic, publisher, epoch and number of the events whose chunks are still arriving.
     """
 
     def __init__(
@@ -80,7 +85,7 @@ class SubscriptionManager(Component):
         clock: Clock = SystemClock(),  # noqa: B008 - it has no state
         *,
         swarm: Callable[[str], Awaitable[None]] = _no_swarm,
-        ask_members: Callable[[Repair], bool] = lambda _hole: False,
+        ask_members: Callable[[Repair], bool] = lambda _repair: False,
         arriving: Callable[[], Iterable[tuple[str, str, str, int]]] = tuple,
     ) -> None:
         self._arriving = arriving
@@ -88,13 +93,13 @@ class SubscriptionManager(Component):
         self._all: dict[Subscription, None] = {}
         self._count = 0
         self._by_pattern: dict[str, dict[Subscription, None]] = {}
-        """Who wants a pattern."""
+        """The subscriptions that use each pattern."""
         self._patterns = TopicTrie()
-        """The same patterns."""
+        """An index of the keys of ``_by_pattern``, for lookup by topic."""
         self._paused: set[str] = set()
-        """Patterns that the hub was told to pause."""
+        """The patterns that the hub was asked to pause."""
         self._with_gaps: dict[Subscription, None] = {}
-        """Subscriptions that may have holes."""
+        """The subscriptions that may have missing events, and so may need a repair request."""
         self._references = PatternRefCounts()
         self._routes: dict[str, list[Subscription]] = {}
         self._datagram_routes: dict[str, list[Subscription]] = {}
@@ -102,13 +107,13 @@ class SubscriptionManager(Component):
         self._alarm = Alarm(clock, self._on_repair_timer)
         self._connected = self._hub_reports_starts = self._hub_has_last_values = self._hub_syncs = False
         self._sync_deadline: float | None = None
-        """Set while the answer to ``topic.sync`` is awaited."""
+        """The time until which the reply to ``topic.sync`` is awaited, or None if no sync is in progress."""
         self._hub = ""
         self._request_count = 0
         self._requests: dict[str, Subscription] = {}
-        """By their tags, what the hub has still to answer."""
+        """The subscription that waits for each unanswered request to the hub, keyed by the request's tag."""
         self._listed_so_far: dict[str, set[tuple[str, str, str]]] = {}
-        """The sequences that answers in parts have named so far."""
+        """For each reply that arrives in several chunks, the sequences that it has listed so far, keyed by tag."""
         self.controls = {
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
@@ -117,15 +122,15 @@ class SubscriptionManager(Component):
             SYNC: self._on_sync,
         }
         self.frame_bytes = 1_048_576
-        """What the hub takes in one message."""
+        """The size limit of a message to the hub, in bytes."""
         self._max_event_bytes = math.inf
         self._hub_max_block = ASSUMED_MAX_BLOCK
         self.received = self.repairs = 0
         self.observer = Observer()
         self.repair_delays: dict[str, float] = {}
-        """By topic, of those in whose swarm this spoke is: seconds before a gap is asked for."""
+        """For each topic whose swarm this spoke has joined, the seconds to wait before a gap is requested."""
 
-    # The owner's side of a subscription.
+    # The SubscriptionOwner interface.
 
     @property
     def connected(self) -> bool:
@@ -133,7 +138,7 @@ class SubscriptionManager(Component):
 
     def begin(self, subscription: Subscription) -> None:
         if subscription in self._all:
-            raise RuntimeError("this subscription has begun already")
+            raise RuntimeError("this subscription has already been started; call subscribe() again for another one")
         taken: list[str] = []
         try:
             for pattern in subscription.patterns:
@@ -153,7 +158,7 @@ class SubscriptionManager(Component):
             self._by_pattern[pattern][subscription] = None
         self._clear_routes()
         if self._connected:
-            # Also for patterns that the hub knows already: where it begins is its own matter.
+            # Subscribe even to patterns that the hub already has, because each subscription has its own start.
             self._subscribe_from_position(subscription)
 
     def end(self, subscription: Subscription) -> None:
@@ -193,8 +198,11 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def _update_pauses(self, patterns: Iterable[str], resumed: Subscription | None = None) -> None:
-        """The hub pauses a pattern while all that want it are paused: a program that is slow to read one subscription
-        does not miss anything in another. ``resumed`` is told what was held back for it."""
+        """Pause at the hub those of ``patterns`` whose subscriptions are all full, and resume the others.
+
+        One slow subscription therefore never stops another. ``resumed`` is the subscription that gets the hub's reply
+        about the events that were withheld.
+        """
         if not self._connected:
             return
         wanted = {pattern: all(one.paused for one in self._by_pattern[pattern]) for pattern in patterns}
@@ -209,12 +217,13 @@ class SubscriptionManager(Component):
         elif resume:
             self._send("topic.resume", {"topics": resume})
 
-    def on_refusal(self, complaint: HubRefusal) -> None:
-        """The hub does not take a pattern: nothing would ever come, so those who wait for it are told."""
-        code, message, pattern, action = complaint
+    def on_refusal(self, refusal: HubRefusal) -> None:
+        """End the subscriptions to a pattern that the hub has refused with an error, since no event would
+        ever arrive."""
+        code, message, pattern, action = refusal
         if code not in REFUSAL_CODES or action not in (None, "subscribe"):
             return
-        text = f"the hub does not take the subscription to {pattern!r}: {message}"
+        text = f"the hub has refused the subscription to {pattern!r}: {message}"
         error = AccessDenied(text) if code == "ACCESS_DENIED" else TopicError(text, code=code)
         for subscription in list(self._by_pattern.get(pattern, ())):
             self.end(subscription)
@@ -225,28 +234,30 @@ class SubscriptionManager(Component):
             subscription.finish(None)
 
     def verdict_counts(self) -> dict[str, int]:
-        """Sequences of all subscriptions by the first part of their verdict's word."""
+        """Return the number of sequences in all subscriptions by status: ``complete``, ``lost``,
+        ``pending`` and so on."""
         found: dict[str, int] = {}
         for subscription in self._all:
             for verdict in subscription.verdicts:
-                word = verdict.status.partition("(")[0]
-                found[word] = found.get(word, 0) + 1
+                status = verdict.status.partition("(")[0]
+                found[status] = found.get(status, 0) + 1
         return found
 
-    # What the link tells.
+    # Notifications from the link and the swarms.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        self.frame_bytes, self._hub_has_last_values = (
-            hub.max_frame_bytes,
-            GROUPS_CAPABILITY in hub.registration.capabilities,
-        )
+        self.frame_bytes = hub.max_frame_bytes
+        self._hub_has_last_values = GROUPS_CAPABILITY in hub.registration.capabilities
         self._hub_syncs = SYNC in hub.registration.capabilities
         self._max_event_bytes = hub.max_event_bytes or math.inf
         self._hub_max_block = ASSUMED_MAX_BLOCK if hub.registration.max_block is None else hub.registration.max_block
         self.resubscribe_all(hub.node_id, begins=BEGIN in hub.registration.capabilities)
 
     def resubscribe_all(self, hub: str = "", *, begins: bool = False) -> None:
-        """Subscribes again, from where each subscription is. ``begins``: this hub says where sequences begin."""
+        """Subscribe every subscription at a newly connected hub, from its current position.
+
+        ``begins`` tells whether that hub reports where sequences start.
+        """
         self._connected, self._hub, self._hub_reports_starts = True, hub, begins
         self._paused.clear()
         self._requests.clear()
@@ -268,22 +279,25 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_event(self, event: Event, frames: list[bytes], at: int) -> int:
-        """The event of ``frames[at]``, together with those after it that go on in its sequence: the extension finds
-        them, and they are read as one text, without what they all say. Returns how many frames that took."""
+        """Deliver ``event``, decoded from ``frames[at]``, and the following frames that continue its sequence.
+
+        The extension finds those frames, and they are decoded as one text without their shared fields. Returns the
+        number of frames consumed.
+        """
         topic, detail, meta = event
         route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
         size, limit = len(frames[at]), self._max_event_bytes
         if meta is not None and "author" in meta:
-            author, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
-            if type(author) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
+            publisher, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
+            if type(publisher) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
                 raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
         else:
-            author, epoch, seq = "", "", 0
+            publisher, epoch, seq = "", "", 0
         for subscription in route:
             self._to_wake[subscription] = None
         if size > limit:
             for subscription in route:
-                subscription.skip_too_large(topic, author, epoch, seq, now)
+                subscription.skip_too_large(topic, publisher, epoch, seq, now)
             return 1
         events: Sequence[Event] = [event]
         if not seq:
@@ -291,27 +305,34 @@ class SubscriptionManager(Component):
                 subscription.receive_unplaced(topic, detail if subscription is route[0] else _copy(detail), now)
         else:
             if at + 1 < len(frames):
-                parts = ext.run_parts(frames, at, at + MAX_RUN_EVENTS, (topic, author, epoch), seq)
+                parts = ext.run_parts(frames, at, at + MAX_RUN_EVENTS, (topic, publisher, epoch), seq)
                 if parts[0] > 1 and (limit == math.inf or max(map(len, frames[at : at + parts[0]])) <= limit):
-                    with suppress(FrameError):  # one is no JSON: it is met in its turn, after those before it
-                        events = decode_parts(parts, topic, author, epoch, seq, Event)
+                    with suppress(FrameError):  # invalid JSON raises in its turn, after the earlier events
+                        events = decode_parts(parts, topic, publisher, epoch, seq, Event)
                         size = parts_bytes(topic, seq, parts)
-            self.observer.on_events((topic, author, epoch), events, size, now)
+            self.observer.on_events((topic, publisher, epoch), events, size, now)
             for subscription in route:
                 subscription.receive(
-                    topic, author, epoch, seq, events if subscription is route[0] else _copy_events(events), now, size
+                    topic,
+                    publisher,
+                    epoch,
+                    seq,
+                    events if subscription is route[0] else _copy_events(events),
+                    now,
+                    size,
                 )
         count = len(events)
         self.received += count
         return count
 
     def on_datagram(self, event: Event) -> None:
-        """An event without a place in a sequence."""
+        """Deliver an event that arrived as a datagram to the subscriptions that match its topic."""
         for subscription in (route := self._datagram_route(event.type)):
             subscription.receive_datagram(event if subscription is route[0] else _copy_events([event])[0])
             self._to_wake[subscription] = None
 
     def wants(self, topic: str) -> bool:
+        """Return whether any subscription receives a topic's sequenced events."""
         return bool(self._route(topic))
 
     def matching(self, topic: str) -> Sequence[Subscription]:
@@ -321,7 +342,7 @@ class SubscriptionManager(Component):
     def on_gossip(
         self,
         topic: str,
-        author: str,
+        publisher: str,
         epoch: str,
         seq: int,
         events: Sequence[Event],
@@ -329,29 +350,42 @@ class SubscriptionManager(Component):
         *,
         size: int = 0,
     ) -> None:
-        """Events of the topic's swarm that follow each other in one sequence. Of one that is not placed yet they may
-        be: it knows of them then. ``size``: their bytes as frames of a stream."""
+        """Deliver consecutive events of one sequence that arrived from a topic's swarm.
+
+        A subscription whose start is not confirmed yet only notes that they exist. ``size`` is their size as stream
+        frames.
+        """
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
-        self.observer.on_events((topic, author, epoch), events, size, now, gossip=True)
+        self.observer.on_events((topic, publisher, epoch), events, size, now, gossip=True)
         for subscription in (route := self._route(topic)):
             if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
                 subscription.receive(
-                    topic, author, epoch, seq, events if subscription is route[0] else _copy_events(events), now, size
+                    topic,
+                    publisher,
+                    epoch,
+                    seq,
+                    events if subscription is route[0] else _copy_events(events),
+                    now,
+                    size,
                 )
             else:
-                subscription.announced(topic, author, epoch, seq + len(events) - 1, now=now)
+                subscription.announced(topic, publisher, epoch, seq + len(events) - 1, now=now)
             self._to_wake[subscription] = None
 
-    def on_swarm_head(self, topic: str, author: str, epoch: str, seq: int) -> None:
-        """The newest number of a sequence, as its swarm says; also of an event that is to be had by stream alone."""
+    def on_swarm_head(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
+        """Tell the subscriptions the newest number of a sequence, as announced in its swarm.
+
+        This also announces events that are only available by stream.
+        """
         now = self.clock.monotonic()
         for subscription in self._route(topic):
-            subscription.announced(topic, author, epoch, seq, now=now)
+            subscription.announced(topic, publisher, epoch, seq, now=now)
             self._to_wake[subscription] = None
 
     def switch_to_stream(self, topic: str) -> None:
-        """From here on the topic comes by stream alone: the hub goes on from what is known here."""
+        """Ask the hub to send a topic by stream from each subscription's position, because it no longer arrives by
+        gossip."""
         if not self._connected:
             return
         now = self.clock.monotonic()
@@ -366,60 +400,70 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_begin(self, detail: Any) -> None:
-        """Where sequences begin and how far they are, or a mark, or both: for everybody, or as the answer to the
-        question of one subscription."""
-        said = BeginMessage.read(detail)
-        rows, tag, mark = said.at or [], said.tag, None if said.mark is None else HubWatermark(self._hub, *said.mark)
+        """Handle a ``topic.begin`` message: the starts and newest numbers of sequences, a watermark, or both.
+
+        A message with a tag is the reply to one subscription's request. Any other applies to all subscriptions.
+        """
+        message = BeginMessage.read(detail)
+        rows, tag = message.at or [], message.tag
+        watermark = None if message.mark is None else HubWatermark(self._hub, *message.mark)
         now = self.clock.monotonic()
-        asker = self._requests.get(tag) if tag else None
-        if tag and asker is None:
-            return  # it has ended meanwhile
-        if said.gap:
-            affected = self._all if said.topics is None else [one for of in said.topics for one in self._matching(of)]
-            for subscription in affected if asker is None else [asker]:
-                subscription.handshake.on_unknown_history(said.gap)
+        requester = self._requests.get(tag) if tag else None
+        if tag and requester is None:
+            return  # its subscription has ended meanwhile
+        if message.gap:
+            affected = (
+                self._all
+                if message.topics is None
+                else [one for name in message.topics for one in self._matching(name)]
+            )
+            for subscription in affected if requester is None else [requester]:
+                subscription.handshake.on_unknown_history(message.gap)
         for row in rows:
-            topic, beginning = row[0], SequenceStart(*row[1:])
+            topic, start = row[0], SequenceStart(*row[1:])
             for subscription in self._route(topic):
-                if asker is None or asker is subscription:
-                    subscription.listed(topic, beginning, now, answer=asker is not None, asked=said.asked)
+                if requester is None or requester is subscription:
+                    subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
                     self._with_gaps[subscription] = None
-        if asker is not None:
-            named = self._listed_so_far.setdefault(tag, set())
-            named.update((topic, author, epoch) for topic, author, epoch, *_ in rows)
-            if not said.more:
-                self._finish_request(asker, tag, mark, now, gap=said.gap is not None)
-        if mark is not None and said.at is None:
+        if requester is not None:
+            listed = self._listed_so_far.setdefault(tag, set())
+            listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
+            if not message.more:
+                self._finish_request(requester, tag, watermark, now, gap=message.gap is not None)
+        if watermark is not None and message.at is None:
             for subscription in self._all:
-                subscription.sent(mark, now)
+                subscription.sent(watermark, now)
             self._with_gaps.update(self._all)
         self._schedule_repairs()
 
     def _finish_request(
-        self, asker: Subscription, tag: str, mark: HubWatermark | None, now: float, *, gap: bool
+        self, requester: Subscription, tag: str, watermark: HubWatermark | None, now: float, *, gap: bool
     ) -> None:
-        if mark is None:
-            raise FrameError("topic.begin: an answer has a mark", close_code=CloseCode.BAD_MESSAGE)
+        if watermark is None:
+            raise FrameError("topic.begin: a reply must have a mark", close_code=CloseCode.BAD_MESSAGE)
         del self._requests[tag]
-        asker.handshake.close_request(tag)
-        asker.answered(mark, self._listed_so_far.pop(tag), now, gap=gap)
-        self._to_wake[asker] = None
+        requester.handshake.close_request(tag)
+        requester.answered(watermark, self._listed_so_far.pop(tag), now, gap=gap)
+        self._to_wake[requester] = None
 
     def on_head(self, detail: Any) -> None:
-        """Of a hub that does not say where sequences begin."""
+        """Handle a ``topic.head`` message. It is used only if the hub does not report where sequences start."""
         if self._hub_reports_starts:
             return
-        said, now = HeadMessage.read(detail), self.clock.monotonic()
-        for subscription in self._route(said.topic):
-            if said.tag in (None, subscription.tag):  # else the answer to another one, which may begin elsewhere
-                subscription.head(said.topic, said.author, said.epoch, said.seq, baseline=said.baseline, now=now)
+        message, now = HeadMessage.read(detail), self.clock.monotonic()
+        for subscription in self._route(message.topic):
+            if message.tag in (None, subscription.tag):  # another subscription may start elsewhere
+                subscription.head(
+                    message.topic, message.author, message.epoch, message.seq, baseline=message.baseline, now=now
+                )
                 self._with_gaps[subscription] = None
         self._schedule_repairs()
 
     def on_lost(self, detail: Any) -> None:
-        said, now = LostMessage.read(detail), self.clock.monotonic()
-        for subscription in self._route(said.topic):
-            subscription.lost(*said.range, now, (said.why or "")[:MAX_REASON_CHARS])
+        """Handle a ``topic.lost`` message by reporting its range as lost to the subscriptions of that topic."""
+        message, now = LostMessage.read(detail), self.clock.monotonic()
+        for subscription in self._route(message.topic):
+            subscription.lost(*message.range, now, (message.why or "")[:MAX_REASON_CHARS])
             self._to_wake[subscription] = None
 
     def _on_pending(self, detail: Any) -> None:
@@ -428,7 +472,7 @@ class SubscriptionManager(Component):
             subscription.on_pending(gap)
 
     def on_batch(self) -> None:
-        """After each batch from the network: readers wake once, holes are asked for once."""
+        """Wake the readers and schedule repairs, once after each batch of messages from the network."""
         if self._to_wake:
             for subscription in self._to_wake:
                 subscription.wake()
@@ -437,32 +481,40 @@ class SubscriptionManager(Component):
             self._to_wake.clear()
             self._schedule_repairs()
 
-    # Inside.
+    # Requests, routing and repairs.
 
     def _subscribe_from_position(
-        self, subscription: Subscription, some: Iterable[str] | None = None, *, exact: bool = False
+        self, subscription: Subscription, patterns: Iterable[str] | None = None, *, exact: bool = False
     ) -> None:
-        """Subscribes from where it is, or where it is to begin. ``some``: of its patterns; all of them if not given."""
+        """Send a subscription's subscribe request, from its current position or its requested start.
+
+        ``patterns`` restricts the request to some of its patterns. With ``exact`` it carries the positions in all
+        topics.
+        """
         if (
             subscription.since == "last"
             and not self._hub_has_last_values
             and not (self._hub_reports_starts and subscription.handshake.has_start)
         ):
             self.end(subscription)
-            subscription.finish(TopicError("this hub knows no last values; it takes a newer one", code="NOT_KEPT"))
+            subscription.finish(
+                TopicError("this hub keeps no last values; upgrade it to use since='last'", code="NOT_KEPT")
+            )
             return
         if self._hub_reports_starts:
             since, again = subscription.handshake.subscribe_position(exact=exact)
-            self._subscribe(subscription, {"since": since, "again": again}, some)
+            self._subscribe(subscription, {"since": since, "again": again}, patterns)
             return
-        begun = subscription.handshake.has_start
+        had_start = subscription.handshake.has_start
         subscription.handshake.on_legacy_hub()
-        # Who had heard of nobody from now on is due all that anybody sent meanwhile.
-        positions = subscription.known(self.frame_bytes // 2) if begun else {}
-        self._subscribe(subscription, {"since": positions or subscription.since if begun else subscription.since}, some)
+        # A subscription from now on that has seen no publisher yet is due everything that was sent meanwhile.
+        positions = subscription.known(self.frame_bytes // 2) if had_start else {}
+        self._subscribe(
+            subscription, {"since": positions or subscription.since if had_start else subscription.since}, patterns
+        )
 
     def _send_request(self, subscription: Subscription, type: str, detail: dict[str, Any]) -> None:
-        """Says what the hub answers."""
+        """Send a tagged request for a subscription, and record it as open if this hub replies to requests."""
         tag = subscription.tag
         if self._hub_reports_starts:
             self._request_count += 1
@@ -471,21 +523,24 @@ class SubscriptionManager(Component):
             subscription.handshake.open_request(tag, detail["topics"])
         self._send(type, {**detail, "tag": tag})
 
-    def _subscribe(self, subscription: Subscription, more: dict[str, Any], some: Iterable[str] | None) -> None:
-        wanted = subscription.patterns if some is None else tuple(some)
-        self._paused.difference_update(wanted)  # the hub takes a subscribe for a resume
+    def _subscribe(self, subscription: Subscription, fields: dict[str, Any], subset: Iterable[str] | None) -> None:
+        wanted = subscription.patterns if subset is None else tuple(subset)
+        self._paused.difference_update(wanted)  # the hub treats a subscribe as a resume
         groups: dict[tuple[Policy, float | None], list[str]] = {}
         for pattern in wanted:
             groups.setdefault(self._options(pattern), []).append(pattern)
-        for (policy, patience), patterns in groups.items():
-            options = {"policy": policy} if patience is None else {"policy": policy, "patience": patience}
+        for (policy, max_block), patterns in groups.items():
+            options = {"policy": policy} if max_block is None else {"policy": policy, "patience": max_block}
             for first in range(0, len(patterns), MAX_PATTERNS_PER_MESSAGE):
                 topics = patterns[first : first + MAX_PATTERNS_PER_MESSAGE]
-                self._send_request(subscription, "__subscribe", {"topics": topics, **options, **more})
+                self._send_request(subscription, "__subscribe", {"topics": topics, **options, **fields})
 
     def _options(self, pattern: str) -> tuple[Policy, float | None]:
-        """Return the strictest policy and patience among a pattern's subscriptions: the hub keeps only one of each.
-        A patience of None is the hub's default."""
+        """Return the strictest policy and ``max_block`` among a pattern's subscriptions, as the hub keeps only one of
+        each.
+
+        A ``max_block`` of None means the hub's default.
+        """
         default = self._hub_max_block
         return max(
             ((one.policy, one.patience) for one in self._by_pattern[pattern]),
@@ -516,8 +571,10 @@ class SubscriptionManager(Component):
         self._datagram_routes.clear()
 
     def _schedule_repairs(self) -> None:
-        """One timer for the hole that is due first; the trackers space the askings. Without a hub the members of a
-        topic's swarm can be asked, if there is one."""
+        """Set the single timer to the earliest repair that is due in any subscription.
+
+        While the hub is disconnected, repairs are only scheduled if there is a swarm whose members can be asked.
+        """
         if not self._with_gaps or not (self._connected or self.repair_delays):
             return
         if self._sync_deadline is not None:
@@ -550,31 +607,31 @@ class SubscriptionManager(Component):
             self._schedule_repairs()
 
     def _is_repair_due(self, now: float) -> bool:
-        for topic, author, epoch, seq in self._arriving():
+        for topic, publisher, epoch, seq in self._arriving():
             for subscription in self._route(topic):
-                subscription.postpone(topic, author, epoch, seq, now + CHUNK_WAIT)
+                subscription.postpone(topic, publisher, epoch, seq, now + CHUNK_WAIT)
         return any((due := one.next_due()) is not None and due <= now for one in self._with_gaps)
 
     def _request_repairs(self) -> None:
         now, self._sync_deadline = self.clock.monotonic(), None
         asked: dict[Repair, None] = {}
         for subscription in list(self._with_gaps):
-            if len(asked) < MAX_REPAIR_REQUESTS:  # the hub has room for twice as many; the others are due at once again
+            if len(asked) < MAX_REPAIR_REQUESTS:  # the hub queues twice as many; the rest stay due
                 asked.update(dict.fromkeys(subscription.wanted(now)))
-            subscription.wake()  # what is given up settles it
-        for hole in asked:
+            subscription.wake()  # giving up a gap may have settled it
+        for repair in asked:
             if not self._connected:
-                self.repairs += self.ask_members(hole)
+                self.repairs += self.ask_members(repair)
             else:
                 self.repairs += 1
-                self._send("topic.repair", hole.to_json())
+                self._send("topic.repair", repair.to_json())
 
 
 def _copy_events(events: Sequence[Event]) -> list[Event]:
-    """For a further subscription: what one reader changes in them, another does not see."""
+    """Return deep copies of events, so that changes made by one subscription's reader are not seen by another."""
     return [Event(*fields) for fields in _copy([tuple(event) for event in events])]
 
 
 def _copy(value: Any) -> Any:
-    """Of what was JSON. It may be nested deeper than orjson writes, or than `copy.deepcopy` goes."""
+    """Deep-copy a decoded JSON value, which may be nested too deeply for orjson or `copy.deepcopy`."""
     return marshal.loads(marshal.dumps(value))

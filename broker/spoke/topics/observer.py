@@ -11,18 +11,19 @@ __all__ = ["Observer"]
 
 
 class Observer:
-    """Ignores everything."""
+    """Receives notifications about the sequences of a spoke's subscriptions. This base class ignores them all."""
 
     def on_events(
         self, key: SequenceKey, events: Sequence[Event], size: int, now: float, *, gossip: bool = False
     ) -> None:
-        """Consecutive events of ``size`` bytes have arrived. Called once per run, before subscriptions get them."""
+        """Handle the arrival of consecutive events of ``size`` bytes. Called once per run, before subscriptions get
+        them."""
 
     def on_change(self, key: SequenceKey) -> None:
-        """A sequence's start, newest number or losses may have changed."""
+        """Handle a possible change in a sequence's start, newest number or lost events."""
 
     def on_drop(self, key: SequenceKey, tag: str) -> None:
-        """The subscription with this tag has discarded an unread event."""
+        """Handle an unread event of a sequence being discarded by the subscription with this tag."""
 
     def on_end(self, keys: Iterable[SequenceKey]) -> None:
-        """A subscription to these sequences is about to end."""
+        """Handle the imminent end of a subscription that was tracking these sequences."""

@@ -1,7 +1,6 @@
-"""The topics of an author. Of each: what it published, what of that is still to go, who waits for room. Of all of them:
-which wait for the hub, who waits for those, and which make room for others.
+"""A publisher's send state: one `Outbox` for each topic, and the `Outboxes` table with the limits that they share.
 
-Not here: when something goes and which way (publisher.py), and what is kept for whom (protocol/topics/publication.py).
+publisher.py decides when events are sent and by which route. protocol/topics/publication.py holds the events.
 """
 
 from __future__ import annotations
@@ -19,13 +18,17 @@ from broker.spoke.topics.refusals import Origins, Refusal
 __all__ = ["MAX_TOPICS", "Outbox", "Outboxes"]
 
 MAX_TOPICS: Final = 10_000
-"""Topics of one spoke at a time; each keeps its newest events for a hub that lost its memory."""
+"""The number of topics for which a spoke keeps an outbox. Each retains its newest events to refill a restarted hub."""
 MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
-"""Unacknowledged events of all topics together. One topic fills a 32nd of it, so a few slow ones block no others."""
+"""The limit on unacknowledged bytes over all topics. One topic can fill only a 32nd, so a few slow ones block no
+others."""
 
 
 class Outbox:
-    """State that the publisher changes; what it can tell by itself are its methods."""
+    """The send state of one topic at its publisher: unsent events, the current route, and waiting callers.
+
+    `Publisher` changes its attributes directly.
+    """
 
     __slots__ = (
         "acked_at",
@@ -55,48 +58,54 @@ class Outbox:
         # Bounded by the publication: only unacknowledged or retained events are ever in here.
         self.unsent: deque[bytes] = deque()
         self.live = False
+        """Whether the hub has told us where to continue on the current connection, so that events may be sent."""
         self.by_swarm = False
-        """``unsent`` is for the stream; what is for the swarm begins at ``next``."""
+        """Whether events go to the gossip swarm, starting at ``next_for_swarm``. Otherwise ``unsent`` goes
+        to the hub."""
         self.next_for_swarm = 1
         self.gossiped = 0
-        """The newest that a swarm was given."""
+        """The highest sequence number that was handed to a swarm."""
         self.streamed = 0
-        """The newest of those that went by stream too."""
+        """The highest sequence number that was sent to the hub by stream as well as to the swarm."""
         self.window: int | None = None
-        """Events that may be in the swarm unacknowledged while the hub is there."""
+        """The number of unacknowledged events that the hub allows in the swarm, or None for no limit."""
         self.holding = BatchDelay()
-        """Of what is in the swarm."""
+        """The state that decides how long events for the swarm wait to be batched with later ones."""
         self.timer: Timer | None = None
-        """For what is held."""
+        """The timer that sends the events that are waiting to be batched."""
         self.stream_only = False
-        """So its author wants it."""
+        """Whether the program asked for ``carrier="stream"`` in its latest publish on this topic."""
         self.acked_at = self.swarm_barred_until = 0.0
         self.held_from: int | None = None
-        """What is numbered from here on waits for the swarm, until the hub has all that went by stream."""
+        """During a switch to gossip, the first number that waits for the swarm until the hub has acknowledged all
+        before it."""
         self.waiters: deque[asyncio.Future[None]] = deque()
         self.refused: str | None = None
-        """The hub's reason, while it refuses this topic."""
+        """The hub's reason for refusing this topic, or None if it does not."""
         self.refusal: Refusal | None = None
-        """The refusal of the unacknowledged events, as long as nobody has been told of it."""
+        """The refusal of this topic's unacknowledged events, until a caller has been told of it."""
         self.rechecking = False
-        """Whether the hub has yet to answer if it still refuses this topic."""
+        """Whether we are waiting for the hub to answer if it still refuses this topic."""
         self.origins = Origins()
         self.counted_bytes = 0
-        """This topic's part of `Outboxes.unacked_bytes`."""
+        """The number of bytes that this topic contributes to `Outboxes.unacked_bytes`."""
 
     def is_ready(self) -> bool:
-        """Whether another event need not wait; if the hub does not take it, it need not either."""
+        """Return whether ``publish`` can stop waiting: the buffer has capacity, or the hub refuses the topic."""
         return self.refused is not None or not self.publication.full
 
     def advance_swarm(self, seq: int) -> None:
-        """The swarm has had everything up to this number."""
+        """Record that all events up to ``seq`` were handed to the swarm."""
         self.next_for_swarm = seq + 1
         if self.publication.gossiped_offline is not None:
             self.publication.gossiped_offline = seq
 
     def batching_delay(self, newest: int, message_bytes: int, now: float) -> float:
-        """Seconds for which what is next for the swarm, up to ``newest``, waits for more to go with it. What fills a
-        message, as far as the mean size of what is not acknowledged tells, does not."""
+        """Return the seconds for which the next events for the swarm, up to ``newest``, should wait for more to batch
+        with.
+
+        It is 0 if they already fill a gossip message, judging by the mean size of the unacknowledged events.
+        """
         publication = self.publication
         if (newest + 1 - self.next_for_swarm) * publication.unacked_bytes >= message_bytes * publication.unacked:
             return 0.0
@@ -104,21 +113,21 @@ class Outbox:
 
 
 class Outboxes(dict[str, Outbox]):
-    """By topic, at most `MAX_TOPICS`."""
+    """A publisher's outboxes by topic, at most `MAX_TOPICS`, with the byte limits and waiters that they share."""
 
     def __init__(self) -> None:
         super().__init__()
         self.unacked: dict[Outbox, None] = {}
-        """Those of whose events some are not acknowledged."""
+        """The outboxes that have unacknowledged events."""
         self._idle: OrderedDict[str, None] = OrderedDict()
-        """Those that may be forgotten, oldest first: the others, and what the hub does not take."""
+        """The topics that may be evicted, oldest first: those that are fully acknowledged or refused by the hub."""
         self.waiters: deque[asyncio.Future[None]] = deque()
-        """Callers that wait for room for another topic, or for `full` to end."""
+        """The callers that wait for capacity for another topic, or for the shared byte limit."""
         self.unacked_bytes = 0
         self._retained = RetentionBudget(MAX_RETAINED_BYTES)
         self._retained_durable = RetentionBudget(MAX_RETAINED_DURABLE_BYTES)
         self._flushes: dict[asyncio.Future[None], dict[Outbox, int]] = {}
-        """Who waits for acknowledgements, and up to which number of each topic still."""
+        """For each flush in progress, the sequence number of each topic that it still waits to have acknowledged."""
 
     @property
     def full(self) -> bool:
@@ -133,15 +142,19 @@ class Outboxes(dict[str, Outbox]):
         return bool(self._flushes)
 
     def retain(self, box: Outbox, *, durable: bool) -> None:
-        """Count a topic's acknowledged events against the budget for their kind."""
+        """Count a topic's acknowledged events against the retention budget for durable or for in-memory topics."""
         (self._retained if durable else self._retained_durable).remove(box.publication)
         (self._retained_durable if durable else self._retained).update(box.publication)
 
     def refresh(self, box: Outbox) -> None:
-        """It has its first open event, something of it was acknowledged, or the hub has another mind about it."""
+        """Update the shared accounting for one outbox, and wake the callers that waited for it.
+
+        Call this when it gets its first unacknowledged event, after an acknowledgement, and when a refusal starts or
+        ends.
+        """
         publication = box.publication
         if self.get(publication.topic) is not box:
-            return  # forgotten
+            return  # it has been removed
         self._count(box, publication.unacked_bytes)
         box.origins.forget(publication.acked, publication.next_seq)
         if publication.unacked:
@@ -160,7 +173,7 @@ class Outboxes(dict[str, Outbox]):
                     done.set_result(None)
 
     def evict_idle(self) -> bool:
-        """For another topic: the one that has had nothing open for longest is forgotten. False: all have."""
+        """Evict the longest-idle topics to make space for a new one, and return whether there is space now."""
         while len(self) >= MAX_TOPICS and self._idle:
             self.remove(next(iter(self._idle)))
         return len(self) < MAX_TOPICS
@@ -181,8 +194,10 @@ class Outboxes(dict[str, Outbox]):
         box.counted_bytes = size
 
     async def wait_acknowledged(self, timeout: float | None) -> bool:
-        """Returns when everything is acknowledged that is published by now and that the hub takes. False: that will
-        not be. TimeoutError."""
+        """Wait until the hub has acknowledged or refused every event published so far.
+
+        Returns False if the publisher was closed first. Raises TimeoutError.
+        """
         wanted = {box: box.publication.next_seq - 1 for box in self.unacked if box.refused is None}
         if not wanted:
             return True
@@ -196,7 +211,7 @@ class Outboxes(dict[str, Outbox]):
         return not wanted
 
     def release_waiters(self) -> None:
-        """Nothing more will be acknowledged: whoever waits goes on."""
+        """Wake every waiting caller, because the publisher is closed and nothing more will be acknowledged."""
         for box in self.values():
             wake_all(box.waiters)
         wake_all(self.waiters)

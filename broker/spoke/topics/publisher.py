@@ -1,16 +1,15 @@
-"""The author's side of topics: what was published and how far the hub has it.
+"""A spoke's publisher: sends events to the hub or to a gossip swarm, and tracks their acknowledgements.
 
-``publish`` puts the event into its topic's publication (protocol/topics/publication.py) and returns its place in the
-sequence; one pass a loop turn sends what is new. What the hub has not acknowledged is kept, in bounds, and sent again
-after a reconnect, starting from what the hub says it has.
+``publish`` adds an event to its topic's publication (protocol/topics/publication.py) and returns its sequence number.
+New events are sent once per iteration of the event loop. Unacknowledged events are buffered, within bounds, and after a
+reconnect they are sent again from where the hub says it is.
 
-A topic that this spoke hears a swarm of goes there and not to the hub, which hears it too. Between the two ways nothing
-overtakes: to the swarm only when the hub has acknowledged what went to it, and back by sending it again all that it has
-not acknowledged. While the hub is away the swarm goes on alone. Not here: how frames get to the hub (link.py) and into
-a swarm (swarms.py).
+If the spoke is in a topic's swarm, the events go to the swarm, of which the hub is a member too. Switching routes never
+reorders events. The switch to the swarm waits until the hub has acknowledged what was sent by stream, and the switch
+back resends all unacknowledged events. While the hub is disconnected, the swarm continues alone.
 
-Events that the hub refuses are either sent again or reported (refusals.py), never both. Until a caller is told, a new
-connection tries them again. Once one is told they are dropped, and the topic continues in a new epoch.
+Events that the hub refuses are either sent again or reported (refusals.py), never both. Until a caller is told, each
+new connection tries them again. Once one is told they are dropped, and the topic continues in a new epoch.
 """
 
 from __future__ import annotations
@@ -40,14 +39,18 @@ __all__ = ["Published", "Publisher", "SwarmSender", "check_carrier"]
 log = logging.getLogger("broker.spoke")
 
 MAX_SEND_BATCH = 256
-"""Events a crossing of the border: enough that its cost does not count, few enough that a lane of 1 MiB takes them."""
+"""The number of events passed to the extension in one call: enough to amortize the call, and few enough for a 1 MiB
+queue."""
 
 SWARM_ACK_TIMEOUT = 4.0
-"""Seconds without an acknowledgement of what went into a swarm; a hub holds them back for a slow subscriber's 2 s."""
+"""The seconds without an acknowledgement after which a gossiped topic falls back to the stream.
+
+It exceeds the 2 s for which a hub withholds acknowledgements for a slow subscriber by default.
+"""
 SWARM_BAR_SECONDS = 30.0
-"""Seconds for which the events then go to the hub alone: the swarm's members may have a reason not to take them."""
+"""The seconds for which a topic stays on the stream after a fallback, as the swarm may keep rejecting its events."""
 MAX_LISTED_TOPICS = 5
-"""Topics that a warning names; of the others it says how many they are."""
+"""The number of topics that a warning lists by name. The rest are only counted."""
 RECHECK_TIMEOUT = 5.0
 """Seconds for the hub to answer whether it still refuses a topic. Without an answer the refusal stands."""
 REFUSAL_CODES = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
@@ -55,36 +58,50 @@ CARRIERS = ("auto", "stream", "gossip", "datagram")
 
 
 def check_carrier(carrier: str) -> None:
-    """ValueError for one that there is not."""
+    """Raise ValueError unless ``carrier`` is a known delivery mode."""
     if carrier not in CARRIERS:
-        raise ValueError(f"carrier {carrier!r} is not there; {', '.join(CARRIERS)} are")
+        raise ValueError(f"carrier must be one of {', '.join(CARRIERS)}, not {carrier!r}")
 
 
 class SwarmSender(Protocol):
-    """The swarms that this spoke hears."""
+    """The interface through which the publisher sends events into the gossip swarms that its spoke has joined."""
 
     def is_open(self, topic: str) -> bool:
-        """Whether a topic's events go into its swarm."""
+        """Return whether a topic's events can be sent to its swarm."""
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
-        """False: there is no room; `Publisher.look` follows when there is."""
+        """Hand consecutive events to a topic's swarm. Return False if its queue is full.
+
+        `Publisher.update_route` is called when the queue has capacity again.
+        """
 
     def message_bytes(self, topic: str) -> int:
-        """The bytes of events that fill a gossip message."""
+        """Return how many bytes of events fill one gossip message of a topic."""
 
     def max_event_bytes(self, topic: str) -> int:
-        """The largest event that the swarm carries; the hub gets a larger one by stream too."""
+        """Return the size of the largest event that a topic's swarm carries. Larger ones are also sent to the hub by
+        stream."""
 
 
 class Published(NamedTuple):
-    """The place of an event in its author's sequence on that topic."""
+    """The result of :meth:`Spoke.publish`: the event's position in its publisher's sequence on the topic.
+
+    Attributes:
+        epoch: The id of the sequence; empty for an event without a sequence number.
+        seq: The sequence number, counted from 1; 0 for an event without one.
+    """
 
     epoch: str
     seq: int
 
 
 class Publisher(Component):
-    """All publications of one spoke, each made by ``publication``. ``caller`` returns the origin of a call."""
+    """The component that buffers and sends all events that one spoke publishes, except datagrams.
+
+    Args:
+        publication: The factory for a topic's buffer; the simulator replaces it.
+        caller: Returns the task or thread that is calling, to which a refusal is reported later.
+    """
 
     def __init__(
         self,
@@ -101,15 +118,17 @@ class Publisher(Component):
         self._boxes = Outboxes()
         self._connected = False
         self.hub_acknowledges = True
-        """Whether the hub does."""
+        """Whether the hub acknowledges events. An upstream hub does not."""
         self._hub_supports_ttl = True
         self._store_failure: HubRefusal | None = None
         self._pump_due = False
         self._sending: dict[str, Outbox] = {}
-        """Publications that have something to send."""
+        """The outboxes that have events to send, by topic."""
         self._refusals = Refusals()
-        self._leaving = self._closed = False
-        """Takes no more events; sends none either."""
+        self._leaving = False
+        """Whether the publisher has stopped accepting new events."""
+        self._closed = False
+        """Whether the publisher has also stopped sending."""
         self.published = self.given_up = self.gone = 0
 
     async def publish(
@@ -122,9 +141,13 @@ class Publisher(Component):
         id: str | None = None,
         extra_meta: dict[str, Any] | None = None,
     ) -> Published:
-        """Waits while the topic's buffer is full (the hub is away, or holds publishers back). ``more``: its meta."""
+        """Queue an event for sending, and return its epoch and sequence number.
+
+        This waits for up to ``timeout`` seconds while the buffer is full, which happens when the hub is disconnected or
+        is applying backpressure.
+        """
         if extra_meta and "ttl" in extra_meta and not self._hub_supports_ttl:
-            raise TopicError(f"{topic}: this hub knows no ttl; it takes a newer one", code="NOT_KEPT")
+            raise TopicError(f"{topic}: this hub has no ttl support; upgrade the hub, or omit ttl", code="NOT_KEPT")
         boxes = self._boxes
         while True:
             box = boxes.get(topic) or await self._open(topic, timeout)
@@ -138,9 +161,7 @@ class Publisher(Component):
                 self.update_route(topic)
             if box.publication.full:
                 await self._wait(box.waiters, box.is_ready, f"event on {topic}", timeout)
-            elif (
-                boxes.full and box.publication.gossiped_offline is None
-            ):  # without a hub, a swarm's topic makes its own room
+            elif boxes.full and box.publication.gossiped_offline is None:  # else it evicts its own gossiped events
                 await self._wait(boxes.waiters, lambda: not boxes.full, f"event on {topic}", timeout)
             else:
                 break
@@ -171,7 +192,7 @@ class Publisher(Component):
         if settled is None:
             raise self._timeout_error(
                 f"the hub has not acknowledged {self.unacknowledged} events within {timeout} s; "
-                "they are kept and go on being sent while this spoke runs"
+                "they stay buffered, and this spoke keeps sending them while it runs"
             )
         if not settled:
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
@@ -182,35 +203,37 @@ class Publisher(Component):
         self._refusals.add(Refusal(topic, reason, Counter[Caller]([None])))
 
     def raise_unreported(self) -> None:
-        """Raise for the refusals that the program has not been told of."""
+        """Raise AccessDenied or EventTooLarge if the hub has refused events and no caller has been told."""
         if refused := self._refusals.unreported():
             raise error_for(refused)
 
     async def finish(self) -> None:
-        """Takes no more events, and returns when the hub has acknowledged those that it took."""
+        """Stop accepting events, and wait until the hub has acknowledged all earlier ones."""
         self._leaving = True
         if not self._closed:
             await self._boxes.wait_acknowledged(None)
 
     def _timeout_error(self, message: str) -> CallTimeout:
         if self._store_failure is not None:
-            message += f"\nthe hub's store fails: {self._store_failure.message}"
+            message += f"\nthe hub's store is failing: {self._store_failure.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
     @property
     def unacknowledged(self) -> int:
         return sum(box.publication.unacked for box in self._boxes.unacked if box.refused is None)
 
-    # What the link tells it.
+    # Notifications from the link.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Tells the hub how far each publication is; its answer (topic.ack) says where to go on. A hub that does not
-        acknowledge is sent everything once, from the first event not yet sent."""
+        """Send the hub the newest number of each topic. Its ``topic.ack`` replies then say where to continue.
+
+        A hub that does not acknowledge is sent each event once, starting with the first unsent one.
+        """
         acknowledges, max_frame_bytes = "topic.ack" in hub.registration.capabilities, hub.max_frame_bytes
         self._connected, self.hub_acknowledges = True, acknowledges
         self._hub_supports_ttl, self._store_failure = GROUPS_CAPABILITY in hub.registration.capabilities, None
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
-        if self._boxes.flushing:  # it has stopped waiting for the refused events, and will report them
+        if self._boxes.flushing:  # the flush no longer waits for the refused events, and will report them
             for box in [box for box in self._boxes.unacked if box.refused is not None]:
                 self._drop_refused(box)
         for box in self._boxes.values():
@@ -237,9 +260,11 @@ class Publisher(Component):
             self.update_route(topic)
 
     def on_ack(self, detail: Any) -> None:
-        said = AckMessage.read(detail)
-        box, seq, window = self._boxes.get(said.topic), said.seq, said.window and max(0, said.window)
-        if box is None or said.epoch != box.publication.epoch:
+        """Handle a ``topic.ack`` message. The first one for a topic on a connection also says where to
+        resume sending."""
+        ack = AckMessage.read(detail)
+        box, seq, window = self._boxes.get(ack.topic), ack.seq, ack.window and max(0, ack.window)
+        if box is None or ack.epoch != box.publication.epoch:
             return
         if not box.live and box.refusal is None:
             self._lift_refusal(box)
@@ -247,11 +272,11 @@ class Publisher(Component):
         box.window = window
         if box.by_swarm:
             box.holding.on_ack(seq, self._clock.monotonic())
-        if box.publication.ack(seq) or window == 0:  # 0: it has heard all that it let go, and others have not
+        if box.publication.ack(seq) or window == 0:  # 0: the hub is receiving, but waits for slow members
             box.acked_at = self._clock.monotonic()
-            if self._store_failure is not None and self._store_failure.about == said.topic:
+            if self._store_failure is not None and self._store_failure.about == ack.topic:
                 self._store_failure = None
-        self._boxes.retain(box, durable=bool(said.durable))
+        self._boxes.retain(box, durable=bool(ack.durable))
         if box.refusal is not None:  # these events were accepted before the refusal
             self._record_refusal(box)
         self._on_capacity_freed(box)
@@ -266,29 +291,30 @@ class Publisher(Component):
         self.update_route(box.publication.topic)
         self._schedule(box)
 
-    def _report_unsendable(self, box: Outbox, a: int, b: int) -> None:
-        """The swarm had them while the hub was away, and this spoke has them no more."""
-        self.gone += b - a + 1
+    def _report_unsendable(self, box: Outbox, first: int, last: int) -> None:
+        """Count and log events that went to the swarm while the hub was disconnected, and have since been evicted."""
+        self.gone += last - first + 1
         log.warning(
-            "%s: events %d to %d were published while the hub was away, and are no longer here to be sent to it; "
-            "what no other spoke has of them is lost to late subscribers",
-            *(box.publication.topic, a, b),
+            "%s: events %d to %d were published while the hub was disconnected, and are no longer buffered; "
+            "unless another spoke has them, they are lost to late subscribers",
+            *(box.publication.topic, first, last),
         )
 
     def update_route(self, topic: str) -> None:
-        """The swarm of a topic is heard, is heard no more, or has room again."""
+        """Choose between the stream and the swarm for a topic. Call this when its swarm opens, closes or has capacity
+        again."""
         if (box := self._boxes.get(topic)) is None:
             return
-        swarm = self._swarms.is_open(topic) and not box.stream_only and self.hub_acknowledges
-        swarm = swarm and (self._clock.monotonic() >= box.swarm_barred_until or not self._connected)
-        if not swarm and box.by_swarm:
+        use_swarm = self._swarms.is_open(topic) and not box.stream_only and self.hub_acknowledges
+        use_swarm = use_swarm and (self._clock.monotonic() >= box.swarm_barred_until or not self._connected)
+        if not use_swarm and box.by_swarm:
             self._switch_to_stream(box)
-        elif swarm and not self._connected and not box.by_swarm:
+        elif use_swarm and not self._connected and not box.by_swarm:
             self._switch_to_swarm(box, max(box.publication.acked, box.gossiped) + 1)
-        elif swarm and box.live and not box.by_swarm:
+        elif use_swarm and box.live and not box.by_swarm:
             if box.held_from is None:
                 box.held_from = box.publication.next_seq
-        elif not swarm:
+        elif not use_swarm:
             box.held_from = None
         box.publication.gossiped_offline = box.next_for_swarm - 1 if box.by_swarm and not self._connected else None
         self._on_capacity_freed(box)
@@ -301,42 +327,45 @@ class Publisher(Component):
         box.holding.reset()
 
     def _switch_to_stream(self, box: Outbox) -> None:
-        """What the hub did not hear by the swarm comes again, in order."""
+        """Send a topic by stream from now on, starting with all events that the hub has not acknowledged."""
         box.by_swarm = False
         publication = box.publication
         runs = publication.runs(publication.acked + 1, publication.next_seq - 1) if box.live else []
         box.unsent = deque(frame for _, frames in runs for frame in frames)
 
     def check_swarm_acks(self, topic: str) -> None:
-        """Comes after a rest. A hub that does not acknowledge what the swarm has may not take it from there: batches of
-        an author that comes back with its clock set back, say, are old news to whoever knew it before."""
+        """Fall back to the stream if the hub has not acknowledged a gossiped topic for `SWARM_ACK_TIMEOUT` seconds.
+
+        The hub may be rejecting the batches. For example, peers that knew a publisher before consider its batches
+        outdated if it restarts with its clock set back.
+        """
         if (box := self._boxes.get(topic)) is None:
             return
         now = self._clock.monotonic()
         if self._connected and box.by_swarm and box.publication.unacked and now - box.acked_at >= SWARM_ACK_TIMEOUT:
-            log.warning("%s: the hub does not acknowledge what goes into the swarm; it goes by stream now", topic)
+            log.warning("%s: the hub does not acknowledge the events sent by gossip; sending them by stream", topic)
             box.swarm_barred_until = now + SWARM_BAR_SECONDS
         self.update_route(topic)
 
     def newest_gossiped(self, topic: str) -> tuple[str, int] | None:
-        """Epoch and number of the newest event that the topic's swarm was given; None if it was given none."""
+        """Return the epoch and number of the newest event that was handed to a topic's swarm, or None."""
         box = self._boxes.get(topic)
         return (box.publication.epoch, box.gossiped) if box is not None and box.gossiped else None
 
     def is_acknowledged(self, topic: str) -> bool:
-        """Whether the hub has all that was published on a topic."""
+        """Return whether the hub has acknowledged every event published on a topic."""
         return (box := self._boxes.get(topic)) is None or not box.publication.unacked
 
     def publication_of(self, topic: str, epoch: str) -> Publication | None:
-        """What was published on a topic in this epoch."""
+        """Return the buffer of a topic if its current epoch is ``epoch``, otherwise None."""
         box = self._boxes.get(topic)
         return box.publication if box is not None and box.publication.epoch == epoch else None
 
-    def on_refusal(self, complaint: HubRefusal) -> None:
+    def on_refusal(self, refusal: HubRefusal) -> None:
         """Handle the hub's refusal of a topic. It names no event, so all unacknowledged ones count as refused."""
-        code, message, topic, action = complaint
+        code, message, topic, action = refusal
         if code == "STORE_FAILS":
-            self._store_failure = complaint
+            self._store_failure = refusal
         if code in REFUSAL_CODES and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
             first, box.refused, box.rechecking = box.refused is None, f"{code}: {message}", False
             box.unsent.clear()
@@ -349,8 +378,8 @@ class Publisher(Component):
                 self._drop_refused(box)
 
     def close(self) -> None:
-        """What waits for more to go with it goes; whoever waits is told; nothing is sent any more, and the log has what
-        the hub may not have."""
+        """Send the events that are waiting to be batched, stop sending, wake all waiting callers, and log what may be
+        lost."""
         if self._closed:
             return
         for topic, box in self._boxes.items():
@@ -371,7 +400,7 @@ class Publisher(Component):
             )
 
     def on_hub_writable(self) -> None:
-        """The path has room again."""
+        """Continue sending, because the connection to the hub has capacity again."""
         self._pump()
 
     # Refusals.
@@ -440,13 +469,13 @@ class Publisher(Component):
             box.rechecking = False
             wake_all(box.waiters)
 
-    # Inside.
+    # Outboxes and sending.
 
     async def _open(self, topic: str, timeout: float | None) -> Outbox:
         check_topic(topic)
         await self._wait(self._boxes.waiters, self._boxes.evict_idle, f"topic, {topic},", timeout)
         if (other := self._boxes.get(topic)) is not None:
-            return other  # somebody else waited too
+            return other  # another caller created it while we waited
         box = self._new_box(topic)
         box.live = self._connected
         self.update_route(topic)
@@ -457,26 +486,28 @@ class Publisher(Component):
         box = self._boxes[topic] = Outbox(self._publication(topic, self._link.node_id, epoch, self._limits))
         return box
 
-    def _apply_size_limit(self, box: Outbox, most: int) -> None:
-        """What is numbered already and too large for this hub can go nowhere: its author is told, and its subscribers
-        by the hole in the sequence."""
-        gone = box.publication.set_max_event_bytes(most)
-        if not gone:
+    def _apply_size_limit(self, box: Outbox, limit: int) -> None:
+        """Discard a topic's buffered events that are too large for the newly connected hub.
+
+        Their callers get EventTooLarge at the next flush, and subscribers see a gap in the sequence.
+        """
+        discarded = box.publication.set_max_event_bytes(limit)
+        if not discarded:
             return
-        box.unsent = deque(frame for frame in box.unsent if len(frame) <= most)
-        self.given_up += len(gone)
-        (seq, size), others = gone[0], len(gone) - 1
+        box.unsent = deque(frame for frame in box.unsent if len(frame) <= limit)
+        self.given_up += len(discarded)
+        (seq, size), others = discarded[0], len(discarded) - 1
         also = f" (and {others} more)" if others else ""
         error = EventTooLarge(
-            f"{box.publication.topic}: event {seq}{also} of {size} bytes was published before this hub was there, "
-            f"which takes {most}; it is given up and subscribers see it lost. "
-            "Raise limits.max_frame_bytes there, or send a reference to the data.",
+            f"{box.publication.topic}: event {seq}{also} of {size} bytes was published before connecting to this "
+            f"hub, whose limit is {limit}; it is discarded, and subscribers see it as lost. "
+            "Raise limits.max_frame_bytes at the hub, or send a reference to the data.",
             size=size,
-            limit=most,
+            limit=limit,
         )
         log.warning("%s", error)
         callers = Counter[Caller]()
-        for seq, _ in gone:
+        for seq, _ in discarded:
             callers.update(box.origins.callers(seq, seq))
         self._refusals.add(Refusal(box.publication.topic, error, callers))
         self._on_capacity_freed(box)
@@ -484,22 +515,25 @@ class Publisher(Component):
     async def _wait(
         self, waiters: deque[asyncio.Future[None]], ready: Callable[[], bool], what: str, timeout: float | None
     ) -> None:
-        """Who waited looks at everything again afterwards: the topic may have been forgotten, or this spoke leaves."""
+        """Wait until ``ready()`` is true or the spoke is closing. Raises CallTimeout, whose message names ``what``.
 
-        def over() -> bool:
+        The caller must check its state again afterwards, because the topic may have been evicted meanwhile.
+        """
+
+        def is_over() -> bool:
             return self._leaving or ready()
 
-        if over():
+        if is_over():
             return
         try:
             async with asyncio.timeout(timeout):
-                while not over():
+                while not is_over():
                     waiters.append(waiter := asyncio.get_running_loop().create_future())
                     await waiter
         except TimeoutError:
             raise self._timeout_error(
-                f"no room for another {what} within {timeout} s: {self.unacknowledged} wait for the "
-                "hub's acknowledgement; it is away, or a slow subscriber holds publishers back"
+                f"no room for another {what} within {timeout} s: {self.unacknowledged} events wait for the hub's "
+                "acknowledgement; the hub is disconnected, or a slow subscriber is delaying publishers"
             ) from None
 
     def _on_capacity_freed(self, box: Outbox) -> None:
@@ -508,7 +542,7 @@ class Publisher(Component):
         self._boxes.refresh(box)
 
     def _schedule(self, box: Outbox) -> None:
-        """What a turn of the loop publishes is sent in one go."""
+        """Schedule a topic for sending. All events published in one iteration of the event loop are sent together."""
         if box.by_swarm or box.held_from is not None or (self._connected and box.live and box.unsent):
             self._sending[box.publication.topic] = box
             if not self._pump_due:
@@ -516,6 +550,7 @@ class Publisher(Component):
                 self._clock.call_soon(self._pump)
 
     def _pump(self) -> None:
+        """Send the pending events of all topics, until the connection to the hub is full."""
         self._pump_due = False
         if self._closed:
             return
@@ -525,9 +560,9 @@ class Publisher(Component):
             del self._sending[topic]
 
     def _pump_one(self, box: Outbox) -> bool:
-        """False when the path is full; ``hub_drained`` comes when it has room."""
+        """Send one topic's pending events. Return False if the connection is full; `on_hub_writable` then continues."""
         if box.held_from is not None:
-            if box.publication.acked + 1 >= box.held_from or box.window == 0:  # 0: the hub holds the rest back
+            if box.publication.acked + 1 >= box.held_from or box.window == 0:  # 0: the hub withholds the other acks
                 self._switch_to_swarm(box, box.publication.acked + 1)
             elif not self._pump_stream(box, len(box.unsent) - (box.publication.next_seq - box.held_from)):
                 return False
@@ -537,8 +572,12 @@ class Publisher(Component):
         return box.held_from is not None or self._pump_stream(box, len(box.unsent))
 
     def _pump_swarm(self, box: Outbox) -> None:
-        """What has no room waits for `look`, what is beyond the window for an acknowledgement, and while those are late
-        (protocol/gossip/batching.py) what fills no message for that or for a moment."""
+        """Hand a topic's pending events to its swarm.
+
+        Events that do not fit into the swarm's queue wait for `update_route`, and those beyond the hub's window wait
+        for an acknowledgement. While acknowledgements are late (protocol/gossip/batching.py), events that do not fill a
+        message wait for the next one or for a short timer.
+        """
         publication, topic, before = box.publication, box.publication.topic, box.next_for_swarm
         newest, now = publication.next_seq - 1, self._clock.monotonic()
         if self._connected and box.window is not None:
@@ -567,24 +606,29 @@ class Publisher(Component):
         self._schedule(box)
 
     def _send_large(self, box: Outbox, first: int, frames: list[bytes]) -> None:
-        """The swarm only names these. Each goes behind all that is not acknowledged: a hub that has left the swarm
-        would take it across the gap. The hub asks for what finds no room here."""
+        """Send the hub, by stream, the events that are too large for the swarm, which carries only references to them.
+
+        All earlier unacknowledged events are sent first, because a hub that has left the swarm would otherwise accept
+        the large one across a gap. If the connection is full, the hub requests the rest itself.
+        """
         publication = box.publication
-        most = self._swarms.max_event_bytes(publication.topic)
-        if not self._connected or max(map(len, frames)) <= most:
+        limit = self._swarms.max_event_bytes(publication.topic)
+        if not self._connected or max(map(len, frames)) <= limit:
             return
-        last = max(seq for seq, frame in enumerate(frames, first) if len(frame) > most)
+        last = max(seq for seq, frame in enumerate(frames, first) if len(frame) > limit)
         for begin, run in publication.runs(max(publication.acked, box.streamed) + 1, last):
             for seq, frame in enumerate(run, begin):
                 if not self._send([frame]):
                     return
                 box.streamed = seq
 
-    def _pump_stream(self, box: Outbox, most: int) -> bool:
+    def _pump_stream(self, box: Outbox, limit: int) -> bool:
+        """Send up to ``limit`` unsent events of a topic to the hub. Return False if the connection is full
+        or closed."""
         unsent = box.unsent
-        while most > 0:
-            batch = list(islice(unsent, min(MAX_SEND_BATCH, most)))
-            most -= len(batch)
+        while limit > 0:
+            batch = list(islice(unsent, min(MAX_SEND_BATCH, limit)))
+            limit -= len(batch)
             if not self._connected or not self._send(batch):
                 return False
             for _ in batch:

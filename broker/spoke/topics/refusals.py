@@ -24,9 +24,9 @@ from broker.runtime.owner_loop import Caller, ForeignCaller
 __all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]
 
 MAX_REFUSALS: Final = 1_024
-"""Refusals that wait to be reported. Of older ones only the number of events is remembered."""
+"""The number of unreported refusals that are kept in full. Of older ones only the number of events is remembered."""
 MAX_LISTED: Final = 5
-"""Refusals that one error describes; the rest are counted."""
+"""The number of refusals that one error message describes. The rest are only counted."""
 OTHER_TOPICS: Final = "other topics"
 
 _publishing_task: ContextVar[ref[asyncio.Task[Any]] | None] = ContextVar("publishing_task", default=None)
@@ -71,9 +71,9 @@ class Refusal:
     reason: str | EventTooLarge
     """The hub's message, or the error for events above its size limit."""
     unreported_by_caller: Counter[Caller]
-    """Events by caller, for the callers that have not been told."""
+    """The number of refused events of each caller that has not been told yet."""
     reported: bool = False
-    """Whether the program has been told of all of them, if not through each caller."""
+    """Whether the program has been told of all these events, even if not through each event's own caller."""
 
 
 Share = tuple[Refusal, int]
@@ -81,7 +81,7 @@ Share = tuple[Refusal, int]
 
 
 class Refusals:
-    """The refusals of one spoke that a caller has yet to hear of."""
+    """The refused events of one spoke that have not yet been reported to the callers that published them."""
 
     def __init__(self) -> None:
         self._pending: dict[Refusal, None] = {}
@@ -101,7 +101,7 @@ class Refusals:
     def add(self, refusal: Refusal) -> None:
         self._pending[refusal] = None
         while len(self._pending) > MAX_REFUSALS:
-            oldest = next(one for one in self._pending if one is not self._overflow)
+            oldest = next(item for item in self._pending if item is not self._overflow)
             del self._pending[oldest]
             self._overflow.unreported_by_caller[None] += oldest.unreported_by_caller.total()
             self._overflow.reported = False
@@ -113,7 +113,10 @@ class Refusals:
 
     @contextmanager
     def flushing(self) -> Iterator[list[Share]]:
-        """Collect what others are told during a flush of events without an owner, which may be the flusher's own."""
+        """Collect, during a flush, the refusals of ownerless events that are reported to other callers.
+
+        Those events may be the flusher's own, so it is told as well.
+        """
         key = object()
         try:
             yield self._flushes.setdefault(key, [])
@@ -132,36 +135,36 @@ class Refusals:
         publisher = caller.thread if isinstance(caller, ForeignCaller) else caller
         for_others = topic is None and publisher not in self._publishers
         shares: list[Share] = []
-        for refusal in [one for one in self._pending if topic in (None, one.topic)]:
-            untold = refusal.unreported_by_caller
-            own = sum(untold.pop(one) for one in list(untold) if _belongs_to(one, caller))
-            unowned = sum(untold.pop(one) for one in list(untold) if not _has_owner(one))
-            others = untold.total() if for_others else 0
+        for refusal in [item for item in self._pending if topic in (None, item.topic)]:
+            unreported = refusal.unreported_by_caller
+            own = sum(unreported.pop(item) for item in list(unreported) if _belongs_to(item, caller))
+            unowned = sum(unreported.pop(item) for item in list(unreported) if not _has_owner(item))
+            others = unreported.total() if for_others else 0
             if count := own + (0 if refusal.reported else unowned + others):
                 shares.append((refusal, count))
             if unowned and not refusal.reported:
                 for flush in self._flushes.values():
                     flush.append((refusal, unowned))
             refusal.reported |= for_others
-            if not untold:
+            if not unreported:
                 del self._pending[refusal]
         return shares
 
     def unreported(self) -> list[Share]:
         """Return the refusals that the program has not been told of."""
-        return [(one, one.unreported_by_caller.total()) for one in self._pending if not one.reported]
+        return [(item, item.unreported_by_caller.total()) for item in self._pending if not item.reported]
 
 
 def error_for(shares: list[Share]) -> BrokerError:
     """Return one error that describes all of ``shares``. The first one decides its class."""
     lines = [
-        f"{count} events of {one.topic} were not taken: {one.reason}"
-        if isinstance(one.reason, str)
-        else str(one.reason)
-        for one, count in shares[:MAX_LISTED]
+        f"{count} events of {item.topic} were not accepted: {item.reason}"
+        if isinstance(item.reason, str)
+        else str(item.reason)
+        for item, count in shares[:MAX_LISTED]
     ]
     if rest := shares[MAX_LISTED:]:
-        lines.append(f"{sum(count for _, count in rest)} more events were not taken")
+        lines.append(f"{sum(count for _, count in rest)} more events were not accepted")
     if isinstance(first := shares[0][0].reason, EventTooLarge):
         return EventTooLarge("\n".join(lines), size=first.size, limit=first.limit)
     return AccessDenied("\n".join(lines))

@@ -1,8 +1,7 @@
-"""Events that wait for the reader of a subscription, as the runs in which they came.
+"""The queue of a subscription's unread events, stored as the runs of consecutive events in which they arrived.
 
-A reader of single events is given them from a run that has been taken apart, and a reader of runs is given them as they
-are: of a batch of gossip (`codec.Run`) no event is made then. Not here: how many may wait, and what comes of too many
-(subscription.py).
+For a reader of single events, one run at a time is unpacked. A reader of runs gets them unchanged, so no event objects
+are built for a lazy `codec.Run`. subscription.py enforces the limits.
 """
 
 from __future__ import annotations
@@ -18,31 +17,31 @@ __all__ = ["UnreadQueue", "estimate_size"]
 
 
 def estimate_size(event: Event) -> int:
-    """Return roughly the bytes of an event as JSON, for one whose size on the wire is not at hand."""
+    """Estimate the size of an event as JSON, in bytes, for when its size on the wire is not available."""
     return len(marshal.dumps(tuple(event)))  # orjson does not write every depth that it reads
 
 
 class UnreadQueue:
-    """In the order of arrival."""
+    """A first-in, first-out queue of unread events that tracks their number and total size."""
 
     __slots__ = ("_later", "_later_bytes", "_next_size", "_runs", "_sizes", "next")
 
     def __init__(self) -> None:
         self.next: deque[Event] = deque()
-        """The rest of the run that was taken apart. When it is empty, `refill` takes the next one."""
+        """The remaining events of the run that was unpacked last. When it is empty, `refill` unpacks the next run."""
         self._runs: deque[Sequence[Event]] = deque()
         self._sizes: deque[int] = deque()
-        """The bytes of each of ``_runs``."""
+        """The size in bytes of each run in ``_runs``."""
         self._later = self._later_bytes = 0
         self._next_size = 0
-        """The average bytes of an event in `next`."""
+        """The average size in bytes of the events in `next`."""
 
     def __len__(self) -> int:
         return len(self.next) + self._later
 
     @property
     def bytes(self) -> int:
-        """The size of all unread events."""
+        """The total size of the unread events, in bytes."""
         return len(self.next) * self._next_size + self._later_bytes
 
     def add(self, run: Sequence[Event], size: int = 0) -> None:
@@ -54,14 +53,14 @@ class UnreadQueue:
             self._later_bytes += size
 
     def refill(self) -> bool:
-        """Whether there is a `next` event now."""
+        """Unpack the oldest run into `next` if that is empty, and return whether `next` has an event now."""
         if not self.next and self._runs:
             self._next_size = self._sizes[0] // len(self._runs[0])
             self.next.extend(self.pop_run())
         return bool(self.next)
 
     def pop_run(self) -> Sequence[Event]:
-        """The oldest run, or what is left of it. IndexError when nothing waits."""
+        """Remove and return the oldest run, or what is left of it. Raises IndexError if the queue is empty."""
         if self.next:
             run: Sequence[Event] = list(self.next)
             self.next.clear()
@@ -72,17 +71,17 @@ class UnreadQueue:
         return run
 
     def peek_runs(self) -> Iterator[Sequence[Event]]:
-        """The runs, which stay."""
+        """Yield the queued runs without removing them."""
         if self.next:
             yield self.next
         yield from self._runs
 
     def pop_all_events(self) -> list[Event]:
-        """All that wait."""
+        """Empty the queue, and return its events as one list."""
         return list(chain.from_iterable(self.pop_all_runs()))
 
     def pop_all_runs(self) -> list[Sequence[Event]]:
-        """The same, as runs."""
+        """Empty the queue, and return its events as a list of runs."""
         runs: list[Sequence[Event]] = [list(self.next), *self._runs] if self.next else list(self._runs)
         self.next.clear()
         self._runs.clear()

@@ -75,7 +75,7 @@ async def test_unacknowledged_events_have_one_bound_over_all_topics(monkeypatch)
         await until(lambda: not pub.connected)
         for number in range(9):
             await pub.publish(f"t.{number}", KB)
-        with pytest.raises(CallTimeout, match="9 wait for the hub's acknowledgement"):
+        with pytest.raises(CallTimeout, match="9 events wait for the hub's acknowledgement"):
             await pub.publish("t.0", KB, timeout=0)
         waiting = asyncio.create_task(pub.publish("t.0", KB))
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
