@@ -212,7 +212,7 @@ def test_a_reader_holds_less_than_a_frame() -> None:
 
 @pytest.mark.parametrize("payload", [b""])
 def test_an_empty_frame_is_not_written(payload: bytes) -> None:
-    with pytest.raises(ValueError, match="holds 1 to"):
+    with pytest.raises(ValueError, match="must hold 1 to"):
         frame(payload)
 
 
