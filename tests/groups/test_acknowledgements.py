@@ -15,7 +15,7 @@ from tests.rig import FAST, PATIENCE, take, until
 @pytest.mark.parametrize("ending", ["exception", "break", "cancellation"])
 @pytest.mark.parametrize("resumed_by", ["loop", "anext"])
 async def test_reading_again_fails_the_event_at_which_a_loop_ended(ending, resumed_by):
-    async with stage() as (_, admin), admin.subscribe("jobs", name="w") as events, asyncio.timeout(PATIENCE):
+    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(PATIENCE):
         await publish(admin, ["first", "second"], key="k")
         with suppress(KeyError, TimeoutError):
             async with asyncio.timeout(None) as deadline:
@@ -27,18 +27,18 @@ async def test_reading_again_fails_the_event_at_which_a_loop_ended(ending, resum
                     deadline.reschedule(0)
                     await asyncio.Event().wait()
         event = await anext(aiter(events) if resumed_by == "loop" else events)
-        assert (event.detail, event.tries, event.again) == ("first", 1, True)
+        assert (event.detail, event.tries, event.redelivered) == ("first", 1, True)
 
 
-async def test_anext_and_done_still_acknowledge_between_loops():
-    async with stage() as (_, admin), admin.subscribe("jobs", name="w") as events, asyncio.timeout(PATIENCE):
+async def test_anext_and_ack_still_acknowledge_between_loops():
+    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(PATIENCE):
         await publish(admin, range(6), key="k")
         seen = [await anext(events), await asyncio.wait_for(anext(events), PATIENCE)]
         for last in (3, 5):
             async for event in events:
                 seen.append(event)
                 if event.detail == last:
-                    await event.done()
+                    await event.ack()
                     break
         assert [(event.detail, event.tries) for event in seen] == [(n, 0) for n in range(6)]
         assert await events.settle(PATIENCE) == "complete"
@@ -61,14 +61,14 @@ async def test_a_handler_that_acknowledges_first_keeps_its_slot_and_is_drained()
 
     async def slow(event):
         begun.append(event.detail)
-        await event.done()
+        await event.ack()
         await go.wait()
         ended.append(event.detail)
 
     async def quick(event):
         elsewhere.append(event.detail)
 
-    async with stage() as (hub, admin), working(hub, slow, "slow", at_once=2) as app:
+    async with stage() as (hub, admin), working(hub, slow, "slow", concurrency=2) as app:
         await publish(admin, range(10))
         await until(lambda: row(hub)["waiting"] <= 6)
         async with working(hub, quick, "quick"):
@@ -90,7 +90,7 @@ async def test_a_handler_may_acknowledge_and_then_drain_its_own_spoke():
     unfinished = []
 
     async def work(event):
-        await event.done()
+        await event.ack()
         unfinished.append(await app.drain(2 * PATIENCE))
 
     async with stage() as (hub, admin), working(hub, work) as app:
@@ -122,7 +122,7 @@ async def test_a_stopping_member_holds_a_key_until_its_thread_has_ended(style, c
             await asyncio.to_thread(write, event.detail)
 
     async def consume():
-        async with app.subscribe("jobs", name="w", since="start") as events:
+        async with app.subscribe("jobs", group="w", since="start") as events:
             if style != "loop":
                 await events.handle(work)
             async for event in events:
@@ -169,10 +169,10 @@ async def test_a_retry_waits_for_the_thread_of_an_attempt_that_timed_out(caplog)
 
 @pytest.mark.parametrize("connected", [True, False])
 async def test_clearing_a_last_value_is_no_loss(connected):
-    async with stage(topics={"keep": {"jobs": {"events": 1}}}) as (hub, admin):
-        async with admin.subscribe("jobs", name="w") as events:
+    async with stage(topics={"retention": {"jobs": {"events": 1}}}) as (hub, admin):
+        async with admin.subscribe("jobs", group="w") as events:
             await publish(admin, ["open"])
-            await (await take(events, 1))[0].done()
+            await (await take(events, 1))[0].ack()
             if connected:
                 await publish(admin, [None], ttl=0)
                 assert await events.settle(PATIENCE) == "complete"

@@ -21,7 +21,7 @@ async def test_groups_are_unknown_while_the_store_is_not_in_use(tmp_path, caplog
         await publish(admin, ["waiting"])
     for _ in range(2):
         caplog.clear()
-        async with stage(data=tmp_path, store=MEMORY) as (_, admin), admin.subscribe("jobs", name="w") as events:
+        async with stage(data=tmp_path, store=MEMORY) as (_, admin), admin.subscribe("jobs", group="w") as events:
             assert await events.settle(PATIENCE) == "unknown"
             assert "not in use" in events.why
             assert any(one.levelname == "ERROR" and "not in use" in one.message for one in caplog.records)
@@ -41,13 +41,13 @@ async def test_a_hub_that_never_had_a_store_is_complete_in_memory(tmp_path):
 async def test_a_group_is_unknown_after_its_topics_were_not_durable(tmp_path, caplog, rule, accept):
     async with stage(data=tmp_path) as (_, admin):
         assert [await verdict(admin, "w", "jobs.*"), await verdict(admin, "other", "mail")] == ["complete"] * 2
-    async with stage(data=tmp_path, topics={"keep": {rule: False}}) as (_, admin):
+    async with stage(data=tmp_path, topics={"retention": {rule: False}}) as (_, admin):
         assert "consumer group w reports `unknown`" in caplog.text
         await admin.publish("jobs.new", "missed")
         await admin.flush()
-    async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs.*", name="w") as events:
+    async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs.*", group="w") as events:
         assert [await events.settle(PATIENCE), await verdict(admin, "other", "mail")] == ["unknown", "complete"]
-        assert "topics.keep" in events.why
+        assert "topics.retention" in events.why
         assert (await admin.call("hub.name", {"acceptLoss": True, **accept}))["accepted"]
         await until(lambda: events.verdict == "complete")
     async with stage(data=tmp_path) as (_, admin):
@@ -56,7 +56,7 @@ async def test_a_group_is_unknown_after_its_topics_were_not_durable(tmp_path, ca
 
 async def test_a_rule_that_is_older_than_the_group_leaves_it_complete(tmp_path):
     for keep in ({"jobs.video": False}, {"jobs.video": False, "mail": False}, {}):
-        async with stage(data=tmp_path, topics={"keep": keep}) as (_, admin):
+        async with stage(data=tmp_path, topics={"retention": keep}) as (_, admin):
             assert await verdict(admin, "w", "jobs.*") == "complete"
 
 
@@ -83,12 +83,12 @@ def test_which_changes_of_the_rules_hide_events(old, new, pattern, hides):
         (ValidationFailed("the input has name, and one of forget: true, retryDead: true"), "too old"),
     ],
 )
-async def test_broker_name_gives_advice_that_applies(tmp_path, monkeypatch, error, expected):
+async def test_broker_group_gives_advice_that_applies(tmp_path, monkeypatch, error, expected):
     def change(*_):
         raise error
 
     monkeypatch.setattr(CoordinatorProxy, "change", change)
     async with stage(data=tmp_path) as (hub, _):
-        ended = await asyncio.to_thread(broker, "name", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
+        ended = await asyncio.to_thread(broker, "group", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
     assert expected in ended.stderr
     assert "--timeout" not in ended.stderr

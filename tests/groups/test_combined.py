@@ -1,4 +1,4 @@
-"""Names and wills beside other things: WebSocket, gossip, an older hub, and arguments that are nearly right."""
+"""Consumer groups and wills combined with WebSocket, gossip, an older hub, and nearly valid arguments."""
 
 import asyncio
 from fractions import Fraction
@@ -16,11 +16,11 @@ from tests.rig import FAST, PATIENCE, details, spokes, take
 async def test_over_websocket_with_large_events_a_dead_letter_and_a_last_value(tmp_path):
     values = [f'{number}"\U0001f980' * 100_000 for number in range(6)]
     async with (
-        stage({"tries": 1}, data=tmp_path, http="127.0.0.1:0") as (hub, _),
+        stage({"max_attempts": 1}, data=tmp_path, http="127.0.0.1:0") as (hub, _),
         connect(hub.url, options=FAST, presence=True) as spoke,
     ):
         await publish(spoke, values, key="k", ttl=3_600)
-        async with spoke.subscribe("jobs", name="w", since="start") as events:
+        async with spoke.subscribe("jobs", group="w", since="start") as events:
             taken = await take(events, len(values))
             taken[-1].retry()
             assert (details(taken), await events.settle(PATIENCE)) == (values, "complete")
@@ -45,13 +45,13 @@ async def test_on_a_topic_that_goes_by_gossip(tmp_path):
         assert details(await handle(admin, len(values))) == values
 
 
-async def test_an_older_hub_has_no_names_and_no_wills(monkeypatch, caplog):
+async def test_an_older_hub_has_no_groups_and_no_wills(monkeypatch, caplog):
     monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
     async with stage() as (hub, _), connect(hub.ticket, options=FAST, will=Will("gone")) as spoke:
-        with pytest.raises(TopicError, match="knows no names") as caught:
+        with pytest.raises(TopicError, match="too old for consumer groups") as caught:
             await handle(spoke, 0)
         assert caught.value.code == "NOT_KEPT"
-        assert "neither presence nor wills" in caplog.text
+        assert "too old for presence and wills" in caplog.text
         assert await spoke.call("hub.topics") == await spoke.call("hub.names") == []
 
 
@@ -59,7 +59,7 @@ async def test_seconds_are_any_real_number():
     async with (
         stage() as (hub, admin),
         connect(hub.ticket, options=FAST, will=Will("gone", after=Fraction(1, 2))) as spoke,
-        spoke.subscribe("jobs", name="w") as events,
+        spoke.subscribe("jobs", group="w") as events,
     ):
         await publish(admin, [1])
         (await take(events, 1))[0].retry(Fraction(1, 100))
@@ -71,12 +71,12 @@ async def forgot_the_event(): ...
 
 def test_a_listener_that_takes_no_event_is_refused_when_it_is_declared():
     with pytest.raises(TypeError, match="takes an event"):
-        Spoke().on("jobs", name="w")(forgot_the_event)
+        Spoke().on("jobs", group="w")(forgot_the_event)
 
 
 @pytest.mark.parametrize("function", [repr, None, forgot_the_event])
-async def test_what_cannot_handle_events_costs_them_no_try(function):
-    async with stage() as (hub, admin), admin.subscribe("jobs", name="w") as events:
+async def test_an_invalid_handler_costs_events_no_attempt(function):
+    async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
         await publish(admin, [1])
         with pytest.raises(TypeError, match="async function that takes an event"):
             await asyncio.wait_for(events.handle(function), PATIENCE)

@@ -1,4 +1,4 @@
-"""Names as programs use them, with a hub on loopback."""
+"""Consumer groups as programs use them, with a hub on loopback."""
 
 import asyncio
 import time
@@ -18,11 +18,11 @@ ADMIN = ext.generate_secret()
 
 
 @asynccontextmanager
-async def stage(names=(), **config):
-    """A hub whose tries follow at once, and its administrator."""
+async def stage(groups=(), **config):
+    """Yield a hub that retries failed events immediately, and a spoke of its administrator."""
     admission = {"admins": [ext.node_id(ADMIN)]}
     async with (
-        a_hub(names={"delay": 0.001, "tries": 3, **dict(names)}, admission=admission, **config) as hub,
+        a_hub(groups={"delay": 0.001, "max_attempts": 3, **dict(groups)}, admission=admission, **config) as hub,
         connect(hub.ticket, secret=ADMIN, name="admin", options=FAST) as admin,
     ):
         yield hub, admin
@@ -31,7 +31,7 @@ async def stage(names=(), **config):
 @asynccontextmanager
 async def working(hub, function, who="worker", pattern="jobs", **options):
     app = Spoke(who, options=FAST)
-    app.on(pattern, name="w", **options)(function)
+    app.on(pattern, group="w", **options)(function)
     app.start(hub.ticket)
     try:
         await until(lambda: who in row(hub).get("members", ()))
@@ -55,33 +55,33 @@ async def publish(spoke, values, topic="jobs", **options):
 
 
 async def handle(spoke, count, pattern="jobs", **options):
-    """So many, and no more wait."""
-    async with spoke.subscribe(pattern, name="w", **options) as events:
+    """Acknowledge and return ``count`` events of the group ``w``, and check that no more are waiting."""
+    async with spoke.subscribe(pattern, group="w", **options) as events:
         taken = await take(events, count)
         if taken:
-            await taken[-1].done()
+            await taken[-1].ack()
         assert await events.settle(PATIENCE) != "pending"
         return taken
 
 
-async def test_a_name_goes_on_where_it_was_after_a_restart(tmp_path):
+async def test_a_group_resumes_after_a_restart(tmp_path):
     async with stage(data=tmp_path) as (_, admin):
         await publish(admin, ["before"])
-        async with admin.subscribe("jobs", name="w") as events:
+        async with admin.subscribe("jobs", group="w") as events:
             await publish(admin, range(5))
             async for event in events:
-                assert not event.again
+                assert not event.redelivered
                 if event.detail == 2:
                     break
     async with stage(data=tmp_path) as (_, admin):
         await publish(admin, [5])
         rest = await handle(admin, 4, since="start")
         assert details(rest) == [2, 3, 4, 5]
-        assert (rest[0].again, rest[0].tries, rest[-1].again) == (True, 0, False)
+        assert (rest[0].redelivered, rest[0].tries, rest[-1].redelivered) == (True, 0, False)
 
 
 @pytest.mark.parametrize(("since", "expected"), [(None, []), ("last", [2]), ("start", [0, 1, 2])])
-async def test_since_says_where_a_new_name_begins(since, expected):
+async def test_since_sets_where_a_new_group_starts(since, expected):
     async with stage() as (_, admin):
         await publish(admin, range(3))
         assert details(await handle(admin, len(expected), since=since)) == expected
@@ -113,8 +113,8 @@ async def test_members_share_and_keep_each_key_in_order_through_failures():
 
     async with (
         stage() as (hub, admin),
-        working(hub, worker("a"), "a", at_once=3),
-        working(hub, worker("b"), "b", at_once=3),
+        working(hub, worker("a"), "a", concurrency=3),
+        working(hub, worker("b"), "b", concurrency=3),
     ):
         for number in range(1_400):
             await admin.publish("jobs", number, key=str(number % 7))
@@ -124,7 +124,7 @@ async def test_members_share_and_keep_each_key_in_order_through_failures():
     assert by == {"a", "b"}
 
 
-async def test_a_key_that_waits_for_its_next_try_holds_up_no_other():
+async def test_a_key_that_waits_for_a_retry_blocks_no_other():
     seen = []
 
     async def work(event):
@@ -143,7 +143,7 @@ async def test_a_key_that_waits_for_its_next_try_holds_up_no_other():
 
 async def test_in_order_the_second_stands_by():
     async with stage() as (_, admin):
-        first, second = (admin.subscribe("jobs", name="w", in_order=True) for _ in range(2))
+        first, second = (admin.subscribe("jobs", group="w", in_order=True) for _ in range(2))
         async with first, second:
             await publish(admin, range(4))
             assert details(await take(first, 3)) == [0, 1, 2]
@@ -151,12 +151,12 @@ async def test_in_order_the_second_stands_by():
             assert details(await take(second, 2)) == [2, 3]
 
 
-async def test_a_dead_letter_returns_to_its_name_alone():
-    tries, mended = [], []
+async def test_a_dead_letter_is_redelivered_to_its_group_only():
+    tries, fixed = [], []
 
     async def work(event):
         tries.append((event.type, event.author, event.detail, event.tries))
-        if not mended:
+        if not fixed:
             raise ValueError("no such picture")
 
     async with (
@@ -171,7 +171,7 @@ async def test_a_dead_letter_returns_to_its_name_alone():
         assert (
             letter.meta["dead"].items() >= {"topic": "jobs", "tries": 3, "why": "ValueError: no such picture"}.items()
         )
-        mended.append(True)
+        fixed.append(True)
         for expected in (1, 0):
             assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == expected
         await idle(hub)
@@ -181,11 +181,11 @@ async def test_a_dead_letter_returns_to_its_name_alone():
         assert details(await take(all, 2)) == ["poison", "end"]
 
 
-async def test_in_a_loop_an_exception_or_retry_is_a_failed_try():
+async def test_in_a_loop_an_exception_or_retry_is_a_failed_attempt():
     async with stage() as (_, admin):
         await publish(admin, [1])
         with pytest.raises(KeyError):  # noqa: PT012
-            async with admin.subscribe("jobs", name="w", since="start") as events:
+            async with admin.subscribe("jobs", group="w", since="start") as events:
                 (await anext(events)).retry()
                 raise KeyError(await anext(events))
         assert [event.tries for event in await handle(admin, 1)] == [2]
@@ -196,14 +196,14 @@ async def test_events_as_large_and_deep_as_can_be():
     for _ in range(248):
         deep = [deep]
     large = '"\U0001f600' * 650
-    async with stage({"tries": 1}, limits={"max_frame_bytes": 4_096}) as (hub, admin):
-        async with admin.subscribe("hub.dead.w") as letters, admin.subscribe("jobs", name="w") as events:
+    async with stage({"max_attempts": 1}, limits={"max_frame_bytes": 4_096}) as (hub, admin):
+        async with admin.subscribe("hub.dead.w") as letters, admin.subscribe("jobs", group="w") as events:
             await publish(admin, [deep, large])
-            for expected, buried in ((deep, deep), (large, None)):
+            for expected, dead_detail in ((deep, deep), (large, None)):
                 (event,) = await take(events, 1)
                 assert event.detail == expected
                 event.retry()
-                assert details(await take(letters, 1)) == [buried]
+                assert details(await take(letters, 1)) == [dead_detail]
         await admin.call("hub.name", {"name": "w", "retryDead": True})
         assert details(await handle(admin, 1)) == [deep]
         assert row(hub)["lost"] == 1
@@ -217,24 +217,24 @@ async def test_a_backlog_larger_than_a_connection_takes():
 
     async with stage() as (hub, admin):
         await publish(admin, ["x" * 500_000] * 30)
-        async with working(hub, work, at_once=30, since="start"):
+        async with working(hub, work, concurrency=30, since="start"):
             await until(lambda: len(sizes) == 30)
     assert sizes == [500_000] * 30
 
 
-async def test_what_was_removed_or_has_expired_is_lost_by_name():
-    async with stage(topics={"keep": {"jobs": {"events": 3}}}) as (hub, admin):
+async def test_removed_and_expired_events_are_reported_as_lost():
+    async with stage(topics={"retention": {"jobs": {"events": 3}}}) as (hub, admin):
         await handle(admin, 0)
         await publish(admin, range(6))
         await publish(admin, ["stale"], ttl=0)
         await until(lambda: row(hub)["lost"] >= 4)
         assert details(await handle(admin, 2)) == [4, 5]
         await idle(hub)
-        async with admin.subscribe("jobs", name="w") as events:
+        async with admin.subscribe("jobs", group="w") as events:
             assert (events.verdict, events.why) == ("lost(5)", "4 of jobs (size); 1 of jobs (expired)")
 
 
-async def test_a_slow_member_keeps_what_it_has_begun_and_no_more():
+async def test_a_slow_member_keeps_only_the_events_it_has_started():
     begun, go = [], asyncio.Event()
 
     async def work(event):
@@ -254,7 +254,7 @@ async def test_a_slow_member_keeps_what_it_has_begun_and_no_more():
     assert sorted(begun) == list(range(300))
 
 
-async def test_draining_finishes_what_is_begun_and_closing_gives_it_back():
+async def test_draining_finishes_started_events_and_closing_releases_them():
     begun, go = [], asyncio.Event()
 
     async def work(event):
@@ -262,16 +262,19 @@ async def test_draining_finishes_what_is_begun_and_closing_gives_it_back():
         await (go if event.detail == 0 else asyncio.Event()).wait()
 
     async with stage() as (hub, admin):
-        async with working(hub, work, at_once=2) as app:
+        async with working(hub, work, concurrency=2) as app:
             await publish(admin, range(3))
             await until(lambda: len(begun) == 2)
             asyncio.get_running_loop().call_later(0.01, go.set)
             assert await app.drain(0.3) == 1
         assert begun == [0, 1]
-        assert [(one.detail, one.again, one.tries) for one in await handle(admin, 2)] == [(1, True, 0), (2, False, 0)]
+        assert [(one.detail, one.redelivered, one.tries) for one in await handle(admin, 2)] == [
+            (1, True, 0),
+            (2, False, 0),
+        ]
 
 
-async def test_who_is_cancelled_while_it_leaves_has_left():
+async def test_a_member_that_is_cancelled_while_leaving_has_left():
     async def work(event):
         try:
             handling.cancel()
@@ -279,7 +282,7 @@ async def test_who_is_cancelled_while_it_leaves_has_left():
         finally:
             handling.cancel()
 
-    async with stage() as (hub, admin), admin.subscribe("jobs", name="w") as events:
+    async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
         handling = asyncio.create_task(events.handle(work))
         await publish(admin, [1])
         await until(lambda: not row(hub)["members"])
@@ -290,7 +293,7 @@ async def test_a_listener_may_close_its_spoke():
     closed = asyncio.Event()
 
     async def work(event):
-        await event.done()
+        await event.ack()
         await app.close()
         closed.set()
 
@@ -308,10 +311,10 @@ async def test_rewind_and_forget(tmp_path):
         await handle(admin, 2, since="start")
         for to, expected in (("start", [0, 1]), (between, [1]), ("now", [])):
             assert (await admin.call("hub.name", {"name": "w", "rewind": to}))["waiting"] == len(expected)
-            assert [(one.detail, one.again) for one in await handle(admin, len(expected))] == [
+            assert [(one.detail, one.redelivered) for one in await handle(admin, len(expected))] == [
                 (n, True) for n in expected
             ]
-        async with admin.subscribe("jobs", name="w"):
+        async with admin.subscribe("jobs", group="w"):
             for input, why in [({"forget": True}, "stop them"), ({"rewind": True}, "one of"), ({}, "one of")]:
                 with pytest.raises(ValidationFailed, match=why):
                     await admin.call("hub.name", {"name": "w", **input})
@@ -330,39 +333,44 @@ async def test_a_hub_that_has_lost_its_store_makes_the_verdict_unknown(tmp_path)
     try:
         async with stage(**config) as (hub, admin):
             app.start(hub.ticket)
-            events = await app.subscribe("jobs", name="w").__aenter__()
+            events = await app.subscribe("jobs", group="w").__aenter__()
             assert events.verdict == "complete"
             await publish(admin, ["old"])
             await take(events, 1)
         async with stage(**config) as (hub, admin):
             await publish(admin, ["new"])
-            (event,) = await take(events, 1)  # reports the old one, which had the same place
-            await event.done()
+            (event,) = await take(events, 1)  # acknowledges the old event, which had the same index
+            await event.ack()
             assert (event.detail, await events.settle()) == ("new", "unknown")
     finally:
         await app.close()
 
 
-async def test_what_cannot_be_a_name_is_refused_at_once():
-    async with stage({"most": 1}, topics={"keep": {"ticks": False}}) as (_, admin):
+async def test_an_invalid_group_is_refused_immediately():
+    async with stage({"max_groups": 1}, topics={"retention": {"ticks": False}}) as (_, admin):
         await handle(admin, 0)
         for pattern, options, code in [
-            ("other", {"name": "w"}, "NAME_TAKEN"),
-            ("jobs", {"name": "w", "in_order": True}, "NAME_TAKEN"),
-            ("ticks", {"name": "v"}, "NOT_KEPT"),
-            ("jobs", {"name": "v"}, "LIMIT"),
-            ("jobs", {"name": "a.b"}, "BAD_NAME"),
+            ("other", {"group": "w"}, "NAME_TAKEN"),
+            ("jobs", {"group": "w", "in_order": True}, "NAME_TAKEN"),
+            ("ticks", {"group": "v"}, "NOT_KEPT"),
+            ("jobs", {"group": "v"}, "LIMIT"),
+            ("jobs", {"group": "a.b"}, "BAD_NAME"),
         ]:
             with pytest.raises(TopicError) as refused:
                 await admin.subscribe(pattern, **options).__aenter__()
             assert refused.value.code == code
-        for options in [{"since": 3}, {"at_once": 0}, {"at_once": 2, "in_order": True}, {"name": None, "at_once": 2}]:
+        for options in [
+            {"since": 3},
+            {"concurrency": 0},
+            {"concurrency": 2, "in_order": True},
+            {"group": None, "concurrency": 2},
+        ]:
             for declare in (admin.subscribe, admin.on):
                 with pytest.raises(ValueError, match=r"since|concurrency"):
-                    declare("jobs", **{"name": "w", **options})
+                    declare("jobs", **{"group": "w", **options})
 
 
-async def test_scopes_say_who_may_use_and_change_a_name():
+async def test_scopes_control_who_may_join_and_change_a_group():
     access = {"scopes": {"some": {"subscribe": ["mine"], "call": [">"]}}, "default": ["some"]}
     async with stage(access=access) as (hub, admin), spokes(hub.ticket, "guest") as (guest,):
         await handle(admin, 0)
@@ -372,17 +380,17 @@ async def test_scopes_say_who_may_use_and_change_a_name():
             await handle(guest, 0, "mine")
         with pytest.raises(AccessDenied, match="administrators"):
             await guest.call("hub.name", {"name": "w", "forget": True})
-        async with guest.subscribe("mine", name="own"):
+        async with guest.subscribe("mine", group="own"):
             assert [one["name"] for one in await guest.call("hub.names")] == ["own", "w"]
 
 
-async def test_a_member_whose_scopes_are_taken_ends():
+async def test_a_member_whose_scopes_are_revoked_ends():
     access = {"scopes": {"some": {"subscribe": ["jobs"]}, "none": {}}, "default": ["some"]}
     secret = ext.generate_secret()
     async with (
         stage(access=access) as (hub, admin),
         connect(hub.ticket, secret=secret) as guest,
-        guest.subscribe("jobs", name="w") as events,
+        guest.subscribe("jobs", group="w") as events,
         connect((await admin.call("hub.invite", {"scopes": ["none"]}))["ticket"], secret=secret),
     ):
         await publish(admin, ["secret"])
@@ -390,7 +398,7 @@ async def test_a_member_whose_scopes_are_taken_ends():
             await take(events, 1)
 
 
-async def test_reports_about_what_was_not_dealt_change_nothing():
+async def test_reports_about_undispatched_events_change_nothing():
     async with stage() as (hub, admin), a_peer(hub.ticket) as peer:
         await publish(admin, range(2))
         peer.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "since": "start"})
@@ -403,7 +411,7 @@ async def test_reports_about_what_was_not_dealt_change_nothing():
         assert (await peer.end())[0] == CloseCode.BAD_MESSAGE
 
 
-async def test_names_and_a_second_hub_exclude_each_other(tmp_path):
+async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path):
     async with two_hubs(tmp_path) as (one, _), connect(one.ticket) as spoke:
         with pytest.raises(TopicError, match="Redis"):
             await handle(spoke, 0)
@@ -432,8 +440,8 @@ async def test_open_events_and_members_are_bounded(monkeypatch):
         assert (row(hub)["failed"], row(hub)["waiting"]) == (4, 10)
 
 
-async def test_a_topic_that_ends_for_room_is_lost_and_may_begin_anew():
-    async with stage(topics={"most_topics": 1}) as (hub, admin):
+async def test_an_evicted_topic_is_lost_and_may_start_again():
+    async with stage(topics={"max_topics": 1}) as (hub, admin):
         await handle(admin, 0)
         await admin.publish("jobs", "gone before it is stored")
         await publish(admin, [0], "other")

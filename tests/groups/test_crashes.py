@@ -17,8 +17,8 @@ class Group:
     def __init__(self, details, *, attempts=5, concurrency=8):
         self.rules, self.concurrency = GroupRules(max_attempts=attempts, delay=0.01, grace=1.0), concurrency
         self.frames = [encode("jobs", detail) for detail in details]
-        self.name = ConsumerGroup("w", ["jobs"], self.rules, 1, in_order=False)
-        self.name.progress.grow(self.name.track("jobs"), len(self.frames))
+        self.consumer_group = ConsumerGroup("w", ["jobs"], self.rules, 1, in_order=False)
+        self.consumer_group.progress.grow(self.consumer_group.track("jobs"), len(self.frames))
         self.now, self.workers, self.reports = 0.0, 0, 0
         self.records, self.dead = {}, []
         self.start_worker()
@@ -26,36 +26,36 @@ class Group:
     def start_worker(self):
         self.workers += 1
         self.member = GroupMember(GroupJoin(f"m{self.workers}", "w", ["jobs"], at_once=self.concurrency))
-        self.seat = self.name.dispatcher.join(self.member.join().member, self.concurrency, self.now)
+        self.state = self.consumer_group.dispatcher.join(self.member.join().member, self.concurrency, self.now)
 
     def crash(self, *, restart_hub=False):
-        self.name.dispatcher.on_disconnected(self.seat, self.now)
+        self.consumer_group.dispatcher.on_disconnected(self.state, self.now)
         self.now += self.rules.grace
-        self.name.dispatcher.expire(self.now)
+        self.consumer_group.dispatcher.expire(self.now)
         self.commit()
         if restart_hub:
-            ((self.name, _),) = restore(self.records, self.rules, self.now, self.now)
+            ((self.consumer_group, _),) = restore(self.records, self.rules, self.now, self.now)
         self.now += 10  # past the retry delay
         self.start_worker()
 
     def commit(self):
-        self.dead += [decode(dead.frame).detail for dead in self.name.dispatcher.dead_letters]
-        self.name.dispatcher.dead_letters.clear()
-        self.records |= orjson.loads(orjson.dumps(dict(self.name.take_changes(self.now, self.now))))
+        self.dead += [decode(dead.frame).detail for dead in self.consumer_group.dispatcher.dead_letters]
+        self.consumer_group.dispatcher.dead_letters.clear()
+        self.records |= orjson.loads(orjson.dumps(dict(self.consumer_group.take_changes(self.now, self.now))))
         self.records = {key: value for key, value in self.records.items() if value is not None}
 
     def exchange(self):
         """Deliver what is due in both directions, and return the jobs that the worker runs then."""
-        dealer, progress = self.name.dispatcher, self.name.progress
+        dispatcher, progress = self.consumer_group.dispatcher, self.consumer_group.progress
         if (report := self.member.take_report(self.now)) is not None:
             self.reports += 1
-            dealer.on_report(self.seat, report, self.now)
-            self.member.on_status(GroupStatus(self.seat.id, report.ref))
+            dispatcher.on_report(self.state, report, self.now)
+            self.member.on_status(GroupStatus(self.state.id, report.ref))
         if (wanted := progress.next_read(wants_more=True)) is not None:
             run = EventRun(wanted.start, 0.0, 0.0, self.frames[wanted.start :])
             progress.on_read(wanted, [run], len(self.frames), has_members=True)
-        for events in dealer.dispatch(self.now, self.now).values():
-            self.member.on_work(Work(self.seat.id, self.seat.last_report, events), 4096, self.now)
+        for events in dispatcher.dispatch(self.now, self.now).values():
+            self.member.on_work(Work(self.state.id, self.state.last_report, events), 4096, self.now)
         self.commit()
         while self.member.start_next(self.now):
             pass
@@ -116,14 +116,14 @@ def test_a_batch_does_not_wait_for_a_slow_job():
     (slow,) = group.exchange()
     group.now += MAX_ACK_DELAY
     group.exchange()
-    assert group.name.progress.waiting == 2_000 - slow.event.detail
+    assert group.consumer_group.progress.waiting == 2_000 - slow.event.detail
 
 
 def test_jobs_that_are_not_quick_are_acknowledged_before_the_next_begins():
     group = Group(range(100), concurrency=1)
     for number in range(50):
         (job,) = group.exchange()
-        assert group.name.progress.waiting == 100 - number
+        assert group.consumer_group.progress.waiting == 100 - number
         group.finish(job, 2 * MAX_ACK_DELAY)
 
 

@@ -65,7 +65,7 @@ async def test_a_failed_job_holds_its_key_until_its_thread_has_ended(style, fail
                 async for event in events:
                     await work(event)
 
-    async with stage() as (hub, admin), admin.subscribe("jobs", name="w") as events:
+    async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
         consuming = asyncio.create_task(consume(events))
         try:
             await publish(admin, [1, 2], key="k")

@@ -1,10 +1,16 @@
-"""The hub's own topics are found only by who asks for them."""
+"""The hub's own topics match only patterns that name them explicitly."""
 
 import pytest
 
 from broker.errors import TopicError
-from broker.protocol.access.policy import contains
-from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_pattern, check_topic, matches
+from broker.protocol.topics.patterns import (
+    SubscribeOptions,
+    SubscriptionTable,
+    check_pattern,
+    check_topic,
+    contains,
+    matches,
+)
 from broker.protocol.topics.trie import TopicTrie
 
 
@@ -20,7 +26,7 @@ def test_every_matcher_agrees(pattern):
     assert {*map(bool, found), matches(pattern, topic), contains([pattern], topic)} == {pattern.startswith("hub.dead")}
 
 
-def test_they_stay_reserved():
+def test_hub_topics_stay_reserved():
     for check, name in [(check_topic, "hub.dead.w"), (check_pattern, "hub.>"), (check_pattern, "hub.register")]:
         with pytest.raises(TopicError, match="reserved"):
             check(name)

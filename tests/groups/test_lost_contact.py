@@ -85,7 +85,7 @@ async def test_a_member_whose_job_went_to_another_is_warned_and_not_cancelled(cl
     begun, ended, go = asyncio.Event(), [], asyncio.Event()
 
     async def work(event):
-        if not event.again:
+        if not event.redelivered:
             begun.set()
             await go.wait()
         ended.append(event.tries)

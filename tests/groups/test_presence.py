@@ -20,8 +20,8 @@ async def watching(hub):
 
 
 @asynccontextmanager
-async def mortal(hub, after=0.0, detail="gone", topic="state", **options):
-    """It goes without a goodbye."""
+async def crashing_peer(hub, after=0.0, detail="gone", topic="state", **options):
+    """Yield a peer with a will, which disconnects without a goodbye."""
     async with a_peer(hub.ticket, **options) as peer:
         peer.say("hub.presence", {"after": after, "will": json.dumps({"type": topic, "detail": detail})})
         peer.say("call.requested", {"requestId": "r", "operationId": "hub.names"})
@@ -30,13 +30,13 @@ async def mortal(hub, after=0.0, detail="gone", topic="state", **options):
 
 
 async def all_of(events, count):
-    """So many, and nothing more has been published."""
+    """Return ``count`` events' online flags or details, and check that no more were published."""
     taken = await take(events, count)
     assert (await events.settle(), events.queued) == ("complete", 0)
     return [one["online"] if isinstance(one, dict) else one for one in details(taken)]
 
 
-async def test_a_break_is_not_told_and_a_goodbye_leaves_no_will():
+async def test_a_reconnect_is_not_published_and_a_goodbye_leaves_no_will():
     async with a_hub() as hub, watching(hub) as events:
         async with connect(hub.ticket, name="sensor", will=Will("state", "gone", after=600), options=FAST) as sensor:
             assert details(await take(events, 1)) == [{"id": sensor.node_id, "name": "sensor", "online": True}]
@@ -45,7 +45,7 @@ async def test_a_break_is_not_told_and_a_goodbye_leaves_no_will():
         assert await all_of(events, 1) == [False]
 
 
-async def test_who_comes_late_sees_who_is_there():
+async def test_a_late_subscriber_sees_who_is_online():
     async with a_hub() as hub, connect(hub.ticket, presence=True) as sensor:
         await sensor.call("hub.spokes")
         async with watching(hub) as events:
@@ -55,7 +55,10 @@ async def test_who_comes_late_sees_who_is_there():
 async def test_the_last_connection_of_a_node_leaves_the_newest_will():
     secret = ext.generate_secret()
     async with a_hub() as hub, watching(hub) as events:
-        async with mortal(hub, detail="old", secret=secret) as old, mortal(hub, detail="new", secret=secret):
+        async with (
+            crashing_peer(hub, detail="old", secret=secret) as old,
+            crashing_peer(hub, detail="new", secret=secret),
+        ):
             old.endpoint.close_connection(old.conn, 0, "")
             await until(lambda: len(hub.router.sessions) == 2)
             assert await all_of(events, 1) == [True]
@@ -66,7 +69,7 @@ async def test_the_last_connection_of_a_node_leaves_the_newest_will():
 async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.RECONNECT_TIME", 0.3)
     async with a_hub(data=tmp_path) as hub:
-        sensor = mortal(hub, after=0.2)
+        sensor = crashing_peer(hub, after=0.2)
         await sensor.__aenter__()
     await sensor.__aexit__(None, None, None)
     for _ in range(2):
@@ -77,18 +80,18 @@ async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize(("topic", "code"), [("state", "ACCESS_DENIED"), ("hub.presence.x", "RESERVED_TOPIC")])
-async def test_a_will_says_only_what_its_spoke_may(topic, code):
+async def test_a_will_needs_permission_to_publish(topic, code):
     access = {"scopes": {"s": {"subscribe": ["state", "hub.presence.*"], "call": [">"]}}, "default": ["s"]}
     async with a_hub(access=access) as hub, watching(hub) as events:
-        async with mortal(hub, topic=topic) as peer:
+        async with crashing_peer(hub, topic=topic) as peer:
             await peer.hears("hub.error", code=code)
         assert await all_of(events, 2) == [True, False]
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
-async def test_the_hubs_topics_are_its_own(carrier):
+async def test_spokes_cannot_publish_to_presence_topics(carrier):
     async with a_hub(topics={"carrier": carrier}) as hub, watching(hub) as events:
-        async with mortal(hub) as peer:
+        async with crashing_peer(hub) as peer:
             topic = f"hub.presence.{peer.endpoint.node_id}"
             peer.say(topic, {"online": False})
             await peer.hears("hub.error", about=topic)
@@ -104,24 +107,24 @@ def test_a_will_is_checked_when_it_is_made():
             Will(*arguments)
 
 
-async def test_who_has_moved_to_another_hub_leaves_no_will(tmp_path):
+async def test_a_spoke_that_moved_to_another_hub_leaves_no_will(tmp_path):
     secret = ext.generate_secret()
     async with two_hubs(tmp_path) as (one, two), watching(one) as events:
-        async with mortal(two, detail="at two", secret=secret):
-            async with mortal(one, detail="at one", secret=secret):
+        async with crashing_peer(two, detail="at two", secret=secret):
+            async with crashing_peer(one, detail="at one", secret=secret):
                 pass
             assert await all_of(events, 2) == [True, False]
         assert details(await take(events, 1)) == ["at two"]
 
 
-async def test_presence_is_bounded_and_ends_no_topic_of_users(monkeypatch):
+async def test_presence_is_bounded_and_evicts_no_user_topic(monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.MAX_PRESENT", 1)
-    async with a_hub(topics={"most_topics": 2}) as hub:
+    async with a_hub(topics={"max_topics": 2}) as hub:
         for _ in range(3):
             async with connect(hub.ticket, presence=True) as spoke:
                 await spoke.publish("users")
                 await spoke.flush()
-                async with mortal(hub) as second:
+                async with crashing_peer(hub) as second:
                     await second.hears("hub.error", code="LIMIT")
                 assert set(hub.router.topics.by_name) == {"users", f"hub.presence.{spoke.node_id}"}
         assert hub.router.topics.by_name["users"].published == 3

@@ -1,4 +1,4 @@
-"""Names and wills with real processes that are killed, frozen and slow; the commands; the examples."""
+"""Consumer groups and wills with real processes that are killed, frozen and slow; also the commands and examples."""
 
 import asyncio
 import json
@@ -11,9 +11,10 @@ import pytest
 
 from broker import connect
 from tests.cli.processes import COMMAND, ROOT, Running, broker, rows
+from tests.groups.rig import drop_connection
 from tests.rig import FAST, PATIENCE, details, take
 
-CONFIG = "[names]\ntries = {tries}\ndelay = 0.01\ngrace = {grace}\nsilence = {silence}\n"
+CONFIG = "[groups]\nmax_attempts = {max_attempts}\ndelay = 0.01\ngrace = {grace}\nsession_timeout = {session_timeout}\n"
 TICKET = "@hub.ticket"
 
 DYING_HUB = """
@@ -49,7 +50,7 @@ from broker import Spoke, run
 
 app = Spoke()
 
-@app.on("jobs", name="w", in_order=True, since="start")
+@app.on("jobs", group="w", in_order=True, since="start")
 async def work(event):
     if event.detail == "poison":
         os.kill(os.getpid(), signal.SIGKILL)
@@ -72,8 +73,10 @@ async def start(tmp_path, monkeypatch):
 
 @pytest.fixture
 def hub(start, tmp_path):
-    def hub(tries=5, grace=10.0, silence=30.0, command=COMMAND, **env):
-        (tmp_path / "hub.toml").write_text(CONFIG.format(tries=tries, grace=grace, silence=silence))
+    def hub(max_attempts=5, grace=10.0, session_timeout=30.0, command=COMMAND, **env):
+        (tmp_path / "hub.toml").write_text(
+            CONFIG.format(max_attempts=max_attempts, grace=grace, session_timeout=session_timeout)
+        )
         options = "--open --http off --json --data data --ticket-file hub.ticket --config hub.toml"
         running = start("hub", *options.split(), command=command, **env)
         running.row()
@@ -100,7 +103,7 @@ async def publish(topic, *values):
 
 
 async def at_rest():
-    """The name's row, once nothing of it is open."""
+    """Return the group's row once it has no unsettled events."""
     async with connect(TICKET) as spoke, asyncio.timeout(2 * PATIENCE):
         while True:
             (row,) = await spoke.call("hub.names")
@@ -110,7 +113,7 @@ async def at_rest():
 
 
 async def test_the_example_worker_survives_kill_9_of_itself_and_of_the_hub(hub, start):
-    first = hub(silence=2.0)
+    first = hub(session_timeout=2.0)
     await publish("jobs.resize", *({"picture": str(n), "seconds": 0.2} for n in range(24)))
     worker = start(command=example("09_worker"))
     said = [await line(worker) for _ in range(10)]
@@ -125,12 +128,12 @@ async def test_the_example_worker_survives_kill_9_of_itself_and_of_the_hub(hub, 
     said += worker.stdout.read().decode().splitlines()
     assert {one for one in said if one.startswith("done")} == {f"done {n}" for n in range(24)}
     begun = [one for one in said if one.startswith("begun")]
-    assert len(begun) == len(set(begun)), "what comes again says so"
+    assert len(begun) == len(set(begun)), "a redelivered event is flagged"
     assert row["dead"] == row["lost"] == 0
 
 
 async def test_a_frozen_member_loses_its_event_and_a_slow_one_does_not(hub, start):
-    hub(silence=2.0)
+    hub(session_timeout=2.0)
     await publish("jobs.resize", {"picture": "a", "seconds": 3})
     frozen = start(command=example("09_worker"))
     assert await line(frozen) == "begun a"
@@ -147,7 +150,7 @@ async def test_a_frozen_member_loses_its_event_and_a_slow_one_does_not(hub, star
 
 
 async def test_an_event_that_kills_its_members_becomes_a_dead_letter_and_no_other(hub, start):
-    hub(tries=2, silence=1.5)
+    hub(max_attempts=2, session_timeout=1.5)
     await publish("jobs", 1, 2, 3, "poison", 4)
     said = []
     while "4" not in said:
@@ -162,21 +165,21 @@ async def test_an_event_that_kills_its_members_becomes_a_dead_letter_and_no_othe
 
 @pytest.mark.parametrize("die", ["settle before", "settle after", "dead before", "dead after"])
 async def test_a_hub_that_is_killed_at_an_outcome_has_it_once(hub, die):
-    dying, dead = hub(tries=1, command=(sys.executable, "-c", DYING_HUB), DIE=die), die.startswith("dead")
-    async with connect(TICKET, options=FAST) as spoke, spoke.subscribe("jobs", name="w") as events:
+    dying, dead = hub(max_attempts=1, command=(sys.executable, "-c", DYING_HUB), DIE=die), die.startswith("dead")
+    async with connect(TICKET, options=FAST) as spoke, spoke.subscribe("jobs", group="w") as events:
         await publish("jobs", "first")
         (event,) = await take(events, 1)
         if dead:
             event.retry()
-        stored = asyncio.create_task(event.done())
+        stored = asyncio.create_task(event.ack())
         assert await asyncio.to_thread(dying.end) == -signal.SIGKILL
         assert not stored.done()
-        await asyncio.to_thread(hub, tries=1)
-        spoke._link.disconnect("it would take seconds to notice")
+        await asyncio.to_thread(hub, max_attempts=1)
+        drop_connection(spoke)
         await stored
         await publish("jobs", "second")
         (event,) = await take(events, 1)
-        await event.done()
+        await event.ack()
         assert (event.detail, await events.settle()) == ("second", "complete")
         async with spoke.subscribe("hub.dead.w", since="start") as letters:
             await letters.settle()
@@ -202,15 +205,15 @@ def test_the_commands(hub):
         assert ended.returncode == status, ended.stderr
         return ended.stderr if status else rows(ended.stdout)
 
-    hub(tries=1)
+    hub(max_attempts=1)
     asyncio.run(publish("jobs", "a", "bad", "$(b)", "c"))
-    member, admin = ("sub", "jobs", "--name", "w", "--in-order", "--count"), ("name", "w", "--key", "data/admin.key")
+    member, admin = ("sub", "jobs", "--group", "w", "--in-order", "--count"), ("group", "w", "--key", "data/admin.key")
     script = json.dumps('test "$EVENT_TOPIC $EVENT_AGAIN" = "jobs 0" && grep -v bad')
     assert said(*member, 2, "--since", "start", "--exec", f"sh -c {script}") == ["a", "$(b)"]
-    (row,) = said("ls", "names", "--json")
+    (row,) = said("ls", "groups", "--json")
     assert (row["name"], row["waiting"], row["dead"], row["members"]) == ("w", 1, 1, [])
     assert said(*admin, "--retry-dead")[0]["retried"] == 1
     assert [one["detail"] for one in said(*member, 2, "--check")] == ["c", "bad"]
     assert said(*admin, "--rewind", "1h")[0]["waiting"] == 4
     assert "15m" in said(*admin, "--rewind", "yesterday", status=2)
-    assert "--name" in said("sub", "jobs", "--in-order", status=2)
+    assert "--group" in said("sub", "jobs", "--in-order", status=2)

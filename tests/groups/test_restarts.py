@@ -89,7 +89,7 @@ async def test_a_restarted_hub_publishes_no_will_of_a_spoke_that_reconnects(tmp_
 
 
 async def test_after_a_hub_restart_only_keys_from_before_it_wait_for_an_absent_member(tmp_path):
-    config, secret = {"data": tmp_path, "names": {"grace": 0}}, ext.generate_secret()
+    config, secret = {"data": tmp_path, "groups": {"grace": 0}}, ext.generate_secret()
     async with AsyncExitStack() as stack:
         async with a_hub(**config) as hub:
             absent = await stack.enter_async_context(a_peer(hub.ticket, secret=secret))
@@ -104,7 +104,7 @@ async def test_after_a_hub_restart_only_keys_from_before_it_wait_for_an_absent_m
         async with (
             a_hub(**config) as hub,
             connect(hub.ticket, options=FAST) as spoke,
-            spoke.subscribe("jobs", name="g") as work,
+            spoke.subscribe("jobs", group="g") as work,
         ):
             await spoke.publish("jobs", "behind the running one", key="old")
             await spoke.publish("jobs", "new key", key="new")

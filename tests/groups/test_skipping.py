@@ -1,4 +1,4 @@
-"""Whatever makes a consumer group skip unacknowledged events says how many."""
+"""Every action that makes a consumer group skip unacknowledged events reports how many."""
 
 import json
 import time
@@ -17,10 +17,10 @@ def warnings(caplog, logger, about):
 
 
 async def acknowledge(spoke, count):
-    async with spoke.subscribe("jobs.*", name="w", since="start") as events:
+    async with spoke.subscribe("jobs.*", group="w", since="start") as events:
         for _ in range(count):
             (event,) = await take(events, 1)
-            await event.done()
+            await event.ack()
 
 
 async def test_a_new_group_logs_the_stored_events_that_it_skips(tmp_path, caplog):
@@ -40,7 +40,7 @@ async def test_a_new_group_logs_the_stored_events_that_it_skips(tmp_path, caplog
 async def test_a_new_group_that_gets_what_it_asks_for_logs_nothing(tmp_path, caplog, pattern, since):
     async with stage(data=tmp_path) as (_, admin):
         await publish(admin, range(3))
-        async with admin.subscribe(pattern, name="w", since=since):
+        async with admin.subscribe(pattern, group="w", since=since):
             assert "skips" not in caplog.text
 
 
@@ -52,7 +52,7 @@ async def test_the_command_prints_how_many_events_it_drops(tmp_path, caplog, cha
         await acknowledge(admin, 2)
         with pytest.raises(TopicError, match="--forget`, which drops its 7 unacknowledged events"):
             await handle(admin, 0, "jobs.>")
-        output = await command("name", hub.ticket, "w", *change, "--key", tmp_path / "admin.key")
+        output = await command("group", hub.ticket, "w", *change, "--key", tmp_path / "admin.key")
         assert json.loads(output)["dropped"] == 7
         assert warnings(caplog, "broker.hub", "7 unacknowledged events")
 
@@ -69,8 +69,8 @@ async def test_a_rewind_to_a_time_ahead_of_the_group_counts_what_it_passes(tmp_p
 
 
 async def test_a_rewind_counts_dead_letters_that_waited_for_redelivery():
-    async with stage({"tries": 1}) as (_, admin):
-        async with admin.subscribe("jobs", name="w") as events:
+    async with stage({"max_attempts": 1}) as (_, admin):
+        async with admin.subscribe("jobs", group="w") as events:
             await publish(admin, [1])
             (event,) = await take(events, 1)
             event.retry()
@@ -82,7 +82,7 @@ async def test_a_rewind_counts_dead_letters_that_waited_for_redelivery():
 async def test_events_are_not_matched_against_unrelated_groups(tmp_path, monkeypatch):
     async with stage(data=tmp_path) as (_, admin):
         for group in ("w", "twin", "third"):
-            async with admin.subscribe("jobs.*", "jobs.>", name=group):
+            async with admin.subscribe("jobs.*", "jobs.>", group=group):
                 pass
         await admin.call("hub.name", {"name": "twin", "forget": True})
         matched, matches = [], names.matches
@@ -90,5 +90,5 @@ async def test_events_are_not_matched_against_unrelated_groups(tmp_path, monkeyp
         await publish(admin, ["unrelated"], "logs.a")
         await publish(admin, ["job"], "jobs.a")
         assert "logs.a" not in matched
-        async with admin.subscribe("jobs.*", "jobs.>", name="w") as events:
+        async with admin.subscribe("jobs.*", "jobs.>", group="w") as events:
             assert details(await take(events, 1)) == ["job"]

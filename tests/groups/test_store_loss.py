@@ -24,7 +24,7 @@ def store_command(*arguments):
 
 
 async def verdict(spoke, group="w", pattern="jobs"):
-    async with spoke.subscribe(pattern, name=group) as events:
+    async with spoke.subscribe(pattern, group=group) as events:
         return await events.settle(PATIENCE)
 
 
@@ -53,11 +53,11 @@ async def test_a_lost_store_is_unknown_across_restarts_until_the_loss_is_accepte
     caplog.clear()
     async with stage(data=tmp_path) as (hub, admin):
         assert "--accept-loss" in caplog.text
-        async with admin.subscribe("jobs", name="w") as events:
+        async with admin.subscribe("jobs", group="w") as events:
             assert await events.settle(PATIENCE) == "unknown"
             assert "--accept-loss" in events.why
             assert any(one.name == "broker.spoke" and events.why in one.message for one in caplog.records)
-            await command("name", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
+            await command("group", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
             await until(lambda: events.verdict == "complete")
             assert events.why == ""
     caplog.clear()
@@ -91,7 +91,7 @@ async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acce
     try:
         async with stage(data=data) as (hub, admin):
             app.start(hub.ticket)
-            events = await app.subscribe("jobs", name="w").__aenter__()
+            events = await app.subscribe("jobs", group="w").__aenter__()
         for _ in range(2):
             async with stage(data=data) as (hub, admin):
                 assert await events.settle(PATIENCE) == "complete"
@@ -99,7 +99,7 @@ async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acce
                 assert store_command(data, "--copy", backup) == 0
                 await publish(admin, ["after the backup"])
                 (event,) = await take(events, 1)
-                await event.done()
+                await event.ack()
             replace_store(data, backup)
             async with stage(data=data) as (hub, admin):
                 assert await events.settle(PATIENCE) == "unknown"

@@ -1,4 +1,4 @@
-"""Where a name must not say `complete`."""
+"""Cases in which a consumer group must not report `complete`."""
 
 import asyncio
 import shutil
@@ -9,7 +9,7 @@ from tests.groups.test_consumer_groups import handle, publish, row, stage
 from tests.rig import FAST, PATIENCE, details, take, until
 
 
-async def test_what_a_new_rule_removes_at_the_start_is_lost(tmp_path):
+async def test_events_that_a_new_retention_rule_removes_at_the_start_are_lost(tmp_path):
     async with stage(data=tmp_path) as (_, admin):
         await publish(admin, ["handled"], "jobs.a")
         await handle(admin, 1, "jobs.*", since="start")
@@ -17,8 +17,8 @@ async def test_what_a_new_rule_removes_at_the_start_is_lost(tmp_path):
         await publish(admin, range(2), "jobs.b")
     for _ in range(2):
         async with (
-            stage(data=tmp_path, topics={"keep": {"jobs.a": False, "jobs.b": False}}) as (_, admin),
-            admin.subscribe("jobs.*", name="w") as events,
+            stage(data=tmp_path, topics={"retention": {"jobs.a": False, "jobs.b": False}}) as (_, admin),
+            admin.subscribe("jobs.*", group="w") as events,
         ):
             assert await events.settle(PATIENCE) == "lost(5)"
 
@@ -28,43 +28,43 @@ async def test_members_that_outlive_a_restore_say_unknown_and_settle_no_other_ev
     try:
         async with stage(data=data) as (hub, admin):
             app.start(hub.ticket)
-            await publish(admin, ["before the names"])
-            older = await app.subscribe("jobs", name="w").__aenter__()
+            await publish(admin, ["before the groups"])
+            older = await app.subscribe("jobs", group="w").__aenter__()
             assert await asyncio.to_thread(main, ["store", str(data), "--copy", str(backup)]) == 0
-            newer = await app.subscribe("other", name="v").__aenter__()
+            newer = await app.subscribe("other", group="v").__aenter__()
             await publish(admin, ["begun", "gone"])
             (begun,) = await take(older, 1)
         shutil.copy(backup, data / "topics.db")
         async with stage(data=data) as (hub, admin):
             await publish(admin, ["in its place"])
-            async with admin.subscribe("jobs", name="w"):
+            async with admin.subscribe("jobs", group="w"):
                 await until(lambda: row(hub)["out"])
-                await begun.done()
+                await begun.ack()
             (event,) = await take(older, 1)
-            await event.done()
+            await event.ack()
             assert event.detail == "in its place"
             assert await older.settle(PATIENCE) == await newer.settle(PATIENCE) == "unknown"
     finally:
         await app.close()
 
 
-async def test_who_stands_by_hears_that_events_wait():
+async def test_a_standby_member_learns_that_events_are_waiting():
     async with (
-        stage({"silence": 3_600}) as (_, admin),
-        admin.subscribe("jobs", name="w", in_order=True) as first,
-        admin.subscribe("jobs", name="w", in_order=True) as second,
+        stage({"session_timeout": 3_600}) as (_, admin),
+        admin.subscribe("jobs", group="w", in_order=True) as first,
+        admin.subscribe("jobs", group="w", in_order=True) as second,
     ):
         assert second.verdict == "complete"
         await publish(admin, [1])
         (event,) = await take(first, 1)
         await until(lambda: second.verdict == "pending")
-        await event.done()
+        await event.ack()
         assert await second.settle(PATIENCE) == "complete"
 
 
-async def test_what_a_member_gives_back_is_not_handled():
+async def test_released_events_are_not_acknowledged():
     async with stage() as (_, admin):
-        async with admin.subscribe("jobs", name="w") as events:
+        async with admin.subscribe("jobs", group="w") as events:
             await publish(admin, [1])
             await until(lambda: admin.counts()["received"])
             await events.drain(0)

@@ -1,4 +1,4 @@
-"""A redis-server for each test, which keeps what it has confirmed."""
+"""A redis-server for each test, configured to persist every write."""
 
 import pytest
 

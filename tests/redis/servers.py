@@ -1,4 +1,4 @@
-"""redis-server as a process of a test, on loopback, and a line to it that loses answers. No test is in here."""
+"""Runs redis-server on loopback for a test, and a proxy to it that loses replies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DURABLE = ("appendonly yes", "appendfsync always")
 
 
 class RedisServer:
-    """Has a password. After `kill`, `start` brings it back on the same port."""
+    """A password-protected redis-server process. After `kill`, `start` brings it back on the same port."""
 
     def __init__(self, folder, *settings, sentinel=False):
         self.folder, self._settings, self._sentinel = folder, settings, sentinel
@@ -73,7 +73,8 @@ class RedisServer:
 
 
 class LossyProxy:
-    """Once ``cut_at`` is set, the next command that has those bytes is done, and its answer never comes."""
+    """A TCP proxy to Redis. Once ``cut_at`` is set, the next command that contains those bytes runs, but its reply is
+    lost."""
 
     cut_at = None
     cuts = 0

@@ -26,7 +26,7 @@ async def test_an_accepted_loss_stays_accepted_when_another_hub_takes_over(
         assert await verdict(spoke) == "unknown"
     async with hub_on("b") as hub:
         secret = keys.load(keys.admin_key_path(tmp_path / "b"))
-        async with connect(hub.ticket, secret=secret) as admin, admin.subscribe("jobs", name="w") as events:
+        async with connect(hub.ticket, secret=secret) as admin, admin.subscribe("jobs", group="w") as events:
             assert await events.settle(PATIENCE) == "unknown"
             assert "--accept-loss" in events.why
             assert (await admin.call("hub.name", {"acceptLoss": True}))["accepted"]

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.system
 
 
 class Scene:
-    """A hub, a spoke of it that hears ``in.>``, and bridges for ``out.>`` and ``in.>``."""
+    """A hub, a spoke that subscribes to ``in.>``, and bridges for ``out.>`` and ``in.>``."""
 
     def __init__(self, ticket, spoke, events, server, start):
         self.ticket, self.spoke, self.events, self.server, self.start = ticket, spoke, events, server, start
@@ -29,12 +29,12 @@ class Scene:
     async def bridge(self, *flags, first="working"):
         flags = flags or ("--out", "out.>", "--in", "in.>", "--history", 100_000)
         bridge = self.start("bridge", self.ticket, *flags, "--log-level", "debug", BROKER_BRIDGE_URL=self.server.url)
-        await says(bridge, first)
+        await wait_for_state(bridge, first)
         return bridge
 
     @asynccontextmanager
     async def inside(self, url, history):
-        """A bridge in this process."""
+        """Run a bridge in this process."""
         told = asyncio.Queue()
         async with spokes(self.ticket, "bridge") as [spoke], aclosing(Server(url)) as server:
             bridge = Bridge(spoke, server, name="b", outward=["out.>"], inward=["in.>"], history=history, tell=told.put)
@@ -56,7 +56,7 @@ class Scene:
             pipe.execute()
 
     async def out(self, last):
-        """What has gone out, once ``last`` has."""
+        """Wait until ``last`` is in the Redis stream, and return all outbound events there."""
 
         def stream():
             events = [orjson.loads(fields[b"event"]) for _, fields in self.server.client.xrange(KEY)]
@@ -66,7 +66,7 @@ class Scene:
         return stream()
 
     async def came_in(self, last):
-        """Up to ``last``, each id once."""
+        """Return the inbound events up to ``last``, deduplicated by id."""
         found = {}
         while last not in found.values():
             [event] = await take(self.events, 1)
@@ -80,7 +80,7 @@ async def scene(server, start):
         yield Scene(hub.ticket, spoke, events, server, start)
 
 
-async def says(bridge, event):
+async def wait_for_state(bridge, event):
     while (row := await asyncio.to_thread(bridge.row))["event"] != event:
         pass
     return row
@@ -88,14 +88,14 @@ async def says(bridge, event):
 
 async def stopped(bridge):
     bridge.process.terminate()
-    row = await says(bridge, "stopped")
+    row = await wait_for_state(bridge, "stopped")
     assert await asyncio.to_thread(bridge.end) == 0
     assert (PASSWORD in bridge.errors, "Traceback" in bridge.errors) == (False, False), bridge.errors
     return row
 
 
 @pytest.mark.parametrize("history", [0, 100], ids=["pubsub", "stream"])
-async def test_one_topic_goes_both_ways_and_nothing_circles(scene, server, history):
+async def test_one_topic_goes_both_ways_without_a_loop(scene, server, history):
     bridge = await scene.bridge("--out", ">", "--in", ">", "--history", history)
     server.client.publish("in.t", "junk")
     server.client.xadd(KEY, {"event": "junk"})
@@ -112,7 +112,7 @@ async def test_one_topic_goes_both_ways_and_nothing_circles(scene, server, histo
     assert (row["in"], row["bad"], row["lost"]) == (3, 1, 0)
 
 
-async def test_started_again_it_carries_what_came_meanwhile_and_nothing_older(scene):
+async def test_a_restarted_bridge_resumes_and_sends_nothing_older(scene):
     await scene.publish([0])
     scene.add([0])
     await stopped(await scene.bridge())
@@ -123,18 +123,18 @@ async def test_started_again_it_carries_what_came_meanwhile_and_nothing_older(sc
 
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
-async def test_of_two_bridges_one_works_and_the_other_takes_over(scene, blow):
+async def test_of_two_bridges_one_works_and_the_other_takes_over(scene, stop_signal):
     first = await scene.bridge()
     second = await scene.bridge(first="waiting")
     scene.add(range(900))
     await scene.publish(range(900))
-    first.process.send_signal(blow)
+    first.process.send_signal(stop_signal)
     await scene.publish(range(900, 1000))
     scene.add(range(900, 1000))
-    await says(second, "working")
-    if blow == signal.SIGSTOP:
+    await wait_for_state(second, "working")
+    if stop_signal == signal.SIGSTOP:
         first.process.send_signal(signal.SIGCONT)
-        await says(first, "waiting")
+        await wait_for_state(first, "waiting")
     await scene.publish([1000])
     assert (await scene.out(1000), await scene.came_in(999)) == (list(range(1001)), list(range(1000)))
 
@@ -173,7 +173,7 @@ async def test_a_batch_whose_answer_was_lost_goes_out_once(scene, server):
         assert (await scene.out("last"), line.cuts) == (["once", "last"], 1)
 
 
-async def test_who_still_believes_in_a_lease_that_has_passed_on_writes_nothing(scene, server, monkeypatch, caplog):
+async def test_a_bridge_that_has_lost_its_lease_writes_nothing(scene, server, monkeypatch, caplog):
     monkeypatch.setattr("broker.redis.lease.TERM_SECONDS", 600)
     async with scene.inside(server.url, 100):
         server.client.set("broker:bridge:b:lease", "another")
@@ -182,7 +182,7 @@ async def test_who_still_believes_in_a_lease_that_has_passed_on_writes_nothing(s
         assert server.client.xlen(KEY) == 0
 
 
-async def test_what_finds_no_room_on_its_way_in_is_counted(scene, server, monkeypatch, caplog):
+async def test_inbound_events_that_overflow_the_queue_are_counted(scene, server, monkeypatch, caplog):
     monkeypatch.setattr("broker.targets.redis_bridge.INBOX_BYTES", 1000)
     async with scene.inside(server.url, 0) as bridge:
         for number in range(100):
@@ -193,16 +193,16 @@ async def test_what_finds_no_room_on_its_way_in_is_counted(scene, server, monkey
 
 
 @pytest.mark.parametrize("way", ["--out", "--in"])
-async def test_what_the_hub_forbids_ends_it(server, start, way):
+async def test_denied_access_ends_the_bridge(server, start, direction):
     async with a_hub(access={"scopes": {"nobodys": {}}}) as hub:
-        bridge = start("bridge", hub.ticket, server.url, way, "t", "--history", 9)
-        if way == "--in":
-            await says(bridge, "working")
+        bridge = start("bridge", hub.ticket, server.url, direction, "t", "--history", 9)
+        if direction == "--in":
+            await wait_for_state(bridge, "working")
             server.client.xadd(KEY, {"event": encode("t", 1)})
         assert (await asyncio.to_thread(bridge.end), "ACCESS_DENIED" in bridge.errors) == (1, True), bridge.errors
 
 
-async def test_nobody_at_the_url_is_said_at_once(scene, server):
+async def test_an_unreachable_redis_is_reported_immediately(scene, server):
     server.kill()
     bridge = scene.start("bridge", scene.ticket, server.url, "--in", "t", "--log-level", "debug")
     assert await asyncio.to_thread(bridge.end) == 3

@@ -1,4 +1,4 @@
-"""Hubs as processes with their store in a redis-server, while the one or the other is killed, frozen or replaced."""
+"""Hub processes with a Redis store, while a hub or Redis is killed, frozen or replaced."""
 
 import asyncio
 import signal
@@ -16,14 +16,14 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 
 class Hubs:
-    """By the name of their data directory. Their logs never have the password."""
+    """Starts hubs by the name of their data directory. Their logs must never contain the password."""
 
     def __init__(self, start, folder, url):
         self._start, self._folder, self.url, self.all = start, folder, url, []
 
     def begin(self, name, *flags, **env):
         flags = "--open", "--http", "off", "--json", "--log-level", "debug", "--data", self._folder / name, *flags
-        hub = self._start("hub", *flags, BROKER_STORE_ENGINE=self.url, BROKER_NAMES_TRIES="1", **env)
+        hub = self._start("hub", *flags, BROKER_STORE_ENGINE=self.url, BROKER_GROUPS_MAX_ATTEMPTS="1", **env)
         hub.data = self._folder / name
         self.all.append(hub)
         return hub
@@ -49,17 +49,17 @@ def hubs(start, tmp_path, server):
 
 @asynccontextmanager
 async def at(hub):
-    """Its administrator."""
+    """Connect to a hub as its administrator."""
     secret = keys.load(keys.admin_key_path(hub.data))
     async with connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as spoke:
         assert spoke.hub_node_id == hub.ready["node_id"]
         yield spoke
 
 
-async def publish(spoke, numbers, patience=PATIENCE):
+async def publish(spoke, numbers, timeout=PATIENCE):
     for number in numbers:
         await spoke.publish("jobs", number)
-    await spoke.flush(patience)
+    await spoke.flush(timeout)
 
 
 async def history(hub, count):
@@ -71,14 +71,14 @@ async def handle(events, count):
     handled = []
     for _ in range(count):
         [event] = await take(events, 1)
-        await event.done()
+        await event.ack()
         handled.append(event.detail)
     return handled
 
 
 async def test_redis_killed_or_full_nothing_is_acknowledged_and_then_all_is(hubs, server):
     hub = await hubs.start("a")
-    async with at(hub) as spoke, spoke.subscribe("jobs") as live, spoke.subscribe("jobs", name="w") as work:
+    async with at(hub) as spoke, spoke.subscribe("jobs") as live, spoke.subscribe("jobs", group="w") as work:
         await publish(spoke, range(10))
         server.kill()
         with pytest.raises(CallTimeout):
@@ -93,10 +93,10 @@ async def test_redis_killed_or_full_nothing_is_acknowledged_and_then_all_is(hubs
     assert await history(await hubs.start("a"), 30) == (list(range(30)), "complete")
 
 
-async def test_redis_restarted_empty_what_it_had_is_named_lost(hubs, server):
+async def test_after_redis_restarts_empty_its_events_are_reported_as_lost(hubs, server):
     hub = await hubs.start("a")
     async with at(hub) as spoke:
-        async with spoke.subscribe("jobs", name="w") as work:
+        async with spoke.subscribe("jobs", group="w") as work:
             await publish(spoke, range(10))
             await handle(work, 4)
         server.kill()
@@ -106,7 +106,7 @@ async def test_redis_restarted_empty_what_it_had_is_named_lost(hubs, server):
     hub.end(signal.SIGKILL)
     hub = await hubs.start("a")
     assert await history(hub, 5) == (list(range(10, 15)), "lost([1, 10])")
-    async with at(hub) as spoke, spoke.subscribe("jobs", name="w") as work:
+    async with at(hub) as spoke, spoke.subscribe("jobs", group="w") as work:
         assert (await handle(work, 5), work.verdict) == (list(range(10, 15)), "lost(6)")
 
 
@@ -119,7 +119,7 @@ async def test_redis_failed_over_by_a_sentinel_loses_nothing(hubs, server, tmp_p
         await until(lambda: watch.client.sentinel_slaves("m"))
         hubs.url = f"redis+sentinel://:{PASSWORD}@127.0.0.1:{watch.port}/m?sentinel_password={PASSWORD}"
         hub = await hubs.start("a")
-        async with at(hub) as spoke, spoke.subscribe("jobs", name="w") as work:
+        async with at(hub) as spoke, spoke.subscribe("jobs", group="w") as work:
             await publish(spoke, range(10))
             assert await handle(work, 5) == list(range(5))
             server.kill()
@@ -138,63 +138,63 @@ async def test_a_hub_refuses_unsafe_settings_and_to_run_without_an_identity(hubs
         await Hub(HubConfig(open=True, http="", store={"engine": server.url})).__aenter__()
 
 
-async def test_a_stranger_is_refused_beside_a_hub_and_has_all_of_it_after_its_end(hubs):
+async def test_a_hub_of_another_cluster_is_refused_until_it_can_replace_the_first(hubs):
     first = await hubs.start("a")
-    async with at(first) as spoke, spoke.subscribe("jobs", name="w") as work:
+    async with at(first) as spoke, spoke.subscribe("jobs", group="w") as work:
         await publish(spoke, range(2000))
         await handle(work, 3)
     assert await asyncio.to_thread((refused := hubs.begin("b")).end) == 2
-    assert "another realm" in refused.errors
+    assert "another cluster" in refused.errors
     assert await asyncio.to_thread(first.end, signal.SIGTERM) == 0
     second = await hubs.start("b")
     assert await history(second, 2000) == (list(range(2000)), "complete")
-    async with at(second) as spoke, spoke.subscribe("jobs", name="w") as work:
+    async with at(second) as spoke, spoke.subscribe("jobs", group="w") as work:
         assert await handle(work, 2) == [3, 4]
 
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
-async def test_members_at_two_hubs_share_a_name_and_go_on_without_its_dealer(hubs, server, blow):
+async def test_members_at_two_hubs_share_a_group_and_survive_its_coordinator(hubs, server, stop_signal):
     a = await hubs.start("a")
     b = await hubs.start("b", joins=a)
-    async with at(b) as far, far.subscribe("jobs", name="w") as far_work:
-        async with at(a) as near, near.subscribe("jobs", name="w") as near_work:
+    async with at(b) as far, far.subscribe("jobs", group="w") as far_work:
+        async with at(a) as near, near.subscribe("jobs", group="w") as near_work:
             await asyncio.gather(publish(near, range(30)), publish(far, range(30, 60)))
             handled = await handle(near_work, 10) + await handle(far_work, 10)
         [begun] = await take(far_work, 1)
-        a.process.send_signal(blow)
+        a.process.send_signal(stop_signal)
         await publish(far, range(60, 70))
-        await begun.done()
+        await begun.ack()
         handled += [begun.detail, *await handle(far_work, 49)]
         assert (sorted(handled), server.client.get(COORDINATOR_KEY).decode()) == (list(range(70)), b.ready["node_id"])
         assert await far_work.settle(PATIENCE) == "complete"
-    if blow == signal.SIGSTOP:
+    if stop_signal == signal.SIGSTOP:
         a.process.send_signal(signal.SIGCONT)
     else:
         a = await hubs.start("a")
-    async with at(a) as near, near.subscribe("jobs", name="w") as near_work:
+    async with at(a) as near, near.subscribe("jobs", group="w") as near_work:
         await publish(near, [70])
         assert await handle(near_work, 1) == [70]
     assert sorted((await history(a, 71))[0]) == list(range(71))
 
 
-async def test_through_another_hub_go_large_events_dead_letters_and_administration(hubs):
+async def test_large_events_dead_letters_and_administration_pass_through_another_hub(hubs):
     a = await hubs.start("a")
     b = await hubs.start("b", joins=a)
     large = [f'{number}"ü' * 200_000 for number in range(4)]
     async with at(b) as far, far.subscribe("hub.dead.w") as letters:
-        async with far.subscribe("jobs", name="w", at_once=4) as work:
+        async with far.subscribe("jobs", group="w", concurrency=4) as work:
             await publish(far, large)
             assert await handle(work, 4) == large
             with pytest.raises(ValidationFailed, match="has members"):
                 await far.call("hub.name", {"name": "w", "forget": True})
         await publish(far, ["poison"])
         with pytest.raises(KeyError):
-            async with far.subscribe("jobs", name="w") as work:
+            async with far.subscribe("jobs", group="w") as work:
                 raise KeyError(await take(work, 1))
         assert details(await take(letters, 1)) == ["poison"]
         while "'dead': 1" not in str(await far.call("hub.names")):
             pass
         assert (await far.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
         await asyncio.to_thread(a.end, signal.SIGTERM)
-        async with far.subscribe("jobs", name="w") as work:
+        async with far.subscribe("jobs", group="w") as work:
             assert await handle(work, 1) == ["poison"]

@@ -19,7 +19,7 @@ async def test_the_hub_names_the_reason_why_members_wait(server, tmp_path, caplo
         joined(first, tmp_path, store=store, **NO_GOSSIP) as second,
         connect(second.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "second"))) as admin,
     ):
-        joining = asyncio.create_task(admin.subscribe("jobs", name="workers").__aenter__())
+        joining = asyncio.create_task(admin.subscribe("jobs", group="workers").__aenter__())
         await until(lambda: "members of consumer groups wait" in caplog.text)
         with pytest.raises(ExecutionFailed, match=r"gossip\.enabled"):
             await admin.call("hub.name", {"acceptLoss": True})

@@ -1,4 +1,4 @@
-"""The store's engine on redis-server: the contract, what it refuses, and a server that loses what it had."""
+"""The Redis store engine: the store contract, the settings that it refuses, and a server that loses data."""
 
 from contextlib import ExitStack, closing
 
@@ -44,13 +44,13 @@ class TestRedis(Contract):
             opened().load()
         assert server.client.hgetall("broker:hub:h:head") == {b"format": b"2"}
 
-    def test_of_two_with_one_identity_the_later_writes(self, store, opened):
+    def test_of_two_hubs_with_one_identity_only_the_later_writes(self, store, opened):
         (later := opened()).load()
         with pytest.raises(StoreError, match="same identity"):
             store.write(batch_of(*RUNS))
         assert later.read("t", 0, ALL) == []
 
-    def test_killed_it_has_all_that_was_confirmed(self, store, server):
+    def test_a_killed_server_keeps_all_confirmed_writes(self, store, server):
         store.write(batch_of(*RUNS[:2]))
         server.kill()
         with pytest.raises(StoreError) as caught:
@@ -59,7 +59,7 @@ class TestRedis(Contract):
         store.write(batch_of(*RUNS[2:]))
         assert (store.read("t", 0, ALL), PASSWORD in str(caught.value)) == (RUNS, False)
 
-    def test_full_it_takes_only_what_makes_room(self, store, server):
+    def test_a_full_server_accepts_only_writes_that_free_memory(self, store, server):
         store.write(WriteBatch(topics={"t": TopicRow(0, 6, 120)}, runs=RUNS[:3]))
         with server.full():
             with pytest.raises(StoreError, match="maxmemory"):
@@ -68,12 +68,12 @@ class TestRedis(Contract):
             store.write(WriteBatch(cuts={"t": 5}, topics={"t": TopicRow(5, 10, 100)}, runs=RUNS[3:]))
         assert store.read("t", 0, ALL) == RUNS[2:]
 
-    def test_gone_back_it_says_so_once_and_brings_nothing_removed_to_life(self, opened, tmp_path):
+    def test_a_rollback_is_reported_once_and_restores_no_deleted_data(self, opened, tmp_path):
         with RedisServer(tmp_path / "snapshots") as server:
             (store := opened(server.url, unsafe=True)).load()
             store.write(batch_of(*RUNS, run(0, 1, 1, topic="u"), records={("will", "w"): b"1"}))
             server.client.save()
-            store.write(batch_of(run(0, 50, 1), ended={"t", "u"}, records={("will", "w"): None}))
+            store.write(batch_of(run(0, 50, 1), deleted={"t", "u"}, records={("will", "w"): None}))
             server.kill()
             server.start()
             with pytest.raises(StoreLost):
@@ -88,7 +88,7 @@ class TestRedis(Contract):
             with replica.frozen(), pytest.raises(StoreError, match="1 replicas"):
                 store.write(batch_of(*RUNS))
 
-    def test_names_are_written_only_under_their_lease(self, store, server):
+    def test_groups_are_written_only_under_their_lease(self, store, server):
         server.client.set(LEASE_KEY, "h 1")
         store.token = "h 1"
         store.write(WriteBatch(records={TERM_RECORD: b'"h 1"', ("name", "w"): b"1"}))

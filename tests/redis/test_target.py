@@ -18,7 +18,7 @@ either_way = pytest.mark.parametrize("history", [0, 1000], ids=["pubsub", "strea
 
 
 async def ears(target):
-    """Of events and of errors, once the event 0 has gone round."""
+    """Return listeners for events and for errors, once the event 0 has made the round trip."""
     ear, errors = Ear(target, "t"), Ear(target, ERROR)
     target.dispatch_event(Event("t", 0))
     await ear.hears()
@@ -26,7 +26,7 @@ async def ears(target):
 
 
 def add(server, numbers, *, first=None, keep=None):
-    """As any program may, in one transaction."""
+    """Append events to the stream in one transaction, as another program would."""
     with server.client.pipeline() as pipe:
         if first:
             pipe.execute_command(*first)
@@ -36,7 +36,7 @@ def add(server, numbers, *, first=None, keep=None):
 
 
 @either_way
-async def test_killed_it_comes_back_with_what_was_dispatched_meanwhile(server, history):
+async def test_events_dispatched_while_redis_is_down_are_sent_afterwards(server, history):
     async with create_redis_event_target(server.url, history=history) as target:
         ear, errors = await ears(target)
         server.kill()
@@ -46,7 +46,7 @@ async def test_killed_it_comes_back_with_what_was_dispatched_meanwhile(server, h
         await ear.hears(2)
     assert ear.details == [0, 1]
     assert type(errors.details[0]) is RedisFails
-    assert any("was not heard for" in str(error) for error in errors.details) == (not history)
+    assert any("was disconnected for" in str(error) for error in errors.details) == (not history)
     assert PASSWORD not in str(errors.details)
 
 
@@ -71,7 +71,7 @@ async def test_what_was_trimmed_unread_is_counted(server, added, kept):
 
 
 @pytest.mark.parametrize("command", [("FLUSHALL",), ("DEL", KEY)])
-async def test_emptied_and_filled_as_far_as_before_it_says_so(server, command):
+async def test_a_recreated_stream_of_the_same_length_is_reported(server, command):
     async with create_redis_event_target(server.url, history=100) as target:
         ear, errors = await ears(target)
         add(server, [1, 2], first=command, keep=1)
@@ -79,7 +79,7 @@ async def test_emptied_and_filled_as_far_as_before_it_says_so(server, command):
     assert [(error.count, "emptied" in str(error)) for error in errors.details] == [(None, True)]
 
 
-async def test_back_from_an_older_snapshot_it_says_so(tmp_path):
+async def test_a_rollback_to_an_older_snapshot_is_reported(tmp_path):
     with RedisServer(tmp_path / "redis") as server:
         async with create_redis_event_target(server.url, history=100) as target:
             ear, errors = await ears(target)
@@ -94,21 +94,21 @@ async def test_back_from_an_older_snapshot_it_says_so(tmp_path):
     assert [type(error) for error in errors.details] == [RedisFails, Missed]
 
 
-async def test_full_the_queue_fills_and_nothing_is_lost(server):
+async def test_while_redis_is_full_the_queue_fills_and_nothing_is_lost(server):
     async with create_redis_event_target(server.url, history=100) as target:
-        (ear, errors), room, sent = await ears(target), Ear(target, DRAIN), 0
+        (ear, errors), drained, sent = await ears(target), Ear(target, DRAIN), 0
         with server.full():
             while target.dispatch_event(Event("t", [sent, "x" * 100_000])):
                 sent += 1
             await errors.hears()
-            assert (len(ear.events), room.events) == (1, [])
-        await room.hears()
+            assert (len(ear.events), drained.events) == (1, [])
+        await drained.hears()
     assert [number for number, _ in ear.details[1:]] == list(range(10))
     assert ["maxmemory" in str(error) for error in errors.details] == [True]
 
 
 @either_way
-async def test_slow_it_has_a_deadline_and_doubles_nothing(server, monkeypatch, history):
+async def test_a_slow_server_times_out_without_duplicates(server, monkeypatch, history):
     async with create_redis_event_target(server.url, history=history) as target:
         ear, errors = await ears(target)
         with server.frozen(), monkeypatch.context() as patch:
@@ -118,7 +118,7 @@ async def test_slow_it_has_a_deadline_and_doubles_nothing(server, monkeypatch, h
         await dispatch(target, Event("t", 2))
         await Ear(target, "t").hears()
     assert "no answer within" in str(errors.details[0])
-    assert ear.details == [0, 1, 2] or (ear.details == [0, 2] and "1 events were on their way" in str(errors.details))
+    assert ear.details == [0, 1, 2] or (ear.details == [0, 2] and "1 events were being sent" in str(errors.details))
 
 
 async def test_a_silent_subscription_is_found_out(server, monkeypatch):
@@ -140,7 +140,7 @@ async def test_a_batch_whose_answer_was_lost_is_in_the_stream_once(server):
 
 
 @either_way
-async def test_closed_while_redis_is_away_it_names_what_is_left(server, history):
+async def test_closing_while_redis_is_down_reports_the_unsent_events(server, history):
     server.kill()
     async with create_redis_event_target(server.url, history=history) as target:
         target.dispatch_event(Event("t"))
@@ -148,20 +148,20 @@ async def test_closed_while_redis_is_away_it_names_what_is_left(server, history)
 
 
 @either_way
-async def test_a_wrong_password_is_the_end(server, history, caplog):
+async def test_a_wrong_password_closes_the_target(server, history, caplog):
     target = create_redis_event_target(server.url.replace(PASSWORD, "mistaken"), history=history)
     [close] = await Ear(target, CLOSE).hears()
     assert isinstance(close.detail.error, ConnectionLost)
     assert ("password" in caplog.text, "mistaken" in caplog.text) == (True, False)
 
 
-async def test_a_key_that_is_no_stream_is_the_end(server):
+async def test_a_key_that_is_not_a_stream_closes_the_target(server):
     server.client.set("theirs", "kept")
     [close] = await Ear(create_redis_event_target(server.url, history=1, stream="theirs"), CLOSE).hears()
     assert ("WRONGTYPE" in close.detail.reason, server.client.get("theirs")) == (True, b"kept")
 
 
-async def test_what_strangers_add_is_an_error_and_not_the_end(server):
+async def test_invalid_entries_are_reported_and_skipped(server):
     async with create_redis_event_target(server.url, history=100) as target:
         ear, errors = await ears(target)
         for fields in ({"other": 1}, {"event": b"\xff"}, {"event": encode(CLOSE, None)}):

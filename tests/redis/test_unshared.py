@@ -12,7 +12,7 @@ pytestmark = pytest.mark.system
 @pytest.mark.parametrize("config", [NO_GOSSIP, {}], ids=["no-gossip", "no-swarm"])
 async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, monkeypatch, config):
     monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
-    config = config | {"store": {"engine": server.url}, "topics": {"keep": {"volatile.>": False}}}
+    config = config | {"store": {"engine": server.url}, "topics": {"retention": {"volatile.>": False}}}
     async with (
         a_hub(data=tmp_path / "first", **config) as first,
         joined(first, tmp_path, **config) as second,
@@ -31,11 +31,11 @@ async def test_a_topic_that_a_full_hub_does_not_copy_is_unknown_there(server, tm
     monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
     store = {"engine": server.url}
     async with (
-        a_hub(data=tmp_path / "first", store=store, topics={"most_topics": 1}) as first,
+        a_hub(data=tmp_path / "first", store=store, topics={"max_topics": 1}) as first,
         joined(first, tmp_path, store=store) as second,
         connect(first.ticket) as spoke,
         spoke.subscribe("jobs.*") as events,
-        spoke.subscribe("jobs.*", name="workers") as group,
+        spoke.subscribe("jobs.*", group="workers") as group,
     ):
         assert await events.settle(PATIENCE) == await group.settle(PATIENCE) == "complete"
         await publish(first, "filler")

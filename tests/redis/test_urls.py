@@ -1,4 +1,4 @@
-"""URLs of Redis: which there are, and that no message has their password."""
+"""Redis URLs: the accepted forms, and that no message contains their password."""
 
 import sys
 import tomllib

@@ -81,7 +81,7 @@ asyncio.run(program())
 """
 
 
-def test_who_starts_a_hub_again_is_told_that_a_forked_worker_holds_its_directory(tmp_path: Path) -> None:
+def test_a_restarted_hub_reports_that_a_forked_worker_holds_its_directory(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HELD, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=True)
     first, advice, last = done.stdout.splitlines()

@@ -1,4 +1,4 @@
-"""Services at a hub in memory; and that what one subscription changes in an event, no other sees."""
+"""Services at an in-memory hub, and that each subscription gets its own copy of an event."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ from broker.errors import OperationNotFound
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
 from tests.rig import PATIENCE, a_hub, spokes
+from tests.spoke.lifecycle_rig import shortcut_demands
 
 
-@pytest.mark.parametrize("name", [None, "billing"])
-async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_one(name):
+@pytest.mark.parametrize("group", [None, "billing"])
+async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_one(group):
     app = Spoke("billing")
 
     @app.operation
     async def double(n: int) -> int:
         return 2 * n
 
-    @app.on("orders", name=name)
+    @app.on("orders", group=group)
     async def bill(event):
         await app.publish("bills", event.detail)
 
@@ -30,7 +31,7 @@ async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_
             await client.publish("orders", number)
             assert ((await anext(bills)).detail, await bills.settle()) == (number, "complete")
             assert {await client.call("double", {"n": 2}) for _ in range(2 * TRIGGER_CALLS)} == {4}
-            assert (app.endpoint, client.endpoint, client._runtime.shortcuts._demands) == (None, None, {})
+            assert (app.endpoint, client.endpoint, shortcut_demands(client)) == (None, None, {})
             with pytest.raises(OperationNotFound):
                 await client.call("triple")
     async with a_hub() as hub:
@@ -43,14 +44,14 @@ async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_
 async def test_each_subscription_has_its_own_event(carrier):
     async with (
         a_hub() as hub,
-        spokes(hub.ticket, "author", "reader") as (author, reader),
+        spokes(hub.ticket, "author", "reader") as (publisher, reader),
         reader.subscribe("t", carrier=carrier) as one,
         reader.subscribe("t", carrier=carrier) as other,
         asyncio.timeout(PATIENCE),
     ):
         await reader.call("hub.topics")
         for _ in range(3):
-            await author.publish("t", {"items": [1]}, carrier=carrier)
+            await publisher.publish("t", {"items": [1]}, carrier=carrier)
         for _ in range(3):
             mine = await anext(one)
             mine.detail["items"].clear()

@@ -1,4 +1,4 @@
-"""The life of a spoke as programs use it: declared late, started twice, ended and started again, refused and let in."""
+"""A spoke's lifecycle: handlers declared late, starting twice, restarting after a close, being refused and admitted."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from broker.config import TopicsConfig
 from broker.errors import Closed
 from tests.hub.access.rig import config_with, identity
 from tests.rig import FAST, PATIENCE, a_hub, serving, spokes, until
+from tests.spoke.lifecycle_rig import secret_key
 
 
-class Heard:
-    """A listener that remembers."""
+class Recorder:
+    """A listener that records the events' details."""
 
     def __init__(self) -> None:
         self.details: list[object] = []
@@ -31,10 +32,10 @@ class Heard:
         assert self.details == list(details)
 
 
-async def test_what_is_declared_on_a_connected_spoke_begins_at_once() -> None:
-    heard = Heard()
+async def test_handlers_declared_on_a_connected_spoke_start_immediately() -> None:
+    recorder = Recorder()
     async with a_hub() as hub, spokes(hub.ticket, "app", "other") as (app, other):
-        app.on("jobs.*")(heard.listen)
+        app.on("jobs.*")(recorder.listen)
 
         @app.operation
         async def ping() -> str:
@@ -48,24 +49,24 @@ async def test_what_is_declared_on_a_connected_spoke_begins_at_once() -> None:
         assert await other.call("ping") == "pong"
         assert await other.call("late") == 7
         await other.publish("jobs.new", 1)
-        await heard.has(1)
+        await recorder.has(1)
 
 
 async def test_run_joins_what_start_has_begun() -> None:
-    heard, app = Heard(), Spoke("eager", options=FAST)
-    app.on("jobs")(heard.listen)
+    recorder, app = Recorder(), Spoke("eager", options=FAST)
+    app.on("jobs")(recorder.listen)
     async with a_hub() as hub, a_hub() as elsewhere, spokes(hub.ticket, "other") as (other,):
         app.start(hub.ticket)
         await app.wait_connected(PATIENCE)
         staying = asyncio.create_task(app.run(hub.ticket))
         app.start(hub.ticket)
-        with pytest.raises(RuntimeError, match="runs already, with hub"):
+        with pytest.raises(RuntimeError, match="already running with hub"):
             app.start(elsewhere.ticket)
         await app.call("hub.topics")
         for n in range(3):
             await other.publish("jobs", n)
         await other.publish("jobs", "end")
-        await heard.has(0, 1, 2, "end")
+        await recorder.has(0, 1, 2, "end")
         assert len([row for row in await other.call("hub.spokes") if row["name"] == "eager"]) == 1
         assert not staying.done()
         await app.close()
@@ -73,8 +74,8 @@ async def test_run_joins_what_start_has_begun() -> None:
 
 
 def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
-    heard, app = Heard(), Spoke("shared", options=FAST)
-    app.on("jobs")(heard.listen)
+    recorder, app = Recorder(), Spoke("shared", options=FAST)
+    app.on("jobs")(recorder.listen)
 
     @app.operation
     async def ping() -> str:
@@ -86,7 +87,7 @@ def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
             await app.wait_connected(PATIENCE)
             await app.call("hub.topics")
             await other.publish("jobs", number)
-            await until(lambda: number in heard.details)
+            await until(lambda: number in recorder.details)
             answer: str = await other.call("ping")
             await app.close()
             await serving
@@ -95,12 +96,12 @@ def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
     ids = set()
     for number in range(3):
         assert asyncio.run(once(number)) == "pong to shared"
-        ids.add(app._secret)
-    assert heard.details == [0, 1, 2]
+        ids.add(secret_key(app))
+    assert recorder.details == [0, 1, 2]
     assert len(ids) == 1
 
 
-async def test_a_closed_spoke_says_so_whatever_is_asked_of_it() -> None:
+async def test_every_request_to_a_closed_spoke_raises_closed() -> None:
     async with a_hub() as hub:
         async with connect(hub.ticket, options=FAST, timeout=PATIENCE) as spoke:
             await spoke.publish("a", 1)
@@ -114,7 +115,7 @@ async def test_a_closed_spoke_says_so_whatever_is_asked_of_it() -> None:
             spoke.stream("a")
 
 
-async def test_who_starts_a_spoke_while_it_ends_is_told() -> None:
+async def test_starting_a_spoke_while_it_closes_is_an_error() -> None:
     begun = asyncio.Event()
 
     async def busy() -> None:
@@ -137,12 +138,12 @@ async def test_who_starts_a_spoke_while_it_ends_is_told() -> None:
         await asyncio.gather(call, return_exceptions=True)
 
 
-async def test_a_listener_that_was_refused_asks_again_when_it_connects_anew(
+async def test_a_refused_listener_subscribes_again_after_a_reconnect(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     secret, node_id = identity()
-    heard, app = Heard(), Spoke("app", secret=secret, options=FAST)
-    app.on("orders.new")(heard.listen)
+    recorder, app = Recorder(), Spoke("app", secret=secret, options=FAST)
+    app.on("orders.new")(recorder.listen)
 
     def hub(pattern: str) -> Hub:
         scopes = {"app": {"subscribe": [pattern]}, "all": {"publish": [">"]}}
@@ -156,7 +157,7 @@ async def test_a_listener_that_was_refused_asks_again_when_it_connects_anew(
             await until(lambda: app.connected)
             await until(lambda: len(second.router.topics.subscriptions))
             await other.publish("orders.new", 1)
-            await heard.has(1)
+            await recorder.has(1)
     finally:
         await app.close()
 
@@ -181,7 +182,7 @@ async def test_a_listener_goes_on_after_a_cancellation_that_is_not_its_own(caplo
 
 
 @pytest.mark.parametrize("carrier", ["stream", "datagram"])
-async def test_what_a_listener_changes_in_an_event_no_other_sees(carrier: Literal["stream", "datagram"]) -> None:
+async def test_each_listener_has_its_own_event(carrier: Literal["stream", "datagram"]) -> None:
     seen: list[Any] = []
 
     async def changing(event: Event) -> None:
@@ -198,11 +199,11 @@ async def test_what_a_listener_changes_in_an_event_no_other_sees(carrier: Litera
         assert {event.author for event in seen} == {other.node_id}
 
 
-async def test_who_reads_a_subscription_that_has_not_begun_is_told() -> None:
+async def test_reading_a_subscription_before_entering_it_is_an_error() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "one") as (one,):
         with pytest.raises(RuntimeError, match=r"`async with spoke\.subscribe"):
             await anext(one.subscribe("a.b"))
-        with pytest.raises(TypeError, match=r"a pattern is a string.*subscribe\(\*\['a.b', 'a.c'\]\)"):
+        with pytest.raises(TypeError, match=r"a pattern must be a string.*subscribe\(\*\['a.b', 'a.c'\]\)"):
             one.subscribe(["a.b", "a.c"])
 
 
@@ -225,7 +226,9 @@ async def test_a_listener_that_is_too_slow_is_named_by_both_logs(caplog: pytest.
                 await author.flush()
                 await app.call("hub.topics")
         resting.set()
-        await until(lambda: any("events of ticks are lost: its reader was too slow" in one for one in caplog.messages))
+        await until(
+            lambda: any("events of ticks are lost: the consumer was too slow" in one for one in caplog.messages)
+        )
         await app.close()
         await serving
-    assert any(one.startswith(f"late ({ext.node_id(app._secret)[:10]}) is ") for one in caplog.messages)
+    assert any(one.startswith(f"late ({ext.node_id(secret_key(app))[:10]}) is ") for one in caplog.messages)

@@ -1,4 +1,4 @@
-"""Several hubs, one realm: what is shared, who is let in, and what happens when one of them dies."""
+"""Clusters of hubs: what they share, who is admitted, and failover when one of them dies."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from broker.hub.cluster_state import Cluster
 from broker.keys import admin_key_path, load
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
+from tests.hub.cluster.rig import dial, invite_ticket, knows_hub, send_control
 from tests.rig import Numbers, details, take, until
 
 FAST: dict[str, Any] = {"open": True, "http": "off"}
@@ -25,9 +26,8 @@ STREAM_ONLY = SpokeOptions(gossip=False)
 
 
 def realm_ticket(hub: Hub) -> str:
-    """What an administrator gets by ``broker invite --scopes realm``."""
-    secret, _ = hub.router.admission.create_invite(("realm",), 60)
-    return hub._make_ticket(secret).encode()
+    """Return the ticket that an administrator gets from ``broker invite --scopes realm``."""
+    return invite_ticket(hub, "realm").encode()
 
 
 @asynccontextmanager
@@ -41,7 +41,7 @@ async def two_hubs(tmp_path: Path, **second: Any) -> AsyncIterator[tuple[Hub, Hu
 
 @asynccontextmanager
 async def two_hubs_again(tmp_path: Path) -> AsyncIterator[tuple[Hub, Hub]]:
-    """Those of `two_hubs`, from what they have kept."""
+    """Restart the hubs of `two_hubs` from their data directories."""
     async with (
         Hub(HubConfig(data=tmp_path / "one", **FAST)) as one,
         Hub(HubConfig(data=tmp_path / "two", **FAST)) as two,
@@ -55,7 +55,7 @@ async def two_hubs_again(tmp_path: Path) -> AsyncIterator[tuple[Hub, Hub]]:
 
 
 async def subscribed(hub: Hub, count: int) -> None:
-    """The hub has as many subscriptions: what is published from now on is theirs."""
+    """Wait until the hub has ``count`` subscriptions, so that they receive what is published next."""
     await until(lambda: len(hub.router.topics.subscriptions) >= count)
 
 
@@ -91,11 +91,11 @@ async def test_a_hub_is_not_counted_as_a_spoke(tmp_path: Path) -> None:
         assert Numbers(two)("quic_connections", alpn="alkhub/1") >= 1
 
 
-async def test_a_hub_that_joins_late_has_what_was_before(tmp_path: Path) -> None:
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one, connect(one.ticket) as author:
+async def test_a_hub_that_joins_late_has_earlier_events(tmp_path: Path) -> None:
+    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one, connect(one.ticket) as publisher:
         for number in range(200):
-            await author.publish("x.y", number)
-        await author.flush()
+            await publisher.publish("x.y", number)
+        await publisher.flush()
         joining = HubConfig(data=tmp_path / "two", join=realm_ticket(one), **FAST)
         async with (
             Hub(joining) as two,
@@ -106,26 +106,26 @@ async def test_a_hub_that_joins_late_has_what_was_before(tmp_path: Path) -> None
             assert events.verdict in ("complete", "repaired(200)") or events.verdict.startswith("repaired")
 
 
-async def test_a_spoke_whose_hub_dies_goes_on_at_the_other(tmp_path: Path) -> None:
+async def test_a_spoke_whose_hub_dies_fails_over_to_the_other(tmp_path: Path) -> None:
     options = SpokeOptions(idle_timeout=2.0)
     async with (
         two_hubs(tmp_path) as (one, two),
         connect(one.ticket, name="reader", options=options) as reader,
-        connect(two.ticket, name="author") as author,
+        connect(two.ticket, name="author") as publisher,
         reader.subscribe("x.y") as events,
     ):
         await subscribed(one, 1)
         for number in range(20):
-            await author.publish("x.y", number)
+            await publisher.publish("x.y", number)
         assert details(await take(events, 20)) == list(range(20))
-        await until(lambda: two.node_id in reader._link.hubs)
+        await until(lambda: knows_hub(reader, two))
         one.router.endpoint.close()
         for number in range(20, 40):
-            await author.publish("x.y", number)
+            await publisher.publish("x.y", number)
         assert details(await take(events, 20)) == list(range(20, 40))
         await until(lambda: reader.connected and reader.hub_node_id == two.node_id)
         for number in range(40, 60):
-            await author.publish("x.y", number)
+            await publisher.publish("x.y", number)
         assert details(await take(events, 20)) == list(range(40, 60))
         assert not any(verdict.lost or verdict.missing for verdict in events.verdicts)
         assert all(verdict.received == 60 for verdict in events.verdicts)
@@ -141,7 +141,7 @@ async def test_a_ticket_names_the_other_hubs(tmp_path: Path) -> None:
             assert spoke.hub_node_id == two.node_id
 
 
-async def test_a_ban_holds_in_the_whole_realm(tmp_path: Path) -> None:
+async def test_a_ban_holds_in_the_whole_cluster(tmp_path: Path) -> None:
     async with (
         two_hubs(tmp_path) as (one, two),
         connect(two.ticket, name="good") as good,
@@ -160,7 +160,7 @@ async def test_a_ban_holds_in_the_whole_realm(tmp_path: Path) -> None:
         await until(lambda: two.router.swarms.cluster.generation("x.y") > before)
         await until(lambda: same_generation(one, two, "x.y"))
         await good.publish("x.y", 2)
-        async with asyncio.timeout(40):  # lost in the move to the new swarm it comes by repair, after its head
+        async with asyncio.timeout(40):  # if lost in the move to the new swarm, it is repaired
             assert (await anext(events)).detail == 2
         await until(lambda: banned not in one.router.swarms.members.peers.node_ids())
         two.router.admission.unban(banned)
@@ -168,7 +168,7 @@ async def test_a_ban_holds_in_the_whole_realm(tmp_path: Path) -> None:
 
 
 def same_generation(one: Hub, two: Hub, topic: str) -> bool:
-    """Both are in one swarm of the topic, and say so of the realm."""
+    """Return whether both hubs' swarms and cluster states have the same generation for a topic."""
     generations = set()
     for hub in (one, two):
         swarm = hub.router.swarms.by_topic.get(topic)
@@ -177,7 +177,7 @@ def same_generation(one: Hub, two: Hub, topic: str) -> bool:
 
 
 @pytest.mark.parametrize("banning", [0, 1])
-async def test_a_ban_moves_both_hubs_whichever_of_them_the_banned_had_it_from(tmp_path: Path, banning: int) -> None:
+async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, banning: int) -> None:
     """Only the hub that told a NodeId of a swarm knows that it did."""
     async with (
         two_hubs(tmp_path) as hubs,
@@ -206,14 +206,12 @@ async def test_a_ban_moves_both_hubs_whichever_of_them_the_banned_had_it_from(tm
             assert {(await anext(at_two)).detail for _ in range(2)} == {2, 3}
 
 
-async def test_who_was_invited_by_one_hub_is_known_to_the_other(tmp_path: Path) -> None:
-    async with two_hubs(tmp_path, open=False) as (one, two):
-        secret, _ = one.router.admission.create_invite((), 60)
-        async with connect(one._make_ticket(secret)) as guest:
-            await until(lambda: two.router.admission.policy.admitted(guest.node_id))
+async def test_a_spoke_invited_by_one_hub_is_admitted_at_the_other(tmp_path: Path) -> None:
+    async with two_hubs(tmp_path, open=False) as (one, two), connect(invite_ticket(one)) as guest:
+        await until(lambda: two.router.admission.policy.admitted(guest.node_id))
 
 
-async def test_a_hub_comes_back_into_its_realm_without_an_invite(tmp_path: Path) -> None:
+async def test_a_hub_rejoins_its_cluster_without_a_new_invite(tmp_path: Path) -> None:
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
         ticket = realm_ticket(one)
         async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
@@ -232,7 +230,8 @@ async def test_a_hub_that_has_run_alone_joins(tmp_path: Path) -> None:
 
 
 async def test_a_hub_that_was_killed_while_it_joined_joins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between the realm's secret and its hubs; the invite is spent by then."""
+    """The hub dies after it has stored the cluster's secret and before the list of hubs. The invite is
+    spent by then."""
 
     def dies(*_: Any, **__: Any) -> None:
         raise RuntimeError("killed")
@@ -247,7 +246,7 @@ async def test_a_hub_that_was_killed_while_it_joined_joins(tmp_path: Path, monke
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
 
 
-async def test_a_hub_of_one_realm_does_not_join_another(tmp_path: Path) -> None:
+async def test_a_hub_of_one_cluster_does_not_join_another(tmp_path: Path) -> None:
     """The first hub's data directory is a new one, the second's is not."""
     async with two_hubs(tmp_path) as (one, _):
         pass
@@ -266,16 +265,16 @@ async def test_without_an_invite_nobody_joins(tmp_path: Path) -> None:
                 pass
         assert not one.router.swarms.cluster.others
         async with connect(one.ticket) as spoke:
-            spoke._link.control("hub.realm", {"base": 99, "kept": {}, "hubs": [], "admitted": {}, "banned": []})
-            spoke._link.control("hub.peers", {"add": [], "remove": [], "full": True})
+            send_control(spoke, "hub.realm", {"base": 99, "kept": {}, "hubs": [], "admitted": {}, "banned": []})
+            send_control(spoke, "hub.peers", {"add": [], "remove": [], "full": True})
             await until(lambda: not spoke.connected or spoke.counts()["connects"] > 1)
         assert one.router.swarms.cluster.generation("x") == 1
 
 
 async def test_two_hubs_keep_one_connection(tmp_path: Path) -> None:
     async with two_hubs(tmp_path) as (one, two):
-        one._dials.add_target(Ticket(two.node_id, tuple(two.router.endpoint.addrs())))
-        two._dials.add_target(Ticket(one.node_id, tuple(one.router.endpoint.addrs())))
+        dial(one, two)
+        dial(two, one)
         await until(lambda: len(one.router.sessions.hubs()) == 1 == len(two.router.sessions.hubs()))
         async with (
             connect(one.ticket) as a,
@@ -288,8 +287,9 @@ async def test_two_hubs_keep_one_connection(tmp_path: Path) -> None:
             await asyncio.wait_for(a.flush(), 10)
 
 
-async def test_a_ban_that_was_taken_back_does_not_come_back(tmp_path: Path) -> None:
-    """Neither with what the other hub decides next, nor when that one was away and still has it."""
+async def test_a_lifted_ban_does_not_come_back(tmp_path: Path) -> None:
+    """A lifted ban returns neither with the other hub's next decision, nor from a hub that was down and
+    still has it."""
     stranger, another = (ext.node_id(ext.generate_secret()) for _ in range(2))
     async with two_hubs(tmp_path) as (one, two):
         one.router.admission.ban(stranger)
@@ -309,8 +309,8 @@ async def test_a_ban_that_was_taken_back_does_not_come_back(tmp_path: Path) -> N
         assert stranger not in one.router.admission.policy.deny | two.router.admission.policy.deny
 
 
-async def test_a_hub_that_tells_no_numbers_bans_anew(tmp_path: Path) -> None:
-    """As those before there were numbers: they cannot say that they do not know better."""
+async def test_an_unversioned_ban_applies_again(tmp_path: Path) -> None:
+    """An earlier release sends bans without version numbers, so they cannot be recognised as outdated."""
     async with Hub(HubConfig(data=tmp_path, **FAST)) as hub:
         stranger, admission = ext.node_id(ext.generate_secret()), hub.router.admission
         assert admission.merge({"admitted": {}, "banned": [stranger]})
@@ -321,7 +321,7 @@ async def test_a_hub_that_tells_no_numbers_bans_anew(tmp_path: Path) -> None:
 
 
 def invited(hub: Hub, node_id: str, *scopes: str) -> None:
-    """The NodeId has brought an invite with these scopes."""
+    """Redeem an invite with these scopes for a NodeId."""
     secret, _ = hub.router.admission.create_invite(scopes, 60)
     assert hub.router.admission.redeem(node_id, secret)
 
@@ -330,8 +330,8 @@ async def agreed(hubs: tuple[Hub, Hub], node_id: str, scope: str) -> None:
     await until(lambda: {hub.router.admission.permissions_of(node_id).scopes for hub in hubs} == {(scope,)})
 
 
-async def test_the_scopes_of_the_latest_invite_hold_in_the_whole_realm(tmp_path: Path) -> None:
-    """Fewer or more, whichever hub gives them, and also if the other one is away."""
+async def test_the_scopes_of_the_latest_invite_hold_in_the_whole_cluster(tmp_path: Path) -> None:
+    """This holds for narrower and wider scopes, from either hub, and also while the other hub is down."""
     spoke = ext.node_id(ext.generate_secret())
     async with two_hubs(tmp_path) as (one, two):
         for hub, scope in ((one, "wide"), (one, "narrow"), (two, "wide")):
@@ -343,18 +343,18 @@ async def test_the_scopes_of_the_latest_invite_hold_in_the_whole_realm(tmp_path:
         await agreed(hubs, spoke, "narrow")
 
 
-async def test_hubs_that_gave_scopes_at_once_agree_on_those_of_one() -> None:
+async def test_hubs_that_granted_scopes_concurrently_agree_on_one_grant() -> None:
     spoke = ext.node_id(ext.generate_secret())
     async with Hub(HubConfig(**FAST)) as one, Hub(HubConfig(**FAST)) as two:
         invited(one, spoke, "a")
         invited(two, spoke, "b")
-        told = [hub.router.admission.shared_state() for hub in (one, two)]
-        assert [one.router.admission.merge(told[1]), two.router.admission.merge(told[0])].count(True) == 1
+        states = [hub.router.admission.shared_state() for hub in (one, two)]
+        assert [one.router.admission.merge(states[1]), two.router.admission.merge(states[0])].count(True) == 1
         assert one.router.admission.permissions_of(spoke).scopes == two.router.admission.permissions_of(spoke).scopes
 
 
-async def test_scopes_without_a_number_replace_none() -> None:
-    """As hubs tell them from before there were numbers: they cannot say which are the later ones."""
+async def test_unversioned_scopes_replace_no_others() -> None:
+    """An earlier release sends scopes without version numbers, so it is unknown which are newer."""
     known, new = (ext.node_id(ext.generate_secret()) for _ in range(2))
     async with Hub(HubConfig(**FAST)) as hub:
         admission = hub.router.admission
@@ -366,8 +366,8 @@ async def test_scopes_without_a_number_replace_none() -> None:
         )
 
 
-async def test_a_hub_of_the_realm_cannot_be_banned(tmp_path: Path) -> None:
-    """It has the secret: who asks is told what would help."""
+async def test_a_hub_of_the_cluster_cannot_be_banned(tmp_path: Path) -> None:
+    """A hub knows the cluster's secret, so the error explains what to do instead."""
     async with (
         two_hubs(tmp_path) as (one, two),
         connect(one.ticket, secret=load(admin_key_path(tmp_path / "one"))) as admin,

@@ -1,13 +1,13 @@
-"""A hub does not vouch for history that it got from a hub which cannot vouch for it."""
+"""History that one hub reports as unknown is also unknown at the hubs that got it from that one."""
 
 import pytest
 
 from broker import connect, keys
 from broker.errors import Refused
-from broker.hub.cluster.history import HistoryExchange
-from broker.hub.gossip.members import SwarmMembers
+from broker.hub.gossip.invitations import Invitations
 from broker.hub.spokes import registrations
 from tests.groups.test_store_loss import replace_store, store_command
+from tests.hub.cluster.rig import before_history_report, has_history_report
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import PATIENCE, a_hub, a_peer, until
 
@@ -34,7 +34,7 @@ async def test_a_hub_that_joins_takes_over_the_loss_of_a_store(tmp_path, caplog,
 
 
 async def test_only_the_topics_that_the_other_hub_has_forgotten_are_unknown(tmp_path):
-    config = {"data": tmp_path / "first", "topics": {"keep": {"video.>": False}}}
+    config = {"data": tmp_path / "first", "topics": {"retention": {"video.>": False}}}
     async with a_hub(**config) as first:
         await publish(first, "video.1")
     async with a_hub(**config) as first, joined(first, tmp_path) as second:
@@ -59,7 +59,7 @@ async def test_a_hub_that_has_just_joined_knows_of_all_earlier_events(tmp_path):
 
 async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.hub.HISTORY_TIMEOUT", 0)
-    monkeypatch.setattr(SwarmMembers, "send_pending", lambda *_: None)  # the invitations are delayed
+    monkeypatch.setattr(Invitations, "send_pending", lambda *_: None)  # the invitations are delayed
     async with a_hub(data=tmp_path / "first") as first:
         await publish(first, "jobs.1")
         async with joined(first, tmp_path) as second:
@@ -72,13 +72,8 @@ async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, 
 
 
 async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_path, monkeypatch):
-    take, written = HistoryExchange._inherit, []
-
-    def take_and_look(*arguments):
-        written.append((tmp_path / "ticket").exists())
-        take(*arguments)
-
-    monkeypatch.setattr(HistoryExchange, "_inherit", take_and_look)
+    written = []
+    before_history_report(monkeypatch, lambda: written.append((tmp_path / "ticket").exists()))
     async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, ticket_file=tmp_path / "ticket"):
         assert written[0] is False
         assert (tmp_path / "ticket").exists()
@@ -87,9 +82,9 @@ async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_pat
 async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplog):
     async with a_hub(data=tmp_path / "first") as first:
         async with joined(first, tmp_path):
-            await until(lambda: first.router.links._history._losses)
+            await until(lambda: has_history_report(first))
         async with a_hub(data=tmp_path / "second") as second:
-            await until(lambda: second.router.links._history._losses)
+            await until(lambda: has_history_report(second))
             assert await verdict(first, "jobs.*", since="start") == "complete"
         replace_store(tmp_path / "second")
         async with a_hub(data=tmp_path / "second"):
@@ -123,7 +118,7 @@ async def test_a_join_that_consumer_groups_prevent_does_not_blame_the_invite(tmp
     async with (
         a_hub(data=tmp_path / "first") as first,
         connect(first.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "first"))) as spoke,
-        spoke.subscribe("jobs", name="workers"),
+        spoke.subscribe("jobs", group="workers"),
     ):
         with pytest.raises(Refused, match="Redis") as refused:
             async with joined(first, tmp_path):
