@@ -10,7 +10,7 @@ __all__ = ["GroupIndex"]
 
 
 class GroupIndex:
-    """The names of consumer groups, by their patterns."""
+    """An index from topic patterns to the names of the consumer groups that use them."""
 
     def __init__(self) -> None:
         self._patterns = TopicTrie()

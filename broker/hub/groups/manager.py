@@ -104,7 +104,8 @@ class _ConnectedMember:
     unsent: deque[bytes] = field(default_factory=deque)
     """Frames that the connection has not accepted yet. Nothing more is dispatched to the member while any wait here."""
     lost_commit: int = 0
-    """The commit that the member was last told of, if the store lacks it."""
+    """The last commit number that was confirmed to this member if the store has since lost that commit, and otherwise
+    0."""
     skipped: int = 0
     """Stored events that the group left out when this member created it."""
     stored_ref: int = 0

@@ -32,7 +32,7 @@ class _Runs:
 
     node_ids: dict[str, None] = field(default_factory=dict)
     succeeded: set[str] = field(default_factory=set)
-    """NodeIds that have shown no sign of life since a newer one arrived."""
+    """The NodeIds that have sent nothing since a newer NodeId of the same program connected."""
     is_fleet: bool = False
 
     def mark_as_fleet(self) -> None:
