@@ -12,10 +12,12 @@ import random
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from broker.errors import BrokerError, ConnectError, UsageError
+from broker.protocol.backoff import backoff_delay
 
 if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool, Redis
@@ -36,8 +38,8 @@ __all__ = [
 
 REPLY_TIMEOUT: Final = 10.0
 """Seconds to wait for a connection to Redis, and for its reply to a command."""
-PAUSE_FIRST, PAUSE_MOST = 0.05, 2.0
-"""Seconds between tries."""
+FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 2.0
+"""The first and the longest backoff between attempts to reach Redis, in seconds."""
 SENTINEL: Final = "redis+sentinel://"
 SCHEMES: Final = ("redis://", "rediss://", "unix://", SENTINEL)
 
@@ -130,11 +132,11 @@ def script(text: str, keys: Sequence[str], *arguments: Argument) -> Command:
 
 
 def pauses() -> Iterator[float]:
-    """Seconds to wait before each further try."""
-    pause = PAUSE_FIRST
-    while True:
-        yield pause * random.uniform(0.5, 1.0)
-        pause = min(2 * pause, PAUSE_MOST)
+    """Return an endless iterator of the seconds to wait before each further attempt, with exponential backoff and
+    jitter."""
+    return (
+        backoff_delay(random.uniform, attempt, FIRST_RETRY_DELAY, MAX_RETRY_DELAY, floor=0.5) for attempt in count()
+    )
 
 
 def unwrap_group(error: BaseException) -> BaseException:

@@ -7,10 +7,12 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from broker.protocol.registration import Registration
-from broker.spoke.link.incoming import Acceptor
 
-__all__ = ["Component", "ConnectedHub", "Control", "HubRefusal", "merge_controls"]
+__all__ = ["Acceptor", "Component", "ConnectedHub", "Control", "HubRefusal", "merge_controls"]
 
+Acceptor = Callable[[int, str], None]
+"""A function that takes over an incoming connection, given its id and the peer's NodeId. The connection's frames
+follow, ``hub.register`` first."""
 Control = Callable[[Any], None]
 """A handler for the detail of one type of control message from the hub. Raising FrameError closes the connection."""
 

@@ -22,7 +22,7 @@ from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.operations import Offer, fit_registration
 from broker.spoke.calls.server import CallEndedListener, CallServer
-from broker.spoke.component import Component, ConnectedHub, HubRefusal, merge_controls
+from broker.spoke.component import Acceptor, Component, ConnectedHub, HubRefusal, merge_controls
 from broker.spoke.direct.manager import DirectManager
 from broker.spoke.direct.shortcuts import Shortcuts
 from broker.spoke.draining import drain, flush_before_close
@@ -31,7 +31,6 @@ from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.presence import PresenceAnnouncer
-from broker.spoke.link.incoming import Acceptor
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
 from broker.spoke.link.stall import StallWatch
@@ -215,7 +214,7 @@ class SpokeRuntime:
             component.on_hub_writable()
 
     def _on_hub_error(self, detail: Any) -> None:
-        error = HubError.read(detail if isinstance(detail, dict) else {})
+        error = HubError.read_leniently(detail)
         log.warning("the hub reports %s: %s", error.code, error.message)
         if error.about is not None:
             for component in self.components:

@@ -21,14 +21,14 @@ from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
 from broker.protocol.groups.messages import Presence
-from broker.protocol.registration import MAX_OPERATIONS
+from broker.protocol.registration import MAX_OPERATIONS, check_size
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.topics.retention import event_options
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.calls.client import Answer, RollCall
 from broker.spoke.calls.offering import Offering
-from broker.spoke.calls.operations import Offer, check_size
+from broker.spoke.calls.operations import Offer
 from broker.spoke.calls.server import CallEndedListener, parent_call
 from broker.spoke.direct.manager import Neighbour
 from broker.spoke.draining import LEAVE_TIMEOUT

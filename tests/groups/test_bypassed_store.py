@@ -79,7 +79,7 @@ def test_which_changes_of_the_rules_hide_events(old, new, pattern, hides):
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (CallTimeout("no answer"), "tells who is slow"),
+        (CallTimeout("no answer"), "shows which spokes are slow"),
         (ValidationFailed("the input has name, and one of forget: true, retryDead: true"), "too old"),
     ],
 )

@@ -420,7 +420,7 @@ async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path
         with pytest.raises(BrokerError, match="Redis"):
             await a_hub(data=tmp_path / "late", join=realm_ticket(hub)).__aenter__()
     async with a_hub(data=tmp_path / "other") as hub:
-        with pytest.raises(BrokerError, match="this hub has names"):
+        with pytest.raises(BrokerError, match="this hub has consumer groups"):
             await a_hub(data=tmp_path / "named", join=realm_ticket(hub)).__aenter__()
 
 

@@ -67,7 +67,7 @@ async def test_a_copied_event_is_as_old_as_it_was(server, hub_on):
 
 
 async def test_events_of_forgotten_publishers_are_not_copied_twice(server, hub_on, monkeypatch):
-    for bound in ("MAX_AUTHORS", "MAX_SILENT", "AT_ONCE"):
+    for bound in ("MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "EVICTION_BATCH"):
         monkeypatch.setattr(f"broker.protocol.topics.sequence_table.{bound}", 4)
     events = [(f"{number:064x}", 1) for number in range(300)]
     write_dead_hub(server, "x", events)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.swarms import SwarmManager
@@ -17,15 +17,13 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.inherited import UnknownHistory
 from broker.protocol.messages import Flag, Schema
+from broker.protocol.registration import HISTORY
 from broker.protocol.topics.patterns import check_pattern, check_topic
 from broker.protocol.wire import CloseCode
 
-__all__ = ["HISTORY", "HistoryExchange"]
+__all__ = ["HistoryExchange"]
 
 log = logging.getLogger("broker.hub")
-
-HISTORY: Final = "hub.history"
-"""The type of the message by which hubs exchange unknown history, and the capability of a hub that supports it."""
 
 
 @dataclass(frozen=True)

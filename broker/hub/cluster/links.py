@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final
+
+from pydantic import StrictInt
 
 from broker import _gossip_ext as ext
 from broker.errors import FrameError, TicketError
 from broker.hub.access.admission import Admission
-from broker.hub.cluster.history import HISTORY, HistoryExchange
+from broker.hub.cluster.history import HistoryExchange
 from broker.hub.cluster_state import MAX_OVERRIDES, Cluster, parse_address
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
@@ -26,7 +29,8 @@ from broker.hub.spokes.dialling import Dialler
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.chunks import MORE, ChunkAssembler, split_message
-from broker.protocol.registration import parse
+from broker.protocol.messages import Schema
+from broker.protocol.registration import HISTORY, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_CAPABILITY, CLUSTER_SCOPE, CloseCode
 
@@ -40,6 +44,22 @@ MAX_STATE_ENTRIES: Final = MAX_OVERRIDES + 6 * MAX_ENTRIES
 """The most entries of another hub's ``hub.realm`` message that are buffered until its last chunk arrives."""
 HUB_CAPABILITY: Final = "call.all"
 """A capability that every hub announces and no spoke does. A hub announces ``realm/1`` only if gossip is enabled."""
+
+
+@dataclass(frozen=True)
+class _ClusterStateMessage(Schema):
+    """The fields of a ``hub.realm`` message between hubs, after its chunks are assembled.
+
+    `Cluster.merge` and `Admission.merge` check the values. Earlier releases send no ``admissions`` or ``bans``."""
+
+    TYPE = "hub.realm"
+    base: StrictInt
+    kept: dict[str, Any]
+    hubs: list[Any]
+    admitted: dict[str, Any]
+    banned: list[Any]
+    admissions: dict[str, Any] = field(default_factory=dict)
+    bans: dict[str, Any] | None = None
 
 
 class ClusterLinks(Component):
@@ -183,6 +203,7 @@ class ClusterLinks(Component):
         try:
             if (detail := session.cluster_chunks.add(detail)) is None:
                 return
+            _ClusterStateMessage.read(detail)
             changed = cluster.merge(detail)
             changed = admission.merge(detail) or changed
         except (ValueError, LookupError, TypeError, AttributeError, TicketError) as error:

@@ -13,7 +13,7 @@ import logging
 import math
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
@@ -25,6 +25,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
+from broker.protocol.messages import LENIENT, Schema
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.patterns import check_topic
@@ -48,6 +49,15 @@ CHECK_INTERVAL: Final = 0.1
 NO_CAPACITY: Final = "presence and will are refused: the hub tracks too many spokes, or its store is full"
 TIMED_OUT: Final = "idle timeout"
 """The close reason that all transports give for a connection that timed out."""
+
+
+@dataclass(frozen=True)
+class _HubPresenceMessage(Schema):
+    """One hub's question whether a ``missed`` NodeId has moved to another hub, or the answer that it is ``here``."""
+
+    TYPE = "hub.presence"
+    missed: Annotated[str | None, LENIENT] = None
+    here: Annotated[str | None, LENIENT] = None
 
 
 @dataclass(slots=True)
@@ -169,11 +179,11 @@ class PresenceTracker(Component):
         return True
 
     def _on_hub_message(self, session: Session, detail: Any) -> None:
-        match detail:
-            case {"missed": str(node_id)} if node_id in self._present and node_id not in self._disconnected:
-                self._sessions.send(session.peer, "hub.presence", {"here": node_id})
-            case {"here": str(node_id)} if node_id in self._disconnected:
-                self._set_offline(node_id, will=False)
+        message = _HubPresenceMessage.read_leniently(detail)
+        if message.missed in self._present and message.missed not in self._disconnected:
+            self._sessions.send(session.peer, "hub.presence", {"here": message.missed})
+        elif message.here is not None and message.here in self._disconnected:
+            self._set_offline(message.here, will=False)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if not self._remove_connection(session):

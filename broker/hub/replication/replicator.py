@@ -66,7 +66,9 @@ class Replicator(StoreListener):
 
     def _record_loss(self, loss: float) -> None:
         if loss > self._store.last_loss:
-            log.error("%s has lost confirmed writes; consumer groups and replays report `unknown`", self._server.name)
+            log.error(
+                "%s has lost confirmed writes: consumer groups and earlier history report `unknown`", self._server.name
+            )
             self._store.record_loss(loss)
             self._topics.watermarks.record_missed_everywhere()
             self._topics.schedule_flush()

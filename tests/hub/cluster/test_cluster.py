@@ -252,7 +252,8 @@ async def test_a_hub_of_one_cluster_does_not_join_another(tmp_path: Path) -> Non
         pass
     async with Hub(HubConfig(data=tmp_path / "anew", **FAST)) as anew:
         with pytest.raises(
-            ConfigError, match=rf"another realm than the hub {anew.node_id[:10]}.*: its hubs are {one.node_id[:10]}"
+            ConfigError,
+            match=rf"a different cluster than the hub {anew.node_id[:10]}.*: its hubs are {one.node_id[:10]}",
         ):
             async with Hub(HubConfig(data=tmp_path / "two", join=realm_ticket(anew), **FAST)):
                 pass
@@ -372,6 +373,6 @@ async def test_a_hub_of_the_cluster_cannot_be_banned(tmp_path: Path) -> None:
         two_hubs(tmp_path) as (one, two),
         connect(one.ticket, secret=load(admin_key_path(tmp_path / "one"))) as admin,
     ):
-        with pytest.raises(ValidationFailed, match="a hub of the realm"):
+        with pytest.raises(ValidationFailed, match="a hub of the cluster"):
             await admin.call("hub.ban", {"node_id": two.node_id})
         assert two.node_id not in one.router.admission.policy.deny
