@@ -1,4 +1,4 @@
-"""Where a hub says that it is, and that spokes get there: port mappings, IPv6, and a port that outlives a restart."""
+"""The addresses that a hub advertises, and that spokes reach it there: port mappings, IPv6, and a persistent port."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from broker.protocol.ticket import Ticket
 from tests.rig import PATIENCE, Pkarr, a_hub, until
 
 
-async def test_what_a_hub_advertises_comes_first_and_spokes_still_find_it(tmp_path: Path) -> None:
+async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path: Path) -> None:
     async with a_hub(advertise=["[2001:db8::7]:4433", "203.0.113.7:4433"], data=tmp_path) as hub:
         ticket = Ticket.decode(hub.ticket)
         assert ticket.addrs[:2] == ("[2001:db8::7]:4433", "203.0.113.7:4433")
@@ -39,7 +39,7 @@ async def test_a_hub_at_an_ipv6_address_is_reached() -> None:
         assert spoke.hub_node_id == hub.node_id
 
 
-def test_who_goes_to_ipv6_has_a_socket_for_it() -> None:
+def test_a_ticket_with_an_ipv6_address_gets_an_ipv6_socket() -> None:
     v4, v6, here = "192.0.2.1:1", "[2001:db8::1]:1", "[::1]:1"
     one, other = "a" * 64, "b" * 64
     assert way(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0"]
@@ -48,7 +48,7 @@ def test_who_goes_to_ipv6_has_a_socket_for_it() -> None:
     assert way(Ticket(one, (here,)), ())[0] == ["127.0.0.1:0", "[::1]:0"]
 
 
-def test_of_more_places_than_a_reader_takes_the_first_are_told_and_taken() -> None:
+def test_excess_addresses_and_relays_are_truncated_when_sent_and_parsed() -> None:
     addrs = tuple(f"10.0.0.{number}:1" for number in range(MAX_ADDRS + 5))
     relays = tuple(f"https://relay{number}.example" for number in range(MAX_RELAYS + 5))
     many = {"addrs": list(addrs), "relays": list(relays)}
@@ -62,13 +62,13 @@ def test_of_more_places_than_a_reader_takes_the_first_are_told_and_taken() -> No
 
 
 async def test_a_hub_with_many_relays_takes_spokes() -> None:
-    relays = [f"http://127.0.0.1:{port}" for port in range(1, 6)]  # nobody is there
+    relays = [f"http://127.0.0.1:{port}" for port in range(1, 6)]  # nothing listens there
     async with a_hub(relays=relays) as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
         assert spoke.hub_node_id == hub.node_id
 
 
-async def test_of_many_addresses_the_lookup_service_gets_what_its_record_holds() -> None:
-    """1,000 bytes; a longer record was not published at all."""
+async def test_the_lookup_service_gets_as_many_addresses_as_fit_in_its_record() -> None:
+    """A record holds 1,000 bytes, and a longer one would not be published at all."""
     many = [f"[2001:db8::{number:x}]:4433" for number in range(1, 31)]
     async with Pkarr.on_loopback() as (service, url):
         endpoint = ext.Endpoint.bind(ext.generate_secret(), accept=True, lookup=url, advertise=many)

@@ -1,4 +1,4 @@
-"""Bad input on a connection: it ends with the close code of the fault, which is counted, and nobody else notices."""
+"""Bad input closes its connection with the matching close code, is counted, and does not affect other connections."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
 
 @asynccontextmanager
 async def undisturbed(hub: Hub) -> AsyncIterator[None]:
-    """Others go on calling, publishing and receiving during the block, and nothing of theirs fails or is missing."""
+    """Keep other spokes calling, publishing and receiving during the block, and check that they see no
+    failure or loss."""
 
     async def echo(n: int) -> int:
         return n
@@ -60,7 +61,7 @@ async def undisturbed(hub: Hub) -> AsyncIterator[None]:
 
 
 MANY_PATTERNS = b'{"type":"__subscribe","detail":{"topics":[' + b",".join(b'"a"' for _ in range(10_001)) + b"]}}"
-TOPIC_PLACE = b'"topic":"a","author":"b","epoch":"0123456789abcdef"'
+SEQUENCE_FIELDS = b'"topic":"a","author":"b","epoch":"0123456789abcdef"'
 
 BAD = {
     "bad UTF-8": (b'{"type":"\xff"}', CloseCode.BAD_UTF8),
@@ -109,11 +110,11 @@ BAD = {
     "pause: no topics": (b'{"type":"topic.pause","detail":{}}', CloseCode.BAD_MESSAGE),
     "resume: no list": (b'{"type":"topic.resume","detail":{"topics":"a"}}', CloseCode.BAD_MESSAGE),
     "repair: backwards": (
-        b'{"type":"topic.repair","detail":{' + TOPIC_PLACE + b',"from":5,"to":4}}',
+        b'{"type":"topic.repair","detail":{' + SEQUENCE_FIELDS + b',"from":5,"to":4}}',
         CloseCode.BAD_MESSAGE,
     ),
     "repair: from 0": (
-        b'{"type":"topic.repair","detail":{' + TOPIC_PLACE + b',"from":0,"to":4}}',
+        b'{"type":"topic.repair","detail":{' + SEQUENCE_FIELDS + b',"from":0,"to":4}}',
         CloseCode.BAD_MESSAGE,
     ),
     "head: no epoch": (b'{"type":"topic.head","detail":{"topic":"a","epoch":"","seq":4}}', CloseCode.BAD_MESSAGE),
@@ -158,18 +159,18 @@ async def test_each_bad_message_ends_its_connection_with_its_code_and_no_other()
         ("\x00" * 1_000_00, "BAD_TOPIC"),
     ],
 )
-async def test_a_bad_type_is_complained_about_and_the_connection_goes_on(type: str, code: str) -> None:
+async def test_a_bad_type_gets_an_error_and_the_connection_stays_open(type: str, code: str) -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
         peer.say(type, 1)
-        complaint = await peer.hears("hub.error", code=code)
-        assert complaint["message"]
-        assert type.startswith(complaint["about"])
+        error = await peer.hears("hub.error", code=code)
+        assert error["message"]
+        assert type.startswith(error["about"])
         assert Numbers(hub)("protocol_errors_total", code=code.lower()) == 1
         peer.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
         assert (await peer.hears("call.responded", requestId="1"))["output"] == []
 
 
-async def test_a_complaint_quotes_no_more_than_a_name_of_what_may_be_a_whole_frame() -> None:
+async def test_an_error_quotes_at_most_255_characters_of_a_pattern() -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
         peer.say("__subscribe", {"topics": ["x" * 1_048_500]})
         assert len((await peer.hears("hub.error", code="BAD_PATTERN"))["about"]) == 255
@@ -177,19 +178,19 @@ async def test_a_complaint_quotes_no_more_than_a_name_of_what_may_be_a_whole_fra
         assert len((await peer.hears("hub.error", code="BAD_PATTERN"))["about"]) == 255
 
 
-async def test_an_event_that_its_meta_makes_too_large_is_complained_about() -> None:
-    """The hub numbers it, and then no frame takes it: nobody else may feel that."""
+async def test_an_event_that_its_meta_makes_too_large_gets_an_error() -> None:
+    """The event exceeds the frame limit once the hub has numbered it. That must not affect other connections."""
     async with a_hub() as hub, undisturbed(hub), a_peer(hub.ticket) as peer:
         frame = b'{"type":"t.large","detail":"' + b"x" * (1_048_576 - 30) + b'"}'
         assert len(frame) <= 1_048_576
         peer.raw(frame)
-        complaint = await peer.hears("hub.error", code="LIMIT", about="t.large")
-        assert "1048576" in complaint["message"]
+        error = await peer.hears("hub.error", code="LIMIT", about="t.large")
+        assert "1048576" in error["message"]
         peer.say("t.large", "small")
         await until(lambda: Numbers(hub)("events_published_total", topic="t.large") == 1)
 
 
-async def test_options_of_a_subscribe_that_cannot_be_are_complained_about() -> None:
+async def test_invalid_subscribe_options_get_an_error() -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
         wrong: list[dict[str, Any]] = [{"policy": "hope"}, {"policy": []}]
         wrong += [{"patience": -1}, {"patience": 61}, {"patience": True}]
@@ -204,7 +205,7 @@ async def test_options_of_a_subscribe_that_cannot_be_are_complained_about() -> N
         assert hub.router.topics.subscriptions.rows() == [("good", 1)]
 
 
-# What the extension sees, through a hub. Byte for byte it is tested in tests/ext.
+# Faults that the extension detects, tested through a hub. tests/ext has the byte-level tests.
 
 
 @asynccontextmanager
@@ -221,9 +222,9 @@ async def raw_connection(hub: Hub) -> AsyncIterator[iroh.Connection]:
 
 
 async def close_code(connection: iroh.Connection) -> int:
-    told = await asyncio.wait_for(connection.closed(), PATIENCE)
-    found = re.search(r"\(code (\d+)\)", told)
-    assert found is not None, told
+    reason = await asyncio.wait_for(connection.closed(), PATIENCE)
+    found = re.search(r"\(code (\d+)\)", reason)
+    assert found is not None, reason
     return int(found[1])
 
 
@@ -274,7 +275,7 @@ async def test_a_frame_that_drips_ends_the_connection() -> None:
         await stream.send().write_all(HELLO)
 
         async def drip() -> None:
-            with suppress(iroh.IrohError):  # the end of the connection is its end
+            with suppress(iroh.IrohError):  # raised when the hub closes the connection
                 for byte in struct.pack(">I", 1_000) + b"x" * 1_000:
                     await stream.send().write_all(bytes([byte]))
                     await asyncio.sleep(0.05)
@@ -285,7 +286,7 @@ async def test_a_frame_that_drips_ends_the_connection() -> None:
         assert hub.router.endpoint.counters()["frame_timeouts"] == 1
 
 
-async def test_of_a_peers_complaint_the_log_has_what_is_understood(caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_the_known_fields_of_a_peers_error_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with a_hub() as hub, a_peer(hub.ticket, name="p") as peer:
         quoted = {"type": "hub.register", "detail": {"invite": "a secret"}}
         peer.say("hub.error", {"code": "UNKNOWN_TYPE", "message": "what is that?", "about": quoted})

@@ -1,4 +1,4 @@
-"""A hub's and a connection's beginning and end: admission, ports, data directories, dialling, draining."""
+"""Starting and stopping hubs and connections: admission, ports, data directories, dialling and draining."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import BindError, CallError, ConfigError, ConnectionLost, ExecutionFailed, Refused, Unreachable
 from broker.protocol.wire import CloseCode
+from tests.hub.rig import disconnect_from_hub
 from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, conn_of, not_reading, serving, spokes, until
 
 
@@ -33,7 +34,7 @@ async def echo(text: str) -> str:
     ],
     ids=["nobody", "denied", "deny beats allow", "allowed", "admin", "open"],
 )
-async def test_who_is_admitted_and_what_connect_raises(config: dict[str, object], code: int | None) -> None:
+async def test_admission_rules_decide_whether_connect_raises(config: dict[str, object], code: int | None) -> None:
     secret = ext.generate_secret()
     me = ext.node_id(secret)
     if "admission" in config:
@@ -55,7 +56,7 @@ async def test_who_is_admitted_and_what_connect_raises(config: dict[str, object]
         assert Numbers(hub)("connects_total") == 0
 
 
-async def test_run_raises_what_keeps_a_spoke_out_and_returns_on_close() -> None:
+async def test_run_raises_a_refusal_and_returns_on_close() -> None:
     async with a_hub(open=False) as hub:
         with pytest.raises(Refused, match="admit"):
             await asyncio.wait_for(Spoke("out").run(hub.ticket), PATIENCE)
@@ -68,7 +69,7 @@ async def test_run_raises_what_keeps_a_spoke_out_and_returns_on_close() -> None:
 
 
 @pytest.mark.parametrize("way", ["call", "direct call", "event"])
-async def test_a_spoke_can_be_closed_by_what_it_runs_itself(way: str) -> None:
+async def test_a_spoke_can_be_closed_by_its_own_handler(way: str) -> None:
     app, closed = Spoke("s", options=FAST), asyncio.Event()
 
     @app.operation("t.stop")
@@ -128,7 +129,7 @@ async def test_two_connections_of_one_node_id_are_two_spokes() -> None:
         assert events.verdict == "complete"
 
 
-async def test_one_node_id_may_have_so_many_connections_and_no_more() -> None:
+async def test_connections_per_node_id_are_limited() -> None:
     secret = ext.generate_secret()
     async with a_hub(limits={"connections_per_node": 1}) as hub, connect(hub.ticket, name="one", secret=secret) as one:
         async with a_peer(hub.ticket, hello=False, secret=secret) as two:
@@ -190,7 +191,7 @@ async def test_a_data_directory_stays_with_its_hub(tmp_path: Path) -> None:
         assert hub.node_id == first
 
 
-async def test_nobody_at_the_ticket_is_unreachable() -> None:
+async def test_a_stopped_hub_is_unreachable() -> None:
     async with a_hub() as hub:
         ticket = hub.ticket
     with pytest.raises(Unreachable):
@@ -198,7 +199,7 @@ async def test_nobody_at_the_ticket_is_unreachable() -> None:
             pass
 
 
-async def test_a_hub_that_drains_finishes_what_it_has_and_takes_nobody_new() -> None:
+async def test_a_draining_hub_finishes_its_calls_and_refuses_new_spokes() -> None:
     entered, go_on = asyncio.Event(), asyncio.Event()
 
     async def slow() -> str:
@@ -220,7 +221,7 @@ async def test_a_hub_that_drains_finishes_what_it_has_and_takes_nobody_new() -> 
         assert await draining == {"calls": 0, "queued_bytes": 0}
 
 
-async def test_a_spoke_that_meets_a_draining_hub_comes_again(tmp_path: Path) -> None:
+async def test_a_spoke_retries_after_a_draining_hub_refused_it(tmp_path: Path) -> None:
     app = Spoke("early", options=FAST)
     async with a_hub(data=tmp_path) as hub:
         await hub.drain(PATIENCE)
@@ -254,7 +255,7 @@ async def test_a_spoke_that_drains_finishes_its_calls_and_gets_no_more() -> None
         assert await draining == 0
 
 
-async def test_a_spoke_that_drains_answers_what_was_on_its_way_to_it() -> None:
+async def test_a_draining_spoke_answers_calls_that_were_in_transit() -> None:
     async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo) as app, spokes(hub.ticket, "c") as (caller,):
         with not_reading(app):
             call = asyncio.create_task(caller.call("t.echo", {"text": "x"}))
@@ -272,11 +273,11 @@ async def test_a_spoke_that_loses_its_hub_while_it_drains_waits_for_nothing() ->
         with not_reading(app):
             draining = asyncio.create_task(app.drain(10 * PATIENCE))
             await until(lambda: not [row for row, _ in hub.router.calls.operations() if row.id == "t.echo"])
-            app._link.disconnect("a test")
+            disconnect_from_hub(app, "a test")
         assert await asyncio.wait_for(draining, PATIENCE) == 0
 
 
-async def test_what_is_asked_of_a_spoke_that_closes_is_not_begun() -> None:
+async def test_a_closing_spoke_starts_no_new_calls() -> None:
     entered, cancelled, go_on, begun = asyncio.Event(), asyncio.Event(), asyncio.Event(), []
 
     async def tidies_up() -> None:
@@ -337,7 +338,7 @@ async def test_a_spoke_that_cannot_be_dialled_yet_is_dialled_until_it_can() -> N
         await app.close()
 
 
-async def test_a_listening_spoke_takes_nobody_without_its_tickets_secret_and_tells_them_nothing() -> None:
+async def test_a_listening_spoke_refuses_peers_without_its_secret_and_sends_them_nothing() -> None:
     app = Spoke("dialled", options=SpokeOptions(accept=True))
     app.operation("t.echo")(echo)
     ticket = app.listen()

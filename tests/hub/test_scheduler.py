@@ -1,4 +1,4 @@
-"""When parts get their turn, and the alarm behind it."""
+"""When the hub's scheduler flushes and ticks components, and the alarm that it uses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class RecordingComponent(Component):
         self.due = None
 
     def flush(self, now):
-        self._note("settle")
+        self._note("flush")
         return self.due
 
     def _note(self, what):
@@ -34,21 +34,21 @@ class RecordingComponent(Component):
 
 def make_scheduler():
     clock, notes = ManualClock(), []
-    return clock, notes, Scheduler(clock, lambda: notes.append("flush"))
+    return clock, notes, Scheduler(clock, lambda: notes.append("send"))
 
 
-def test_an_alarm_rings_once_at_the_earliest_of_its_times():
-    clock, rung = ManualClock(), []
-    alarm = Alarm(clock, lambda: rung.append(clock.now))
+def test_an_alarm_fires_once_at_the_earliest_of_its_times():
+    clock, fired = ManualClock(), []
+    alarm = Alarm(clock, lambda: fired.append(clock.now))
     for due in (1_003, 1_002, None, 1_004):
         alarm.set(due)
     assert len(clock.timers) == 1
     for _ in range(5):
         clock.advance(1)
-    assert rung == [1_002]
+    assert fired == [1_002]
 
 
-def test_an_alarm_is_set_again_from_its_ring_and_can_be_cancelled():
+def test_an_alarm_can_be_set_from_its_callback_and_cancelled():
     clock = ManualClock()
     alarm = Alarm(clock, lambda: alarm.set(clock.now + 5))
     alarm.set(0.0)
@@ -60,44 +60,44 @@ def test_an_alarm_is_set_again_from_its_ring_and_can_be_cancelled():
     assert alarm.due == 1_009
 
 
-def test_parts_that_are_touched_outside_a_batch_settle_soon_once_each_and_the_last_first():
-    clock, notes, agenda = make_scheduler()
+def test_components_scheduled_outside_a_batch_flush_once_each_in_reverse_order():
+    clock, notes, scheduler = make_scheduler()
     a, b = RecordingComponent("a", notes), RecordingComponent("b", notes)
-    for part in (a, b, a):
-        agenda.schedule_flush(part)
+    for component in (a, b, a):
+        scheduler.schedule_flush(component)
     clock.advance()
-    assert notes == ["settle a", "settle b", "flush"]
+    assert notes == ["flush a", "flush b", "send"]
 
 
-def test_only_the_part_whose_time_has_come_ticks_and_none_after_the_end():
-    clock, notes, agenda = make_scheduler()
+def test_only_the_due_component_ticks_and_none_after_stop():
+    clock, notes, scheduler = make_scheduler()
     late = RecordingComponent("b", notes, 1_002)
-    agenda.schedule_flush(RecordingComponent("a", notes, 1_001))
-    agenda.schedule_flush(late)
+    scheduler.schedule_flush(RecordingComponent("a", notes, 1_001))
+    scheduler.schedule_flush(late)
     clock.advance()
     notes.clear()
     clock.advance(1)
-    agenda.stop()
-    agenda.schedule_flush(late)
+    scheduler.stop()
+    scheduler.schedule_flush(late)
     clock.advance(5)
-    assert notes == ["tick a", "settle a", "flush"]
+    assert notes == ["tick a", "flush a", "send"]
 
 
-@pytest.mark.parametrize("what", ["tick", "settle"])
-def test_a_part_whose_turn_failed_has_another(what):
-    clock, notes, agenda = make_scheduler()
-    part = RecordingComponent("a", notes, 1_001)
-    agenda.schedule_flush(part)
+@pytest.mark.parametrize("what", ["tick", "flush"])
+def test_a_component_that_raised_is_retried(what):
+    clock, notes, scheduler = make_scheduler()
+    component = RecordingComponent("a", notes, 1_001)
+    scheduler.schedule_flush(component)
     clock.advance()
-    part.fails = what
+    component.fails = what
     with pytest.raises(RuntimeError, match="a bug"):
         clock.advance(1)
     notes.clear()
     clock.advance(RETRY_DELAY)
-    assert notes == ["tick a", "settle a", "flush"]
+    assert notes == ["tick a", "flush a", "send"]
 
 
-def test_a_batch_of_calls_touches_no_other_part():
+def test_a_batch_of_calls_makes_no_other_component_dirty():
     endpoint = FakeEndpoint()
     router = router_on(endpoint, HubConfig(open=True), ManualClock())
     endpoint.opened(1, "1" * 64)

@@ -1,4 +1,4 @@
-/* A disk that fails on demand, for LD_PRELOAD. It concerns files called topics.db* and is told by files beside them:
+/* A disk that fails on demand, for LD_PRELOAD. It affects files named topics.db*, and is controlled by files beside them:
  *
  *   die     holds N: the process is killed at its Nth step from then on; each write is one, each sync two
  *   hang    a sync waits until this file is gone
@@ -20,7 +20,7 @@
 
 #define PATH 1024
 
-static int ours(int fd, char *path) {
+static int is_store_file(int fd, char *path) {
     char link[64];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     ssize_t size = readlink(link, path, PATH - 1);
@@ -29,10 +29,10 @@ static int ours(int fd, char *path) {
 }
 
 /* The number in a file beside `path`: -1 if it has none, 0 if there is no such file. */
-static int told(const char *path, const char *word) {
+static int control_value(const char *path, const char *control) {
     char name[2 * PATH];
     int number;
-    snprintf(name, sizeof name, "%.*s/%s", (int)(strrchr(path, '/') - path), path, word);
+    snprintf(name, sizeof name, "%.*s/%s", (int)(strrchr(path, '/') - path), path, control);
     FILE *file = fopen(name, "r");
     if (!file) return 0;
     if (fscanf(file, "%d", &number) != 1) number = -1;
@@ -42,15 +42,15 @@ static int told(const char *path, const char *word) {
 
 static void step(const char *path) {
     static int steps;
-    int last = told(path, "die");
+    int last = control_value(path, "die");
     if (last > 0 && ++steps >= last) raise(SIGKILL);
 }
 
 ssize_t pwrite64(int fd, const void *data, size_t size, off64_t at) {
     char path[PATH];
-    if (ours(fd, path)) {
+    if (is_store_file(fd, path)) {
         step(path);
-        if (told(path, "full")) return errno = ENOSPC, -1;
+        if (control_value(path, "full")) return errno = ENOSPC, -1;
     }
     return syscall(SYS_pwrite64, fd, data, size, at);
 }
@@ -59,9 +59,9 @@ ssize_t pwrite(int fd, const void *data, size_t size, off_t at) { return pwrite6
 
 int fsync(int fd) {
     char path[PATH], part[2 * PATH], synced[2 * PATH];
-    if (!ours(fd, path)) return 0;
-    while (told(path, "hang")) usleep(5000);
-    if (told(path, "broken")) return errno = EIO, -1;
+    if (!is_store_file(fd, path)) return 0;
+    while (control_value(path, "hang")) usleep(5000);
+    if (control_value(path, "broken")) return errno = EIO, -1;
     step(path);
     snprintf(part, sizeof part, "%s.part", path);
     snprintf(synced, sizeof synced, "%s.synced", path);

@@ -1,4 +1,5 @@
-"""The failing disk of disk.c. As a program, with that preloaded: a store's life, ended at each of its steps in turn."""
+"""Helpers for the failing disk of disk.c. Run as a program with that library preloaded, this module writes a series of
+batches, and kills the writer at each I/O step in turn."""
 
 import itertools
 import os
@@ -18,18 +19,19 @@ BATCHES = [
     batch_of(run(5, 6, 1), cuts={"t": 5}),
     batch_of(deleted={"hub.dead.w"}),
 ]
-"""Events, an outcome, a dead letter with the outcome that it settles, a removal, a topic's end."""
+"""Batches with events, a group's progress, a dead letter together with the progress that it settles, a cut, and a
+topic's deletion."""
 
 
 def failing_disk(directory):
-    """The environment of a process that has it."""
+    """Compile disk.c, and return the environment variables that preload it."""
     library = directory / "disk.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c")], check=True)
     return {"LD_PRELOAD": str(library)}
 
 
 def cut_power(data):
-    """Of the store of a dead process there stays what was synced."""
+    """Simulate a power cut after a process has died: reset its store files to their last synced content."""
     for path in [data / f"topics.db{end}" for end in ("", "-wal", "-shm", "-journal")]:
         if path.exists():
             synced = Path(f"{path}.synced")

@@ -15,7 +15,7 @@ from tests.hub.store.contract import ANN, EPOCH
 class Rig:
     def __init__(self):
         self.clock = ManualClock()
-        self.kept = TopicStore(
+        self.store = TopicStore(
             open_memory_store(self.clock),
             HubConfig(),
             self.clock,
@@ -23,11 +23,11 @@ class Rig:
             after_callbacks=int,
             on_required=len,
         )
-        self.topic = self.kept.add("t", Ring(capacity_events=100, capacity_bytes=100_000), RetentionPolicy())
+        self.topic = self.store.add("t", Ring(capacity_events=100, capacity_bytes=100_000), RetentionPolicy())
 
     def publish(self, **options):
         self.topic.ring.append(ANN, EPOCH, self.topic.next + 1, encode("t", 0))
-        self.kept.on_appended(self.topic, **options)
+        self.store.on_appended(self.topic, **options)
 
     def stored_after(self, seconds):
         """Let a commit that is due begin and end, and return the number of stored events."""

@@ -28,7 +28,7 @@ def zero_page(path, number):
 async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, capsys, caplog):
     jobs = [f"job-{number:02}-" + "x" * 500 for number in range(30)]
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
-        async with worker.subscribe("jobs.*", name="g"):
+        async with worker.subscribe("jobs.*", group="g"):
             pass
         await publish_all(hub, "jobs.a", jobs, apart=True)
     path = tmp_path / "topics.db"
@@ -40,9 +40,9 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
 
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
         await publish_all(hub, "jobs.b", ["new"])
-        async with worker.subscribe("jobs.*", name="g") as events:
+        async with worker.subscribe("jobs.*", group="g") as events:
             got = await take(events, len(intact) + 1)
-            await got[-1].done(PATIENCE)
+            await got[-1].ack(PATIENCE)
             assert (details(got), await events.settle(PATIENCE)) == ([*intact, "new"], f"lost({lost})")
         replayed, verdict = await read(hub, "jobs.a")
         assert (replayed, verdict[:4]) == (intact, "lost")
@@ -52,7 +52,7 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
 
 def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp_path):
     path, count = tmp_path / "topics.db", 24
-    runs = [run(place, place + 1, 1, size=9_000 if place == 7 else 900) for place in range(count)]
+    runs = [run(index, index + 1, 1, size=9_000 if index == 7 else 900) for index in range(count)]
     with contextlib.closing(SqliteStore(path)) as store:
         store.write(batch_of(*runs))
     with contextlib.closing(sqlite3.connect(path)) as db:
@@ -95,7 +95,7 @@ async def test_a_hub_acknowledges_nothing_while_its_file_is_gone(tmp_path, caplo
 
 
 def test_commits_in_a_removed_log_are_saved_to_the_database(tmp_path):
-    path, runs = tmp_path / "topics.db", [run(place, place + 1, 1) for place in range(2)]
+    path, runs = tmp_path / "topics.db", [run(index, index + 1, 1) for index in range(2)]
     with contextlib.closing(SqliteStore(path)) as store:
         store.write(batch_of(runs[0]))
         (tmp_path / "topics.db-wal").unlink()

@@ -47,7 +47,7 @@ def rewrite(server, key, positions, damage):
 async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path, server, caplog, position):
     config = {"data": tmp_path / "data", "store": {"engine": server.url}}
     async with a_hub(**config) as hub, spokes(hub.ticket, "worker") as (worker,):
-        async with worker.subscribe("jobs.*", name="g"):
+        async with worker.subscribe("jobs.*", group="g"):
             pass
         await publish_all(hub, "jobs.a", range(3), apart=True)
     rewrite(server, f"broker:hub:{hub.node_id}:runs:jobs.a", {position}, with_head(bytes(20)))
@@ -55,9 +55,9 @@ async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path
 
     async with a_hub(**config) as hub, spokes(hub.ticket, "worker") as (worker,):
         await publish_all(hub, "jobs.b", ["new"])
-        async with worker.subscribe("jobs.*", name="g") as events:
+        async with worker.subscribe("jobs.*", group="g") as events:
             got = await take(events, 3)
-            await got[-1].done(PATIENCE)
+            await got[-1].ack(PATIENCE)
             assert (details(got), await events.settle(PATIENCE)) == ([*intact, "new"], "lost(1)")
         assert await read(hub, "jobs.a") == (intact, f"lost([{position + 1}, {position + 1}])")
     assert "jobs.a: 1 stored events are missing" in caplog.text

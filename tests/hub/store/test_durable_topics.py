@@ -1,4 +1,4 @@
-"""Kept topics as programs meet them: over restarts, beyond the ring, and when the keep rules take something."""
+"""Durable topics as programs see them: across restarts, beyond the ring, and when retention deletes events."""
 
 import shutil
 import threading
@@ -11,7 +11,7 @@ from broker.hub.spokes import registrations
 from broker.hub.store import StoreLost, WriteBatch, retention
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
-from broker.protocol.topics import sequence_table as authors
+from broker.protocol.topics import sequence_table
 from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
 from tests.hub.store.contract import EPOCH
 from tests.rig import PATIENCE, Numbers, a_hub, a_peer, details, not_reading, spokes, take, until
@@ -25,7 +25,8 @@ def prompt_retention(monkeypatch):
 
 
 async def publish_all(hub, topic, values, *, apart=False, **options):
-    """As an author of its own. ``apart``: each in a run of its own."""
+    """Publish values from a new publisher, and return its sequence. With ``apart``, each is stored in a run
+    of its own."""
     async with spokes(hub.ticket, "pub") as (pub,):
         for value in values:
             published = await pub.publish(topic, value, **options)
@@ -46,7 +47,8 @@ async def read(hub, pattern, since="start", positions=None):
 
 
 async def repair(hub, sequence, first, last):
-    """Events and (from, to, why), as they come."""
+    """Request a range of a sequence, and return the replies in order: an event's detail, or (from, to, why)
+    for a loss."""
     async with a_peer(hub.ticket) as peer:
         peer.say("topic.repair", {**sequence, "from": first, "to": last})
 
@@ -62,7 +64,7 @@ async def repair(hub, sequence, first, last):
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
-async def test_events_outlive_the_hub_and_their_authors_in_the_order_in_which_they_came(tmp_path, carrier):
+async def test_events_survive_hub_and_publishers_in_arrival_order(tmp_path, carrier):
     config = {"data": tmp_path, "topics": {**SMALL, "carrier": carrier}}
     async with a_hub(**config) as hub:
         first = await publish_all(hub, "t", range(3_000), **({"carrier": carrier} if carrier == "gossip" else {}))
@@ -77,8 +79,8 @@ async def test_events_outlive_the_hub_and_their_authors_in_the_order_in_which_th
         assert await repair(hub, first, 2, 2_900) == list(range(1, 2_900))
 
 
-@pytest.mark.parametrize("with_mark", [True, False])
-async def test_a_program_goes_on_from_its_positions_and_is_sent_no_more(tmp_path, with_mark):
+@pytest.mark.parametrize("with_watermark", [True, False])
+async def test_a_subscriber_resumes_from_saved_positions_without_duplicates(tmp_path, with_watermark):
     positions = {}
     async with a_hub(data=tmp_path, topics=SMALL) as hub, spokes(hub.ticket, "steady") as (steady,):
         for number in range(200):
@@ -88,7 +90,7 @@ async def test_a_program_goes_on_from_its_positions_and_is_sent_no_more(tmp_path
             if number == 99:
                 await read(hub, "t", positions=positions)
         await publish_all(hub, "t", [200])
-    if not with_mark:
+    if not with_watermark:
         del positions[""]
     async with a_hub(data=tmp_path, topics=SMALL) as hub:
         got, verdict = await read(hub, "t", positions)
@@ -101,7 +103,7 @@ async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
     async with (
         a_hub(data=tmp_path, topics=SMALL) as hub,
         spokes(hub.ticket, "slow") as (slow,),
-        slow.subscribe("t", patience=0) as events,
+        slow.subscribe("t", max_block=0) as events,
     ):
         await events.settle(PATIENCE)
         with not_reading(slow):
@@ -114,9 +116,9 @@ async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
 @pytest.mark.parametrize(
     ("keep", "gone", "why"), [({"events": 3}, 7, "size"), ({"bytes": 2_500}, 8, "size"), ({"age": 0.01}, 10, "age")]
 )
-async def test_what_a_rule_removes_is_named_with_its_reason(tmp_path, keep, gone, why):
+async def test_events_deleted_by_a_rule_are_reported_as_lost_with_the_reason(tmp_path, keep, gone, why):
     values = [str(number) * 1_000 for number in range(10)]
-    async with a_hub(data=tmp_path, topics={"keep": {"t": keep}}) as hub:
+    async with a_hub(data=tmp_path, topics={"retention": {"t": keep}}) as hub:
         sequence = await publish_all(hub, "t", values, apart="bytes" in keep)
         await until(lambda: hub.router.topics.store.topics["t"].first == gone)
         assert await read(hub, "t") == (values[gone:], f"lost([1, {gone}])")
@@ -125,26 +127,26 @@ async def test_what_a_rule_removes_is_named_with_its_reason(tmp_path, keep, gone
 
 
 @pytest.mark.parametrize("short_of", ["store.bytes", "disk"])
-async def test_without_room_the_largest_topic_gives_its_oldest(tmp_path, monkeypatch, short_of):
-    most = 1 << 20
+async def test_without_space_the_oldest_events_of_the_largest_topic_are_deleted(tmp_path, monkeypatch, short_of):
+    limit = 1 << 20
     if short_of == "disk":
-        monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", most)
-    async with a_hub(data=tmp_path, store={"free_bytes": 1 << 50} if short_of == "disk" else {"bytes": most}) as hub:
+        monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", limit)
+    async with a_hub(data=tmp_path, store={"free_bytes": 1 << 50} if short_of == "disk" else {"bytes": limit}) as hub:
         await publish_all(hub, "small", ["oldest of all"])
         await publish_all(hub, "large", ["x" * 200_000] * 8)
-        await until(lambda: Numbers(hub)("store_bytes") <= most)
+        await until(lambda: Numbers(hub)("store_bytes") <= limit)
         assert (await read(hub, "large"))[1] == "lost([1, 3])"
         assert await read(hub, "small") == (["oldest of all"], "complete")
         assert Numbers(hub)("store_removed_total", why="room") == 3
 
 
-async def test_of_too_many_topics_the_least_goes_and_that_is_remembered(tmp_path):
+async def test_the_smallest_topic_is_evicted_and_that_survives_a_restart(tmp_path):
     async with a_hub(data=tmp_path) as hub:
         await publish_all(hub, "much", range(5))
         await publish_all(hub, "little", [0])
-        most = len(hub.router.topics.by_name)
-    async with a_hub(data=tmp_path, topics={"most_topics": most}) as hub, a_peer(hub.ticket) as peer:
-        for number in range(most - 1):
+        limit = len(hub.router.topics.by_name)
+    async with a_hub(data=tmp_path, topics={"max_topics": limit}) as hub, a_peer(hub.ticket) as peer:
+        for number in range(limit - 1):
             for _ in range(2):
                 peer.say(f"new{number}", 0)
             await peer.hears("topic.ack", topic=f"new{number}", seq=2)
@@ -153,9 +155,9 @@ async def test_of_too_many_topics_the_least_goes_and_that_is_remembered(tmp_path
         assert await read(hub, "little") == ([], "unknown")
 
 
-async def test_events_of_forgotten_authors_are_delivered_and_not_taken_twice(tmp_path, monkeypatch):
+async def test_events_of_forgotten_publishers_are_delivered_and_not_stored_twice(tmp_path, monkeypatch):
     for bound in ("MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "EVICTION_BATCH"):
-        monkeypatch.setattr(authors, bound, 2)
+        monkeypatch.setattr(sequence_table, bound, 2)
     async with a_hub(data=tmp_path, topics=SMALL) as hub, a_peer(hub.ticket) as peer:
         for number in range(40):
             peer.say("t", number, meta={"author": peer.endpoint.node_id, "epoch": f"{number:016}", "seq": 1})
@@ -190,7 +192,7 @@ async def test_last_values_and_times_to_live(tmp_path, on_disk):
 
 
 async def test_key_and_ttl_are_checked_and_travel_in_the_meta(caplog):
-    async with a_hub(topics={"keep": {"t": False}}) as hub, spokes(hub.ticket, "pub") as (pub,):
+    async with a_hub(topics={"retention": {"t": False}}) as hub, spokes(hub.ticket, "pub") as (pub,):
         for wrong in ({"key": ""}, {"key": 7}, {"ttl": -1}, {"ttl": float("nan")}, {"ttl": True}):
             with pytest.raises(ValueError, match=next(iter(wrong))):
                 await pub.publish("t", 0, **wrong)
@@ -201,17 +203,17 @@ async def test_key_and_ttl_are_checked_and_travel_in_the_meta(caplog):
         await until(lambda: "NOT_KEPT" in caplog.text)
 
 
-async def test_after_a_restart_only_what_was_always_kept_is_complete(tmp_path):
-    async with a_hub(data=tmp_path, topics={"keep": {">": False, "kept.>": {}}}) as hub:
+async def test_after_a_restart_only_topics_that_were_always_stored_are_complete(tmp_path):
+    async with a_hub(data=tmp_path, topics={"retention": {">": False, "kept.>": {}}}) as hub:
         for topic in ("kept.a", "kept.b", "other"):
             await publish_all(hub, topic, [topic])
     for keep in ({"kept.b": False}, {}):
-        async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+        async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
             assert await read(hub, "kept.a") == (["kept.a"], "complete")
             assert await read(hub, "kept.b") == await read(hub, "other") == ([], "unknown")
 
 
-async def test_a_life_without_the_store_writes_nothing_and_is_a_gap(tmp_path):
+async def test_a_run_without_the_store_writes_nothing_and_leaves_unknown_history(tmp_path):
     async with a_hub(data=tmp_path) as hub:
         await publish_all(hub, "t", [1])
     before = (tmp_path / "topics.db").read_bytes()
@@ -251,7 +253,7 @@ async def test_a_flipped_bit_loses_its_run_and_no_more(tmp_path, capsys):
         assert Numbers(hub)("store_damaged_total") == 2
 
 
-async def test_what_an_engine_has_lost_is_named_also_after_a_restart(tmp_path, monkeypatch):
+async def test_events_that_an_engine_lost_are_reported_after_a_restart(tmp_path, monkeypatch):
     write = SqliteStore.write
 
     def emptied(store, _batch):
@@ -267,36 +269,36 @@ async def test_what_an_engine_has_lost_is_named_also_after_a_restart(tmp_path, m
         assert await read(hub, "*") == ([3], "lost([1, 2])")
 
 
-async def test_what_waits_for_a_hanging_store_is_bounded(tmp_path):
+async def test_the_write_backlog_of_a_hanging_store_is_bounded(tmp_path):
     async with a_hub(data=tmp_path, store={"waiting_bytes": 1 << 20}) as hub, a_peer(hub.ticket) as peer:
-        kept, go = hub.router.topics.store, threading.Event()
-        kept.query(lambda _store: go.wait(PATIENCE), bool)
+        store, go = hub.router.topics.store, threading.Event()
+        store.query(lambda _store: go.wait(PATIENCE), bool)
         for _ in range(2):
             peer.say("t", "x" * 600_000)
-        await until(lambda: kept.full)
+        await until(lambda: store.full)
         peer.say("t", "one too many")
         assert (await peer.end())[0] == CloseCode.LIMIT
         go.set()
-        await until(lambda: not kept.waiting_bytes)
-        assert kept.topics["t"].stored == 2
+        await until(lambda: not store.waiting_bytes)
+        assert store.topics["t"].stored == 2
 
 
-async def test_a_topic_that_ended_for_room_counts_as_waiting_until_that_is_stored(tmp_path):
-    config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"most_topics": 1}}
+async def test_an_evicted_topic_counts_as_waiting_until_its_deletion_is_committed(tmp_path):
+    config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"max_topics": 1}}
     async with a_hub(data=tmp_path, **config) as hub, a_peer(hub.ticket) as peer:
-        kept, go = hub.router.topics.store, threading.Event()
-        kept.query(lambda _store: go.wait(PATIENCE), bool)
+        store, go = hub.router.topics.store, threading.Event()
+        store.query(lambda _store: go.wait(PATIENCE), bool)
         for topic in "ab":
             peer.say(topic, "x" * 600_000)
-            await until(lambda topic=topic: topic in kept.topics)
-        full = kept.full
+            await until(lambda topic=topic: topic in store.topics)
+        full = store.full
         go.set()
         assert full
-        await until(lambda: not kept.waiting_bytes)
+        await until(lambda: not store.waiting_bytes)
 
 
-async def test_settle_waits_for_what_comes_after_a_loss(tmp_path):
-    async with a_hub(data=tmp_path, topics={**SMALL, "keep": {"t": {"events": 99}}}) as hub:
+async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
+    async with a_hub(data=tmp_path, topics={**SMALL, "retention": {"t": {"events": 99}}}) as hub:
         await publish_all(hub, "t", ["x" * 100_000] * 100)
         await until(lambda: hub.router.topics.store.topics["t"].first)
         async with spokes(hub.ticket, "late") as (late,), late.subscribe("t", since="start") as events:
@@ -304,7 +306,7 @@ async def test_settle_waits_for_what_comes_after_a_loss(tmp_path):
             assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
 
 
-async def test_an_older_hub_is_not_asked_for_what_it_does_not_know(monkeypatch):
+async def test_an_older_hub_is_not_sent_unsupported_requests(monkeypatch):
     monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
     async with a_hub() as hub, spokes(hub.ticket, "new") as (new,), new.subscribe("t", since="last") as events:
         with pytest.raises(TopicError, match="no last values"):
@@ -314,21 +316,21 @@ async def test_an_older_hub_is_not_asked_for_what_it_does_not_know(monkeypatch):
 
 
 @pytest.mark.parametrize("filled", [False, True])
-async def test_what_waits_for_another_hub_is_acknowledged_once_it_would_outlive_a_kill(tmp_path, filled):
+async def test_early_events_are_acknowledged_once_they_would_survive_a_kill(tmp_path, filled):
     data = tmp_path / "data"
     async with a_hub(data=data, topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as peer:
         key = peer.endpoint.node_id, EPOCH
         frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
         peer.raw(frames[1])
         await peer.hears("topic.ack", seq=1)
-        swarm, kept = hub.router.swarms.by_topic["t"], hub.router.topics.store
+        swarm, store = hub.router.swarms.by_topic["t"], hub.router.topics.store
         swarm.on_gossip(*key, 3, [frames[3], frames[4]])
         swarm.ack_past_gap(key, 2, 2)
         await peer.hears("topic.ack", seq=4)
         if filled:
             peer.raw(frames[2])
-            await until(lambda: kept.topics["t"].stored == 4)
-            assert not kept.records("early")
+            await until(lambda: store.topics["t"].stored == 4)
+            assert not store.records("early")
         shutil.copytree(data, tmp_path / "killed")
     for _ in range(2):
         async with a_hub(data=tmp_path / "killed") as hub:

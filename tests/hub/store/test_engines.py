@@ -1,4 +1,4 @@
-"""The engines that need no server, and the file's format."""
+"""The storage engines that need no server, and the SQLite file format."""
 
 import contextlib
 import sqlite3
@@ -26,7 +26,7 @@ class TestSqlite(Contract):
     def test_only_its_owner_reads_it(self, store, tmp_path):
         assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.db*")} == {0o600}
 
-    def test_an_older_format_is_brought_up_in_one_step_and_a_newer_one_refused(self, store, monkeypatch):
+    def test_an_older_format_is_migrated_atomically_and_a_newer_one_refused(self, store, monkeypatch):
         store.write(batch_of(*RUNS))
         store.close()
         steps = sqlite.MIGRATIONS
@@ -50,7 +50,7 @@ class TestSqlite(Contract):
         with pytest.raises(StoreError, match="another program"):
             store.load()
 
-    def test_room_that_is_free_goes_back_to_the_disk(self, store, monkeypatch):
+    def test_free_pages_are_returned_to_the_file_system(self, store, monkeypatch):
         monkeypatch.setattr(sqlite, "SPARE_PAGES", 100)
         store.write(batch_of(run(0, 1, 1, size=1 << 20)))
         store.write(WriteBatch(cuts={"t": 1}, topics={"t": TopicRow(1, 1)}))

@@ -1,4 +1,4 @@
-"""Real processes on a disk that fails (disk.c): what was acknowledged is delivered."""
+"""Real processes on a failing disk (disk.c): every acknowledged event is delivered."""
 
 import asyncio
 import os
@@ -49,15 +49,16 @@ def test_a_kill_or_a_power_cut_at_any_step_leaves_whole_commits_and_all_confirme
     assert re.match(says, done.stdout), done.stdout + done.stderr
 
 
-async def publish_until_it_dies(hub, ticket, life):
-    """As an author that never comes back, so that nothing is sent again. Returns how many were acknowledged."""
-    async with a_peer(ticket) as author:
+async def publish_until_it_dies(hub, ticket, run):
+    """Publish until the hub dies, as a publisher that never reconnects or resends. Return how many events were
+    acknowledged."""
+    async with a_peer(ticket) as publisher:
 
         def acked():
-            return max((one["detail"]["seq"] for one in author.received if one["type"] == "topic.ack"), default=0)
+            return max((one["detail"]["seq"] for one in publisher.received if one["type"] == "topic.ack"), default=0)
 
         for seq in range(1, 1_000):
-            author.say("t", [life, seq], meta={"author": author.endpoint.node_id, "epoch": EPOCH, "seq": seq})
+            publisher.say("t", [run, seq], meta={"author": publisher.endpoint.node_id, "epoch": EPOCH, "seq": seq})
             await until(lambda seq=seq: acked() > seq - 3 or hub.returncode is not None)
             if hub.returncode is not None:
                 return acked()
@@ -67,24 +68,24 @@ async def publish_until_it_dies(hub, ticket, life):
 @pytest.mark.timeout(180)
 async def test_a_hub_that_dies_in_a_commit_delivers_all_that_it_acknowledged(disk, tmp_path):
     acknowledged = []
-    for life, step in enumerate((80, 83, 86, 89)):
+    for run, step in enumerate((80, 83, 86, 89)):
         async with hub_process(tmp_path, env=disk) as (hub, ready):
             (tmp_path / "die").write_text(str(step))
-            acknowledged.append(await publish_until_it_dies(hub, ready["ticket"], life))
+            acknowledged.append(await publish_until_it_dies(hub, ready["ticket"], run))
         (tmp_path / "die").unlink()
-        if life % 2:
+        if run % 2:
             cut_power(tmp_path)
     async with hub_process(tmp_path) as (_, ready):
         got, verdict = await history(ready["ticket"])
     assert verdict == "complete"
-    for life, count in enumerate(acknowledged):
-        numbers = [seq for of, seq in got if of == life]
+    for run, count in enumerate(acknowledged):
+        numbers = [seq for of, seq in got if of == run]
         assert numbers == list(range(1, len(numbers) + 1))
         assert len(numbers) >= count > 0
 
 
 @pytest.mark.timeout(120)
-async def test_while_the_disk_hangs_is_full_or_broken_events_are_heard_and_not_acknowledged(disk, tmp_path):
+async def test_while_the_disk_fails_events_are_delivered_but_not_acknowledged(disk, tmp_path):
     faults = {"hang": "has not acknowledged 1 ", "full": "disk is full", "broken": "I/O error"}
     async with (
         hub_process(tmp_path, env=disk, http=HTTP) as (_, ready),
@@ -99,12 +100,12 @@ async def test_while_the_disk_hangs_is_full_or_broken_events_are_heard_and_not_a
             if fault == "hang":
                 await reaches(ready, "commit_age_seconds", 0.3)
             async with asyncio.timeout(PATIENCE):
-                told = ""
-                while says not in told:
+                message = ""
+                while says not in message:
                     with pytest.raises(CallTimeout) as caught:
                         await pub.flush(0.05)
-                    told = str(caught.value)
-            assert str(tmp_path) not in told
+                    message = str(caught.value)
+            assert str(tmp_path) not in message
             (tmp_path / fault).unlink()
             await pub.flush(PATIENCE)
         await reaches(ready, "errors_total", 2)
@@ -115,7 +116,7 @@ async def test_while_the_disk_hangs_is_full_or_broken_events_are_heard_and_not_a
 
 async def test_a_clock_that_jumps_a_month_ahead_removes_nothing(disk, tmp_path):
     async with (
-        hub_process(tmp_path, env=disk, http=HTTP, topics__keep='{"brief": {"age": 0.1}}') as (hub, ready),
+        hub_process(tmp_path, env=disk, http=HTTP, topics__retention='{"brief": {"age": 0.1}}') as (hub, ready),
         spokes(ready["ticket"], "pub") as (pub,),
     ):
         await pub.publish("t", "stays")

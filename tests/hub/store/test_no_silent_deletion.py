@@ -42,7 +42,7 @@ def start_hub(request, tmp_path):
 
         def start(keep=(), store=(), **config):
             store = {"engine": engine, **dict(store)}
-            return a_hub(data=tmp_path / "data", store=store, topics={"keep": dict(keep)}, **config)
+            return a_hub(data=tmp_path / "data", store=store, topics={"retention": dict(keep)}, **config)
 
         yield start
 
@@ -75,11 +75,11 @@ async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub
     ("before", "after"), [({}, {"age": DAY}), ({">": {"age": 9 * DAY}}, {"age": DAY}), ({}, False)]
 )
 async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set_clock, caplog, before, after):
-    async with a_hub(data=tmp_path, topics={"keep": {**before, "audit.>": FOREVER}}) as hub:
+    async with a_hub(data=tmp_path, topics={"retention": {**before, "audit.>": FOREVER}}) as hub:
         for topic in ("audit.login", "audit.debug", "other"):
             await publish_all(hub, topic, [topic])
     set_clock(8 * DAY)
-    async with a_hub(data=tmp_path, topics={"keep": {">": after, "audit.debug": {}, "probe": {}}}) as hub:
+    async with a_hub(data=tmp_path, topics={"retention": {">": after, "audit.debug": {}, "probe": {}}}) as hub:
         await retention_has_run(hub)
         assert [(await read(hub, pattern))[0] for pattern in ("audit.>", "other")] == [["audit.login"], []]
     assert 'no longer has the rule "audit.>"' in caplog.text
@@ -88,11 +88,11 @@ async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set
 @pytest.mark.parametrize(("old", "is_logged"), [(1, False), (5, True)])
 async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clock, caplog, old, is_logged):
     keep = {"audit": FOREVER}
-    async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+    async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
         await publish_all(hub, "audit", range(20))
         await publish_all(hub, "jobs", range(old))
     set_clock(30 * DAY)
-    async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+    async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
         await retention_has_run(hub)
         assert (f"deleted {old} of {20 + old} stored events" in caplog.text) == is_logged
         assert (f"{old} of jobs (age)" in caplog.text) == is_logged
@@ -101,9 +101,9 @@ async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clo
 async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_clock, caplog):
     async with start_hub({"audit": FOREVER}) as hub, spokes(hub.ticket, "worker") as (worker,):
         await publish_all(hub, "audit", range(50))
-        async with worker.subscribe("jobs", name="g") as events:
+        async with worker.subscribe("jobs", group="g") as events:
             await publish_all(hub, "jobs", [0])
-            await (await take(events, 1))[0].done(PATIENCE)
+            await (await take(events, 1))[0].ack(PATIENCE)
         await publish_all(hub, "jobs", [1, 2])
     set_clock(30 * DAY)
     async with start_hub({"audit": FOREVER}):
@@ -112,7 +112,7 @@ async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_cloc
 
 async def test_a_missing_exception_to_an_unchanged_rule_stays_in_force(tmp_path):
     for keep in ({">": False, "audit.>": {}}, {">": False}):
-        async with a_hub(data=tmp_path, topics={"keep": keep}) as hub:
+        async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
             await publish_all(hub, "audit.login", [len(keep)])
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "audit.>") == ([2, 1], "complete")
@@ -133,16 +133,19 @@ async def test_a_missing_limit_stays_in_force_until_it_is_set(tmp_path, monkeypa
 
 
 async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, tmp_path):
-    async with start_hub({"pay": FOREVER}, names={"tries": 1}) as hub, spokes(hub.ticket, "worker") as (worker,):
+    async with (
+        start_hub({"pay": FOREVER}, groups={"max_attempts": 1}) as hub,
+        spokes(hub.ticket, "worker") as (worker,),
+    ):
         await publish_all(hub, "pay", [1])
-        async with worker.subscribe("pay", name="g", since="start") as events:
+        async with worker.subscribe("pay", group="g", since="start") as events:
             (await take(events, 1))[0].retry()
             await events.settle(PATIENCE)
     set_clock(8 * DAY)
     admin = keys.load(tmp_path / "data" / "admin.key")
     async with start_hub({"pay": FOREVER}) as hub, connect(hub.ticket, secret=admin, timeout=PATIENCE) as worker:
         await retention_has_run(hub)
-        async with worker.subscribe("pay", name="g") as events:
+        async with worker.subscribe("pay", group="g") as events:
             await events.settle(PATIENCE)
             assert (await worker.call("hub.name", {"name": "g", "retryDead": True}))["retried"] == 1
             assert details(await take(events, 1)) == [1]

@@ -14,7 +14,7 @@ from tests.redis.servers import RedisServer
 from tests.rig import PATIENCE, a_hub, take
 
 FIXTURES = Path(__file__).with_name("written_by_b985b8f")
-NO_AGE_LIMIT = {"keep": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
+NO_AGE_LIMIT = {"retention": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
 """The default retention would remove the events a week after the fixture was written."""
 NOTHING_MISSING = ("complete", "repaired")
 """Events that a resumed subscription catches up on count as repaired, in the release too."""
@@ -91,7 +91,7 @@ async def acknowledge(events, count):
     got = []
     for _ in range(count):
         got += await take(events, 1)
-        await got[-1].done(PATIENCE)
+        await got[-1].ack(PATIENCE)
     assert await events.settle(PATIENCE) == "complete"
     return got
 
@@ -114,7 +114,7 @@ async def test_groups_get_exactly_what_they_had_not_acknowledged(spoke, expected
     for name, group in expected["groups"].items():
         finished = {*range(group["first"]), *group["acknowledged"], *group["dead"]}
         rest = matching(expected, group["pattern"], without=finished)
-        async with spoke.subscribe(group["pattern"], name=name, in_order=group["in_order"]) as events:
+        async with spoke.subscribe(group["pattern"], group=name, in_order=group["in_order"]) as events:
             got = await acknowledge(events, len(rest))
         assert_same(got, rest)
         assert {number(event): event.tries for event in got if event.tries} == dict.fromkeys(group["failed_once"], 1)
@@ -135,7 +135,7 @@ async def test_dead_letters_are_there_and_can_be_redelivered(spoke, expected):
 
     assert (await spoke.call("hub.name", {"name": "billing", "retryDead": True}))["retried"] == len(dead)
     rest = matching(expected, group["pattern"], without=group["acknowledged"])
-    async with spoke.subscribe(group["pattern"], name="billing") as events:
+    async with spoke.subscribe(group["pattern"], group="billing") as events:
         got = await acknowledge(events, len(rest))
     assert sorted(map(number, got)) == [one["detail"]["n"] for one in rest]
 

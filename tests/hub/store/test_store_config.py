@@ -1,4 +1,4 @@
-"""``[store]`` and ``topics.keep``."""
+"""The config tables ``[store]`` and ``[topics.retention]``, the latter under its former name ``topics.keep``."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_a_rule_is_a_table_or_a_switch(tmp_path):
         ('[store]\nengine = "rdis://:hush@localhost"', "neither sqlite nor memory"),
     ],
 )
-def test_a_mistake_is_named(tmp_path, text, says):
+def test_a_config_error_names_the_mistake(tmp_path, text, says):
     with pytest.raises(ConfigError, match=says) as caught:
         load(tmp_path, text)
     assert "hush" not in str(caught.value)

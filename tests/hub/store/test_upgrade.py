@@ -1,5 +1,8 @@
-"""before_the_store/ is what a hub of commit c1526ad left that had admitted one NodeId and banned another. Its key files
-are not in it: each key was one byte, 32 times."""
+"""A data directory from before the store existed still opens.
+
+before_the_store/ was written by a hub of commit c1526ad that had admitted one NodeId and banned another. Its key files
+are left out: each key was one byte, repeated 32 times.
+"""
 
 import shutil
 from pathlib import Path
@@ -20,7 +23,7 @@ async def test_a_directory_from_before_the_store_opens_whole(tmp_path, store, ne
     data = shutil.copytree(Path(__file__).with_name("before_the_store"), tmp_path / "data")
     for name, secret in (("hub", HUB), ("admin", ADMIN), ("realm", REALM)):
         keys.save(data / f"{name}.key", secret)
-    async with a_hub() as probe:  # the port that it had may be somebody's now
+    async with a_hub() as probe:  # the saved port may be in use
         (address,) = Ticket.decode(probe.ticket).addrs
     state = orjson.loads((data / "state.json").read_bytes()) | {"port": int(address.rpartition(":")[2])}
     (data / "state.json").write_bytes(orjson.dumps(state))

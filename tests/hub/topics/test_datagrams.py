@@ -1,4 +1,5 @@
-"""Datagrams through a hub: who gets them, what is refused and counted, and that no verdict and no event is touched."""
+"""Datagrams through a hub: who receives them, which are refused and counted, and that they affect no verdict or
+reliable event."""
 
 from __future__ import annotations
 
@@ -15,25 +16,26 @@ from broker.spoke.topics.subscription import MAX_UNREAD_DATAGRAMS
 from broker.targets.event_target import Event as TargetEvent
 from broker.targets.iroh import create_spoke_iroh_event_target
 from broker.targets.iroh_endpoint import IrohEndpoint
+from tests.hub.rig import cached_datagram_topics
 from tests.rig import Numbers, Peer, a_hub, a_peer, conn_of, details, spokes, take, until
 
 FLOOD = 10_000
 
 
-async def fly(spoke: Spoke, topic: str, details: range) -> None:
-    """Many, with turns for the network in between."""
+async def publish_datagrams(spoke: Spoke, topic: str, details: range) -> None:
+    """Publish many datagrams, yielding to the event loop in between."""
     for n in details:
         await spoke.publish(topic, n, carrier="datagram")
         if n % 64 == 0:
             await asyncio.sleep(0)
 
 
-def fling(peer: Peer, payload: bytes) -> None:
+def send_raw(peer: Peer, payload: bytes) -> None:
     assert peer.conn is not None
     assert peer.endpoint.send_datagram(peer.conn, payload)
 
 
-async def test_subscribers_get_them_marked_and_no_verdict_speaks_of_them() -> None:
+async def test_datagrams_are_marked_as_unreliable_and_do_not_affect_verdicts() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub", "sub", "other") as (pub, sub, other),
@@ -55,7 +57,7 @@ async def test_subscribers_get_them_marked_and_no_verdict_speaks_of_them() -> No
         await pub.flush()
         await sub.call("hub.topics")
         assert (alone.queued, alone.verdict, alone.verdicts) == (0, "unknown", [])
-        assert [(one.topic, one.received, one.word) for one in star.verdicts] == [("a.x", 1, "complete")]
+        assert [(one.topic, one.received, one.status) for one in star.verdicts] == [("a.x", 1, "complete")]
         assert (star.datagrams, alone.datagrams, elsewhere.datagrams, elsewhere.queued) == (1, 1, 0, 0)
         numbers = Numbers(hub)
         assert numbers("events_published_total", carrier="datagram") == 1
@@ -66,7 +68,7 @@ async def test_subscribers_get_them_marked_and_no_verdict_speaks_of_them() -> No
         assert (pub.counts()["published"], sub.counts()["received"]) == (1, 1)
 
 
-async def test_a_listener_and_a_subscriber_that_comes_later_get_them_and_one_that_left_does_not() -> None:
+async def test_datagrams_reach_only_current_subscribers() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         async with sub.subscribe("t") as first:
             await sub.call("hub.topics")
@@ -83,7 +85,7 @@ async def test_a_listener_and_a_subscriber_that_comes_later_get_them_and_one_tha
         assert Numbers(hub)("events_delivered_total", carrier="datagram") == 2
 
 
-async def test_one_over_the_limit_names_it_and_one_of_the_limit_goes() -> None:
+async def test_a_datagram_over_the_limit_raises_and_one_at_the_limit_is_sent() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub", "sub") as (pub, sub),
@@ -102,7 +104,7 @@ async def test_one_over_the_limit_names_it_and_one_of_the_limit_goes() -> None:
         assert pub.counts()["datagrams_sent"] == 1
 
 
-async def test_what_is_refused_is_counted_by_reason_and_ends_nothing() -> None:
+async def test_refused_datagrams_are_counted_by_reason_and_close_nothing() -> None:
     config: dict[str, Any] = {"access": {"scopes": {"w": {"publish": ["mine"]}}, "default": ["w"]}}
     async with a_hub(**config) as hub, a_peer(hub.ticket, name="raw") as peer:
         event = {"type": "mine", "detail": 1}
@@ -114,8 +116,8 @@ async def test_what_is_refused_is_counted_by_reason_and_ends_nothing() -> None:
         }
         for payloads in cases.values():
             for payload in payloads:
-                fling(peer, payload)
-        fling(peer, orjson.dumps(event))
+                send_raw(peer, payload)
+        send_raw(peer, orjson.dumps(event))
         await until(lambda: Numbers(hub)("events_published_total", carrier="datagram") == 1)
         numbers = Numbers(hub)
         for reason, payloads in cases.items():
@@ -125,7 +127,7 @@ async def test_what_is_refused_is_counted_by_reason_and_ends_nothing() -> None:
         assert not [message for message in peer.received if message["type"] == "hub.error"], "nobody is told"
 
 
-async def test_the_author_is_stamped_and_a_place_in_a_sequence_is_taken_off() -> None:
+async def test_the_publisher_is_stamped_and_a_sequence_number_is_removed() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub") as (sub,),
@@ -134,17 +136,17 @@ async def test_the_author_is_stamped_and_a_place_in_a_sequence_is_taken_off() ->
     ):
         await sub.call("hub.topics")
         forged = {"author": "f" * 64, "epoch": "0" * 16, "seq": 7, "id": "kept"}
-        fling(peer, orjson.dumps({"type": "t", "detail": 1, "meta": forged}))
+        send_raw(peer, orjson.dumps({"type": "t", "detail": 1, "meta": forged}))
         (event,) = await take(events, 1)
         assert event.meta == {"author": peer.endpoint.node_id, "id": "kept", "carrier": "datagram"}
-        fling(peer, orjson.dumps({"type": "t", "detail": 2, "meta": 7}))
+        send_raw(peer, orjson.dumps({"type": "t", "detail": 2, "meta": 7}))
         assert (await take(events, 1))[0].author == peer.endpoint.node_id
         assert events.verdicts == []
 
 
-async def test_over_the_rate_they_are_dropped_and_the_acknowledgements_of_events_do_not_wait() -> None:
+async def test_datagrams_over_the_rate_are_dropped_without_delaying_acknowledgements() -> None:
     async with a_hub(limits={"publish_rate_per_node": 50}) as hub, spokes(hub.ticket, "pub") as (pub,):
-        await fly(pub, "t", range(200))
+        await publish_datagrams(pub, "t", range(200))
         await until(
             lambda: (
                 Numbers(hub)("events_published_total", carrier="datagram")
@@ -157,8 +159,8 @@ async def test_over_the_rate_they_are_dropped_and_the_acknowledgements_of_events
         await pub.flush()
 
 
-async def test_ten_thousand_to_a_reader_that_does_not_read() -> None:
-    """Its queue is bounded and counted; its own events, and everybody else's, are whole."""
+async def test_a_flood_of_datagrams_to_a_stalled_subscriber_is_bounded() -> None:
+    """The subscriber's datagram queue is bounded and its drops are counted. No subscriber loses a reliable event."""
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub", "slow", "other") as (pub, slow, other),
@@ -167,9 +169,9 @@ async def test_ten_thousand_to_a_reader_that_does_not_read() -> None:
     ):
         await slow.call("hub.topics")
         await other.call("hub.topics")
-        reading = asyncio.create_task(_reads(read, "end"))
+        reading = asyncio.create_task(read_until(read, "end"))
         for n in range(0, FLOOD, 1_000):
-            await fly(pub, "t", range(n, n + 1_000))
+            await publish_datagrams(pub, "t", range(n, n + 1_000))
             await pub.publish("t", f"event {n}")
         await pub.publish("t", "end")
         await pub.flush()
@@ -192,7 +194,7 @@ async def test_ten_thousand_to_a_reader_that_does_not_read() -> None:
         assert numbers("events_lost_total") == numbers("events_repaired_total") == 0
 
 
-async def _reads(events: Any, last: str) -> list[Event]:
+async def read_until(events: Any, last: str) -> list[Event]:
     got: list[Event] = []
     async for event in events:
         got.append(event)
@@ -201,8 +203,8 @@ async def _reads(events: Any, last: str) -> list[Event]:
     return got
 
 
-async def test_one_whose_path_takes_less_is_left_out_and_counted() -> None:
-    """The hub's own limit is larger than the subscriber's path when it stamps what was sent without an author."""
+async def test_a_subscriber_with_a_smaller_mtu_is_skipped_and_counted() -> None:
+    """The hub adds the publisher to a datagram that has none, which makes it too large for the subscriber's path."""
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub") as (sub,),
@@ -212,19 +214,19 @@ async def test_one_whose_path_takes_less_is_left_out_and_counted() -> None:
         await sub.call("hub.topics")
         assert peer.conn is not None
         ways = ((peer.endpoint, peer.conn), (hub.router.endpoint, conn_of(hub, "sub")))
-        # Each path finds its own MTU; the stamp is more than what is between two above this.
+        # Each path discovers its own MTU. Above this size, the added publisher exceeds the difference between two.
         await until(lambda: all((endpoint.max_datagram_size(conn) or 0) > 1_400 for endpoint, conn in ways))
         limit = peer.endpoint.max_datagram_size(peer.conn)
         assert limit is not None
         empty = orjson.dumps({"type": "t", "detail": ""})
-        fling(peer, orjson.dumps({"type": "t", "detail": "x" * (limit - len(empty))}))
+        send_raw(peer, orjson.dumps({"type": "t", "detail": "x" * (limit - len(empty))}))
         await until(lambda: Numbers(hub)("datagrams_dropped_total", direction="out", reason="too_large") == 1)
         assert Numbers(hub)("events_dropped_total", carrier="datagram") == 1
-        fling(peer, orjson.dumps({"type": "t", "detail": "fits"}))
+        send_raw(peer, orjson.dumps({"type": "t", "detail": "fits"}))
         assert (await take(events, 1))[0].detail == "fits"
 
 
-async def test_topics_are_remembered_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_route_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datagrams, "MAX_ROUTES", 4)
     async with (
         a_hub() as hub,
@@ -235,10 +237,10 @@ async def test_topics_are_remembered_to_a_bound(monkeypatch: pytest.MonkeyPatch)
         for n in (*range(8), 0):
             await pub.publish(f"t{n}", n, carrier="datagram")
         assert details(await take(events, 9)) == [*range(8), 0]
-        assert list(hub.router.datagrams._routes) == ["t5", "t6", "t7", "t0"]
+        assert cached_datagram_topics(hub) == ["t5", "t6", "t7", "t0"]
 
 
-async def test_without_a_hub_they_are_counted_and_nobody_waits() -> None:
+async def test_datagrams_without_a_hub_are_counted_as_unsent() -> None:
     spoke = Spoke("alone")
     assert await spoke.publish("t", 1, carrier="datagram") == ("", 0)
     assert spoke.counts()["datagrams_unsent"] == 1
@@ -246,7 +248,7 @@ async def test_without_a_hub_they_are_counted_and_nobody_waits() -> None:
         await spoke.publish("hub.x", 1, carrier="datagram")
 
 
-async def test_bad_ones_from_a_hub_are_counted_and_end_nothing() -> None:
+async def test_bad_datagrams_from_a_hub_are_counted_and_close_nothing() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("t") as events:
         await sub.call("hub.topics")
         conn = conn_of(hub, "sub")
@@ -263,7 +265,7 @@ async def test_bad_ones_from_a_hub_are_counted_and_end_nothing() -> None:
         assert sub.connected
 
 
-async def test_an_event_target_sends_and_gets_them() -> None:
+async def test_an_event_target_sends_and_receives_datagrams() -> None:
     """``dispatch_event(event, reliable=False)``, and the hub's router behind it."""
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("t") as events:
         await sub.call("hub.topics")

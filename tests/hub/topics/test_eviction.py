@@ -25,11 +25,11 @@ async def test_a_publish_at_the_limit_visits_only_the_topics_that_give_up_events
 
 
 async def test_the_quietest_topics_give_up_events_first_and_deleted_topics_do_not_count():
-    config = {"log_bytes_total": TOTAL, "most_topics": 100}
+    config = {"log_bytes_total": TOTAL, "max_topics": 100}
     async with a_hub(topics=config) as hub, spokes(hub.ticket, "one") as (spoke,):
         await fill(spoke, [f"deleted.{number}" for number in range(100)])
         await fill(spoke, [f"t.{number}" for number in range(100)])
         await fill(spoke, ["t.0"] * 200)
-        channels = hub.router.topics.by_name
-        assert [len(channels[topic].ring) for topic in ("t.0", "t.1", "t.99")] == [201, 0, 1]
-        assert hub.router.topics.ring_bytes == sum(channel.ring.bytes for channel in channels.values()) <= TOTAL
+        states = hub.router.topics.by_name
+        assert [len(states[topic].ring) for topic in ("t.0", "t.1", "t.99")] == [201, 0, 1]
+        assert hub.router.topics.ring_bytes == sum(state.ring.bytes for state in states.values()) <= TOTAL

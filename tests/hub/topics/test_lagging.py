@@ -1,6 +1,7 @@
-"""Readers of a ring that read the same: what is framed for one of them serves all, and each gets all of it in order.
+"""Lagging subscribers that read the same events share one framed batch, and each receives all events in order.
 
-On an endpoint without a network, which says whose queue is full (tests/fuzz/endpoint.py)."""
+These tests use an endpoint without a network, whose queues can be marked as full (tests/fuzz/endpoint.py).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ import pytest
 
 from broker.hub.metrics.metrics import HubMetrics, TopicCounters
 from broker.hub.sessions import Sessions
-from broker.hub.topics import lagging as readers_module
+from broker.hub.topics import lagging as lagging_module
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.ingress import RingIngress
 from broker.hub.topics.lagging import MAX_READ_EVENTS, LaggingSubscribers
@@ -24,14 +25,15 @@ from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.ring import Demoted, Disconnect, Ring
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
+from tests.hub.rig import shared_batch_count
 
-FEEDS = 3
-EVENTS = MAX_READ_EVENTS * FEEDS
+BATCHES = 3
+EVENTS = MAX_READ_EVENTS * BATCHES
 PEERS = range(1, 8)
 
 
 class Endpoint(FakeEndpoint):
-    """One that counts what it is to frame for many, and whose queues take a single send until they are drained."""
+    """An endpoint that counts the shared batches that it frames. If ``narrow``, each queue is full after one send."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,8 +51,8 @@ class Endpoint(FakeEndpoint):
         return sent
 
 
-class Table:
-    """Readers with one topic."""
+class OneTopic:
+    """The hub's delivery objects for one topic, to which all of PEERS subscribe."""
 
     def __init__(self, ring: Ring, **options: Any) -> None:
         endpoint = self.endpoint = Endpoint()
@@ -58,30 +60,30 @@ class Table:
         clock, subscriptions = ManualClock(), SubscriptionTable()
         registry = TopicRegistry(max_topics=1, max_bytes=1 << 30, is_required=bool, record_limit=Mock())
         self.fan_out = FanOut(registry, sessions, clock, send=Mock())
-        self.readers = LaggingSubscribers(
+        self.lagging = LaggingSubscribers(
             cast(Any, endpoint), registry, self.fan_out, subscriptions, sessions, Mock(spec=HubMetrics), clock
         )
-        ingress = RingIngress(self.readers, EVENTS)
-        self.channel = TopicState("a", ring, cast(Any, endpoint.group()), TopicCounters(), ingress)
-        registry.add(self.channel)
+        ingress = RingIngress(self.lagging, EVENTS)
+        self.state = TopicState("a", ring, cast(Any, endpoint.group()), TopicCounters(), ingress)
+        registry.add(self.state)
         for peer in PEERS:
             endpoint.opened(peer, f"{peer:064x}")
             subscriptions.add(peer, "a", SubscribeOptions(**options))
-            self.channel.fan_out_set.add(peer)
+            self.state.fan_out_set.add(peer)
         self.published = 0
 
     def publish(self, count: int) -> None:
         for _ in range(count):
             self.published += 1
             frame = orjson.dumps({"type": "a", "detail": self.published})
-            self.channel.ring.append("author", "epoch", self.published, frame)
-            self.channel.pending.append(frame)
-        self.readers.flush_topic(self.channel)
+            self.state.ring.append("author", "epoch", self.published, frame)
+            self.state.pending.append(frame)
+        self.lagging.flush_topic(self.state)
 
     def drain(self, peer: int) -> None:
-        """The connection takes something again."""
+        """Make a connection's queue accept frames again."""
         self.endpoint.full.discard(peer)
-        self.readers.on_drained(peer)
+        self.lagging.on_drained(peer)
 
     def got(self, peer: int) -> list[dict[str, Any]]:
         return [orjson.loads(sent.frame) for sent in self.endpoint.sent if sent.conn == peer]
@@ -90,119 +92,119 @@ class Table:
         return [message["detail"] for message in self.got(peer) if message["type"] == "a"]
 
 
-def test_what_many_are_behind_by_is_framed_once_however_they_take_turns() -> None:
-    table = Table(Ring())
-    table.endpoint.full.update(PEERS)
-    table.publish(EVENTS)
-    assert table.readers.count == len(PEERS)
-    table.endpoint.narrow = True
-    for _ in range(FEEDS + 1):
+def test_a_batch_is_framed_once_for_all_lagging_subscribers() -> None:
+    rig = OneTopic(Ring())
+    rig.endpoint.full.update(PEERS)
+    rig.publish(EVENTS)
+    assert rig.lagging.count == len(PEERS)
+    rig.endpoint.narrow = True
+    for _ in range(BATCHES + 1):
         for peer in PEERS:
-            table.drain(peer)
-            table.readers.expire_caches()
-    assert table.readers.count == 0
-    assert all(table.numbers(peer) == list(range(1, EVENTS + 1)) for peer in PEERS)
-    assert table.endpoint.packs == FEEDS
-    counters = table.channel.counters
+            rig.drain(peer)
+            rig.lagging.expire_caches()
+    assert rig.lagging.count == 0
+    assert all(rig.numbers(peer) == list(range(1, EVENTS + 1)) for peer in PEERS)
+    assert rig.endpoint.packs == BATCHES
+    counters = rig.state.counters
     assert (counters.delivered, counters.repaired, counters.lost) == (EVENTS * len(PEERS), EVENTS * len(PEERS), 0)
-    table.readers.expire_caches()
-    assert not table.readers._packed, "nobody is behind any more"
+    rig.lagging.expire_caches()
+    assert not shared_batch_count(rig.lagging), "nobody is behind any more"
 
 
-def test_what_readers_held_up_is_looked_at_once_a_batch_however_many_of_them_read(
+def test_backpressure_is_checked_once_per_batch_however_many_subscribers_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    table = Table(Ring(capacity_events=50), max_block=60.0)
-    table.endpoint.full.update(PEERS)
-    table.publish(40)
-    table.publish(40)
-    table.fan_out.check_lagging(table.channel)
-    table.channel.unacked = 80
-    assert table.channel.ring.blocked
-    looks: list[float] = []
+    rig = OneTopic(Ring(capacity_events=50), max_block=60.0)
+    rig.endpoint.full.update(PEERS)
+    rig.publish(40)
+    rig.publish(40)
+    rig.fan_out.check_lagging(rig.state)
+    rig.state.unacked = 80
+    assert rig.state.ring.blocked
+    checks: list[float] = []
     tick = Ring.tick
 
     def counted(ring: Ring, now: float) -> list[Demoted | Disconnect]:
-        looks.append(now)
+        checks.append(now)
         return tick(ring, now)
 
     monkeypatch.setattr(Ring, "tick", counted)
     for peer in PEERS:
-        table.drain(peer)
-    assert not looks
-    table.readers.release_acks()
-    assert len(looks) == 1
-    assert not table.channel.ring.blocked
-    assert table.channel.unacked == 0, "acknowledged"
-    table.readers.release_acks()
-    assert len(looks) == 1
+        rig.drain(peer)
+    assert not checks
+    rig.lagging.release_acks()
+    assert len(checks) == 1
+    assert not rig.state.ring.blocked
+    assert rig.state.unacked == 0, "acknowledged"
+    rig.lagging.release_acks()
+    assert len(checks) == 1
 
 
-def test_what_was_lost_is_told_to_each_and_is_no_delivery() -> None:
-    table = Table(Ring(capacity_events=8), policy="drop_oldest")
-    table.endpoint.full.update(PEERS)
-    table.publish(20)
+def test_lost_events_are_reported_to_each_subscriber_and_not_counted_as_delivered() -> None:
+    rig = OneTopic(Ring(capacity_events=8), policy="drop_oldest")
+    rig.endpoint.full.update(PEERS)
+    rig.publish(20)
     for peer in PEERS:
-        table.drain(peer)
-        lost, *events = table.got(peer)
+        rig.drain(peer)
+        lost, *events = rig.got(peer)
         assert (lost["type"], lost["detail"]["from"], lost["detail"]["to"]) == ("topic.lost", 1, 12)
         assert [message["detail"] for message in events] == list(range(13, 21))
-    counters = table.channel.counters
+    counters = rig.state.counters
     assert (counters.delivered, counters.lost) == (8 * len(PEERS), 12 * len(PEERS))
     assert counters.dropped == counters.lost, "they were too slow for it (DeliveriesDropped)"
 
 
-def test_a_feed_that_was_refused_is_counted_when_it_goes() -> None:
-    table = Table(Ring())
-    table.endpoint.full.update(PEERS)
-    table.publish(10)
-    table.readers.on_drained(1)
-    assert (table.channel.counters.delivered, table.numbers(1)) == (0, [])
-    table.drain(1)
-    assert (table.channel.counters.delivered, table.numbers(1)) == (10, list(range(1, 11)))
+def test_a_refused_batch_is_counted_when_it_is_sent() -> None:
+    rig = OneTopic(Ring())
+    rig.endpoint.full.update(PEERS)
+    rig.publish(10)
+    rig.lagging.on_drained(1)
+    assert (rig.state.counters.delivered, rig.numbers(1)) == (0, [])
+    rig.drain(1)
+    assert (rig.state.counters.delivered, rig.numbers(1)) == (10, list(range(1, 11)))
 
 
-def test_who_has_some_of_it_gets_the_rest_and_not_what_another_got() -> None:
-    table = Table(Ring())
-    channel = table.channel
-    for detail, author in enumerate("xyz"):
-        channel.ring.append(author, "epoch", 1, orjson.dumps({"type": "a", "detail": detail}))
+def test_a_subscriber_that_has_some_events_does_not_get_a_shared_batch() -> None:
+    rig = OneTopic(Ring())
+    state = rig.state
+    for detail, publisher in enumerate("xyz"):
+        state.ring.append(publisher, "epoch", 1, orjson.dumps({"type": "a", "detail": detail}))
     every = (("y", [0, 2]), ("z", [0, 1]), ("", [0, 1, 2]), ("x", [1, 2]), ("xy", [2]))
     for peer, (had, due) in zip(PEERS, every, strict=False):
-        channel.fan_out_set.remove(peer)
-        channel.ring.seek(peer, dict.fromkeys(had, ("epoch", 1)), SubscribeOptions(), 0.0)
-        table.readers.add(channel, peer)
-        table.readers.feed(channel, peer)
-        assert table.numbers(peer) == due, had
+        state.fan_out_set.remove(peer)
+        state.ring.seek(peer, dict.fromkeys(had, ("epoch", 1)), SubscribeOptions(), 0.0)
+        rig.lagging.add(state, peer)
+        rig.lagging.feed(state, peer)
+        assert rig.numbers(peer) == due, had
 
 
-def test_feeds_that_are_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readers_module, "MAX_PACKED_BATCHES", 2)
-    table = Table(Ring())
-    table.endpoint.full.update(PEERS)
-    table.publish(EVENTS)
-    table.drain(1)
-    assert (table.endpoint.packs, len(table.readers._packed)) == (FEEDS, 2)
-    table.drain(2)
-    assert table.numbers(1) == table.numbers(2) == list(range(1, EVENTS + 1))
+def test_the_cache_of_shared_batches_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lagging_module, "MAX_PACKED_BATCHES", 2)
+    rig = OneTopic(Ring())
+    rig.endpoint.full.update(PEERS)
+    rig.publish(EVENTS)
+    rig.drain(1)
+    assert (rig.endpoint.packs, shared_batch_count(rig.lagging)) == (BATCHES, 2)
+    rig.drain(2)
+    assert rig.numbers(1) == rig.numbers(2) == list(range(1, EVENTS + 1))
 
 
-def test_words_about_a_sequence_come_after_what_was_sent_and_before_what_is_read() -> None:
-    table = Table(Ring())
-    table.endpoint.full.add(1)
-    table.publish(2)
-    table.readers.send_ranges(table.channel, [1], [SequenceStart("author", "epoch", 1, 2)])
-    assert table.got(1) == []
-    table.drain(1)
-    assert [message["type"] for message in table.got(1)] == ["topic.head", "topic.head", "a", "a"]
+def test_sequence_announcements_precede_unread_events() -> None:
+    rig = OneTopic(Ring())
+    rig.endpoint.full.add(1)
+    rig.publish(2)
+    rig.lagging.send_ranges(rig.state, [1], [SequenceStart("author", "epoch", 1, 2)])
+    assert rig.got(1) == []
+    rig.drain(1)
+    assert [message["type"] for message in rig.got(1)] == ["topic.head", "topic.head", "a", "a"]
 
 
-def test_words_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readers_module, "MAX_QUEUED_NOTICES", 4)
-    table, gone = Table(Ring()), list[int]()
-    monkeypatch.setattr(table.sessions, "close_slow_consumer", lambda peer, _why: gone.append(peer))
-    table.endpoint.full.add(1)
+def test_queued_announcements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lagging_module, "MAX_QUEUED_NOTICES", 4)
+    rig, closed = OneTopic(Ring()), list[int]()
+    monkeypatch.setattr(rig.sessions, "close_slow_consumer", lambda peer, _why: closed.append(peer))
+    rig.endpoint.full.add(1)
     for newest in range(1, 5):
-        assert gone == []
-        table.readers.send_ranges(table.channel, [1], [SequenceStart("author", "epoch", 1, newest)])
-    assert gone == [1]
+        assert closed == []
+        rig.lagging.send_ranges(rig.state, [1], [SequenceStart("author", "epoch", 1, newest)])
+    assert closed == [1]

@@ -1,4 +1,4 @@
-"""Topics through a hub: who gets what, from when on, in which order, and what is refused."""
+"""Topics through a hub: which subscribers get which events, from where and in which order, and what is refused."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from broker.errors import CallTimeout, Closed, TopicError
-from broker.hub.topics import watermarks as marks
+from broker.hub.topics import watermarks
 from broker.protocol.codec import encode
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, conn_of, details, spokes, take, until
 
@@ -80,7 +80,7 @@ async def test_since_now_start_and_a_number() -> None:
                 assert one.queued == 0
 
 
-async def test_a_late_joiner_is_told_what_has_left_the_ring() -> None:
+async def test_events_that_left_the_ring_are_reported_as_lost_to_a_late_joiner() -> None:
     async with a_hub(topics={"ring_events": 100}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         for number in range(1, 301):
             await pub.publish("a", number)
@@ -94,28 +94,28 @@ async def test_a_late_joiner_is_told_what_has_left_the_ring() -> None:
             assert Numbers(hub)("events_dropped_total", topic="a") == 0, "nobody was too slow"
 
 
-async def test_order_is_kept_per_author_whoever_publishes_at_once() -> None:
+async def test_order_is_kept_per_publisher_with_concurrent_publishers() -> None:
     async with (
         a_hub() as hub,
-        spokes(hub.ticket, "sub", "x", "y", "z") as (sub, *authors),
+        spokes(hub.ticket, "sub", "x", "y", "z") as (sub, *publishers),
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
 
         async def publish(author: Any) -> None:
             for number in range(500):
-                place = await author.publish("a", number)
-                assert place.seq == number + 1
+                published = await author.publish("a", number)
+                assert published.seq == number + 1
 
-        await asyncio.gather(*map(publish, authors))
+        await asyncio.gather(*map(publish, publishers))
         got: dict[str, list[int]] = {}
         for event in await take(events, 1_500):
             got.setdefault(event.author, []).append(event.detail)
-        assert got == {author.node_id: list(range(500)) for author in authors}
+        assert got == {author.node_id: list(range(500)) for author in publishers}
         assert events.verdict == "complete"
 
 
-async def test_names_against_the_rules_never_leave_the_spoke() -> None:
+async def test_invalid_topic_names_are_refused_by_the_spoke() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "s") as (spoke,):
         for topic in ("a.*", "a.>", "hub.spokes", "call.requested", "__x", "a..b", "", "x" * 256):
             with pytest.raises(TopicError):
@@ -127,7 +127,7 @@ async def test_names_against_the_rules_never_leave_the_spoke() -> None:
         assert Numbers(hub)("protocol_errors_total") == 0
 
 
-async def test_a_false_author_is_overwritten_and_who_sends_no_meta_is_numbered() -> None:
+async def test_a_false_publisher_is_overwritten_and_events_without_meta_are_numbered() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub", "honest") as (sub, honest),
@@ -135,9 +135,9 @@ async def test_a_false_author_is_overwritten_and_who_sends_no_meta_is_numbered()
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        place = await honest.publish("a", "honest")
+        published = await honest.publish("a", "honest")
         (true,) = await take(events, 1)
-        forged = {"author": honest.node_id, "epoch": place.epoch, "seq": 2, "id": "kept"}
+        forged = {"author": honest.node_id, "epoch": published.epoch, "seq": 2, "id": "kept"}
         liar.say("a", "lie", meta=forged)
         liar.say("a", "plain")
         odd: list[Any] = [{"seq": -1}, {"author": liar.endpoint.node_id}, [], {"epoch": 5, "seq": 2**60}]
@@ -172,7 +172,7 @@ async def test_duplicates_are_dropped_and_counted() -> None:
         assert (await peer.hears("topic.ack", topic="a"))["seq"] == 3
 
 
-async def test_of_a_run_only_what_the_log_has_not_is_passed_on_and_acknowledged() -> None:
+async def test_only_the_new_events_of_a_run_are_delivered_and_acknowledged() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("a") as events:
         await sub.call("hub.topics")
         topics, author = hub.router.topics, "f" * 64
@@ -190,23 +190,23 @@ async def test_of_a_run_only_what_the_log_has_not_is_passed_on_and_acknowledged(
         assert numbers("events_published_total", topic="a") == 1_000
 
 
-async def test_however_many_authors_wait_each_is_acknowledged() -> None:
+async def test_every_waiting_publisher_is_acknowledged() -> None:
     count = 1_500
     async with a_hub() as hub, a_peer(hub.ticket) as author:
         author.say("a", 0)
         await author.hears("topic.ack", seq=1)
-        channel = hub.router.topics.by_name["a"]
-        channel.acks_withheld = True
+        state = hub.router.topics.by_name["a"]
+        state.acks_withheld = True
         for epoch in range(count):
             author.say("a", 1, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": 1})
-        await until(lambda: channel.published == count + 1)
-        channel.acks_withheld = False
-        hub.router.topics.release_acks(channel)
+        await until(lambda: state.published == count + 1)
+        state.acks_withheld = False
+        hub.router.topics.release_acks(state)
         hub.router.topics.schedule_flush()
         await until(lambda: sum(message["type"] == "topic.ack" for message in author.received) == count)
 
 
-async def test_an_author_that_skips_numbers_is_seen_through() -> None:
+async def test_skipped_sequence_numbers_are_reported_as_lost() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub") as (sub,),
@@ -221,7 +221,7 @@ async def test_an_author_that_skips_numbers_is_seen_through() -> None:
         assert events.verdict == "lost([3, 4])"
 
 
-async def test_nonsense_in_an_announcement_ends_nobody_elses_connection() -> None:
+async def test_an_invalid_announcement_closes_no_other_connection() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub") as (sub,),
@@ -268,7 +268,7 @@ async def test_a_publisher_waits_while_its_buffer_is_full_and_goes_on_when_the_h
         await sub.call("hub.topics")
         await pub.publish("a", 0)
         await pub.flush()
-        hub.router.endpoint.admit(open=False, allow=[sub.node_id], deny=[])  # it cannot come back
+        hub.router.endpoint.admit(open=False, allow=[sub.node_id], deny=[])  # the publisher cannot reconnect
         await until(lambda: not pub.connected)
         for number in range(1, 4_097):
             await pub.publish("a", number)
@@ -282,7 +282,7 @@ async def test_a_publisher_waits_while_its_buffer_is_full_and_goes_on_when_the_h
         await flushing
         assert [(await one).seq for one in waiting] == [4_098, 4_099]
         assert details(await take(events, 4_099)) == list(range(4_099))
-        await until(lambda: events.verdict != "pending")  # the hub has a moment to say what else was missed
+        await until(lambda: events.verdict != "pending")  # the hub still has to report what else was missed
         assert events.verdict in ("complete", "repaired(4096)")
 
 
@@ -302,7 +302,7 @@ async def test_a_flush_does_not_wait_for_what_is_published_after_it() -> None:
         await busy
 
 
-async def test_closing_a_spoke_tells_those_who_wait_in_it() -> None:
+async def test_closing_a_spoke_wakes_its_waiting_tasks() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
         hub.router.endpoint.admit(open=False, allow=[], deny=[])
         await until(lambda: not pub.connected)
@@ -320,7 +320,7 @@ async def test_closing_a_spoke_tells_those_who_wait_in_it() -> None:
             assert await asyncio.wait_for(tasks[2], PATIENCE) == "the end"
 
 
-async def test_one_from_now_on_gets_nothing_of_what_is_sent_to_its_neighbour_from_the_start() -> None:
+async def test_a_live_subscription_does_not_get_the_replay_of_another() -> None:
     async with a_hub(topics={"ring_events": 100}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         for number in range(1, 301):
             await pub.publish("a", number)
@@ -332,9 +332,9 @@ async def test_one_from_now_on_gets_nothing_of_what_is_sent_to_its_neighbour_fro
             assert (old.verdict, new.verdict) == ("lost([1, 200])", "complete")
 
 
-async def test_who_was_away_is_told_of_a_topic_that_was_ended_for_room() -> None:
+async def test_a_reconnecting_subscriber_learns_that_its_topic_was_evicted() -> None:
     async with (
-        a_hub(topics={"most_topics": 2}) as hub,
+        a_hub(topics={"max_topics": 2}) as hub,
         spokes(hub.ticket, "pub", "sub", options=FAST) as (pub, sub),
         sub.subscribe("a") as events,
     ):
@@ -350,14 +350,14 @@ async def test_who_was_away_is_told_of_a_topic_that_was_ended_for_room() -> None
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         await until(lambda: events.verdict == "unknown")
         assert "too many publishers or topics" in events.why
-        await pub.publish("a", 3)  # the topic begins again
+        await pub.publish("a", 3)  # opens the topic again
         assert details(await take(events, 1)) == [3]
         assert events.verdict == "lost([2, 2])"
 
 
-async def test_a_topic_that_was_ended_for_room_is_no_gap_to_who_does_not_hear_it_or_knew_it_all() -> None:
+async def test_an_eviction_does_not_affect_unrelated_or_up_to_date_subscribers() -> None:
     async with (
-        a_hub(topics={"most_topics": 2}) as hub,
+        a_hub(topics={"max_topics": 2}) as hub,
         spokes(hub.ticket, "pub", "sub", options=FAST) as (pub, sub),
         sub.subscribe("a") as knew,
         sub.subscribe("b") as other,
@@ -377,27 +377,27 @@ async def test_a_topic_that_was_ended_for_room_is_no_gap_to_who_does_not_hear_it
         assert (knew.verdict, other.verdict) == ("complete", "complete")
 
 
-async def test_of_more_ended_topics_than_are_remembered_everybody_may_have_missed_one(
+async def test_more_evictions_than_are_remembered_make_all_history_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(marks, "MAX_EVICTED_TOPICS", 2)
-    async with a_hub(topics={"most_topics": 1}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
-        for topic, word in zip("abcdef", ("complete", "complete", "complete", "unknown", "unknown"), strict=False):
+    monkeypatch.setattr(watermarks, "MAX_EVICTED_TOPICS", 2)
+    async with a_hub(topics={"max_topics": 1}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
+        for topic, status in zip("abcdef", ("complete", "complete", "complete", "unknown", "unknown"), strict=False):
             await pub.publish(topic, 1)
             await pub.flush()
             async with sub.subscribe("z", since="start") as events:
                 await until(lambda one=events: one.verdict != "pending")
-                assert events.verdict == word, topic
+                assert events.verdict == status, topic
 
 
-async def test_who_falls_behind_with_the_last_events_of_a_topic_that_is_ended_is_told_of_them() -> None:
+async def test_a_subscriber_that_falls_behind_during_an_eviction_sees_the_gap() -> None:
     async with (
-        a_hub(topics={"most_topics": 1}) as hub,
+        a_hub(topics={"max_topics": 1}) as hub,
         spokes(hub.ticket, "sub") as (sub,),
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        channel, key = hub.router.topics.get_or_open("a"), ("f" * 64, "0123456789abcdef")
+        state, key = hub.router.topics.get_or_open("a"), ("f" * 64, "0123456789abcdef")
 
         class Full:
             def __len__(self) -> int:
@@ -406,7 +406,7 @@ async def test_who_falls_behind_with_the_last_events_of_a_topic_that_is_ended_is
             def send(self, _frames: object) -> list[int]:
                 return [conn_of(hub, "sub")]
 
-        cast("Any", channel).fan_out_set = Full()
-        hub.router.topics.accept(channel, *key, 1, [encode("a", 1, {"author": key[0], "epoch": key[1], "seq": 1})])
+        cast("Any", state).fan_out_set = Full()
+        hub.router.topics.accept(state, *key, 1, [encode("a", 1, {"author": key[0], "epoch": key[1], "seq": 1})])
         hub.router.topics.get_or_open("b")
         await until(lambda: [verdict.missing for verdict in events.verdicts] == [((1, 1),)])

@@ -1,4 +1,4 @@
-"""Topics through a real hub when somebody is slow, or a bound is reached: the policies, pauses, and what makes room."""
+"""Topics through a real hub when a subscriber is slow or a limit is reached: policies, pauses and eviction."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_a_paused_program_holds_publishers_back_and_then_goes_on_with_ever
         a_hub(topics={"ring_events": 10_000}) as hub,
         spokes(hub.ticket, "pub") as (pub,),
         spokes(hub.ticket, "sub", options=SMALL) as (sub,),
-        sub.subscribe("a", patience=60) as events,
+        sub.subscribe("a", max_block=60) as events,
     ):
         await sub.call("hub.topics")
         publishing = asyncio.create_task(_publish(pub, count))
@@ -87,7 +87,7 @@ async def test_a_paused_subscription_starves_no_other_of_its_spoke_neither_while
                 await pub.publish("a", number)
                 if number == 500:
                     await until(lambda: unread.paused)
-                    await sub.call("hub.topics")  # the hub has heard of it
+                    await sub.call("hub.topics")  # the hub has received the pause
                 if number % 500 == 499:
                     assert details(await take(wide, 500)) == list(range(number - 499, number + 1))
         for number in range(1_000):
@@ -97,17 +97,18 @@ async def test_a_paused_subscription_starves_no_other_of_its_spoke_neither_while
 
 
 async def test_a_second_subscription_does_not_make_a_lagging_one_forget_what_it_has_not_got() -> None:
-    """A new author appears while all of a spoke is paused; then a second subscription asks for "from now on"."""
+    """A new publisher appears while all subscriptions of a spoke are paused. Then a second one subscribes to new events
+    only."""
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "x", "y") as (x, y),
         spokes(hub.ticket, "s", options=SMALL) as (sub,),
-        sub.subscribe("a", patience=60) as first,
+        sub.subscribe("a", max_block=60) as first,
     ):
         await sub.call("hub.topics")
         for number in range(2_000):
             await x.publish("a", number)
-        await until(lambda: (channel := hub.router.topics.by_name.get("a")) and channel.paused)
+        await until(lambda: (state := hub.router.topics.by_name.get("a")) and state.paused)
         for number in range(50):
             await y.publish("a", number)
         await y.flush()
@@ -122,9 +123,9 @@ async def test_a_second_subscription_does_not_make_a_lagging_one_forget_what_it_
             assert [event.detail for event in await take(second, 1)] == [50]
 
 
-async def test_a_topic_too_many_makes_room_and_nobody_waits_for_ever() -> None:
+async def test_excess_topics_are_evicted_without_blocking_publishers() -> None:
     async with (
-        a_hub(topics={"most_topics": 10}) as hub,
+        a_hub(topics={"max_topics": 10}) as hub,
         spokes(hub.ticket, "pub", "sub") as (pub, sub),
         sub.subscribe(">") as events,
     ):
@@ -137,7 +138,7 @@ async def test_a_topic_too_many_makes_room_and_nobody_waits_for_ever() -> None:
         assert events.verdict == "complete"
 
 
-async def test_the_hub_keeps_its_bound_of_bytes() -> None:
+async def test_the_rings_stay_within_log_bytes_total() -> None:
     pad = "x" * 10_000
     config = {"log_bytes_total": 1_048_576}
     async with (
@@ -146,9 +147,8 @@ async def test_the_hub_keeps_its_bound_of_bytes() -> None:
         sub.subscribe(">") as events,
     ):
         await sub.call("hub.topics")
-        for _ in range(
-            25
-        ):  # few at a time: who lags is overtaken when the bound is reached, and that is not the matter here
+        # Publish few at a time: at the limit a lagging subscriber would lose events, which is not under test.
+        for _ in range(25):
             for number in range(20):
                 await pub.publish(f"t.{number % 5}", pad)
             await take(events, 20)
@@ -158,16 +158,16 @@ async def test_the_hub_keeps_its_bound_of_bytes() -> None:
         assert events.verdict == "complete"
 
 
-async def test_a_long_hole_of_large_events_is_repaired_in_one_go() -> None:
-    """More than a connection's queue takes: a repair goes on as the queue drains."""
+async def test_a_long_gap_of_large_events_is_repaired_by_one_request() -> None:
+    """The gap exceeds a connection's queue, so the repair continues as the queue drains."""
     pad = "x" * 20_000
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket, drains=True) as peer:
         for _ in range(300):
             await pub.publish("a", pad)
         await pub.flush()
-        (author, epoch, newest) = hub.router.topics.by_name["a"].ring.heads()[0]
-        place = {"topic": "a", "author": author, "epoch": epoch}
-        peer.say("topic.repair", {**place, "from": 1, "to": 400})
+        (publisher, epoch, newest) = hub.router.topics.by_name["a"].ring.heads()[0]
+        sequence = {"topic": "a", "author": publisher, "epoch": epoch}
+        peer.say("topic.repair", {**sequence, "from": 1, "to": 400})
         await until(lambda: sum(message["type"] == "a" for message in peer.received) == 300)
         assert newest == 300
         assert [message["meta"]["seq"] for message in peer.received if message["type"] == "a"] == list(range(1, 301))

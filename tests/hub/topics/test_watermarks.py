@@ -1,4 +1,5 @@
-"""Marks and beginnings: what a hub says of itself after a restart, and to spokes that know heads alone."""
+"""Watermarks and sequence beginnings: what a hub reports after a restart, and to spokes that understand only
+``topic.head``."""
 
 from __future__ import annotations
 
@@ -7,11 +8,13 @@ from pathlib import Path
 from broker import SpokeOptions
 from broker.keys import read_state, write_state
 from broker.protocol.codec import encode
-from broker.protocol.topics import sequence_table as authors
+from broker.protocol.topics import sequence_table
 from tests.rig import FAST, a_hub, a_peer, cut, details, spokes, take, until
 
 
-async def test_after_an_orderly_restart_who_knew_all_is_complete_and_the_past_is_unknown(tmp_path: Path) -> None:
+async def test_after_a_clean_restart_an_up_to_date_subscriber_is_complete_and_history_is_unknown(
+    tmp_path: Path,
+) -> None:
     async with a_hub(data=tmp_path, store={"engine": "memory"}) as first:
         ticket = first.ticket
         async with spokes(ticket, "pub", "sub", options=FAST) as (pub, sub), sub.subscribe("a") as events:
@@ -28,7 +31,7 @@ async def test_after_an_orderly_restart_who_knew_all_is_complete_and_the_past_is
                 assert all.verdict == "unknown", "what the hub had before is gone"
 
 
-async def test_after_a_crash_nobody_can_say_who_spoke_last_but_of_who_is_back_all_is_known(tmp_path: Path) -> None:
+async def test_after_a_crash_history_is_unknown_but_reconnected_publishers_are_complete(tmp_path: Path) -> None:
     async with (
         a_hub(data=tmp_path, store={"engine": "memory"}) as first,
         spokes(first.ticket, "pub", "sub", options=FAST) as (pub, sub),
@@ -43,15 +46,15 @@ async def test_after_a_crash_nobody_can_say_who_spoke_last_but_of_who_is_back_al
         async with a_hub(data=tmp_path, store={"engine": "memory"}):
             await until(lambda: events.verdict == "unknown")
             assert "killed" in events.why
-            await until(lambda: [one.word for one in events.verdicts] == ["complete"])
+            await until(lambda: [one.status for one in events.verdicts] == ["complete"])
             async with sub.subscribe("a", since=events.positions()) as anew:
                 await sub.call("hub.topics")
                 await pub.publish("a", 2)
                 assert details(await take(anew, 1)) == [2]
-                assert anew.verdict == "complete", "it begins with a clean word"
+                assert anew.verdict == "complete", "the new subscription starts with a clean verdict"
 
 
-async def test_the_past_of_a_hub_to_which_nothing_ever_came_is_known(tmp_path: Path) -> None:
+async def test_the_history_of_a_hub_that_never_had_events_is_complete(tmp_path: Path) -> None:
     for _ in range(2):
         async with (
             a_hub(data=tmp_path, store={"engine": "memory"}) as hub,
@@ -62,10 +65,10 @@ async def test_the_past_of_a_hub_to_which_nothing_ever_came_is_known(tmp_path: P
             assert events.verdict == "complete"
 
 
-async def test_who_was_away_while_authors_were_forgotten_is_told_that_something_may_be_missing(monkeypatch) -> None:
-    monkeypatch.setattr(authors, "MAX_CURRENT_SEQUENCES", 1)
-    monkeypatch.setattr(authors, "MAX_IDLE_SEQUENCES", 1)
-    monkeypatch.setattr(authors, "EVICTION_BATCH", 1)
+async def test_a_reconnecting_subscriber_learns_that_publishers_were_forgotten(monkeypatch) -> None:
+    monkeypatch.setattr(sequence_table, "MAX_CURRENT_SEQUENCES", 1)
+    monkeypatch.setattr(sequence_table, "MAX_IDLE_SEQUENCES", 1)
+    monkeypatch.setattr(sequence_table, "EVICTION_BATCH", 1)
     async with (
         a_hub(topics={"ring_events": 16}) as hub,
         spokes(hub.ticket, "sub", "stays", options=FAST) as (sub, stays),
@@ -86,9 +89,9 @@ async def test_who_was_away_while_authors_were_forgotten_is_told_that_something_
         assert (all.verdict, all.why) == ("complete", "")
 
 
-async def test_who_was_away_while_a_topic_was_ended_and_ended_again_is_told_so() -> None:
+async def test_a_reconnecting_subscriber_learns_of_a_topic_that_was_evicted_twice() -> None:
     async with (
-        a_hub(topics={"most_topics": 1}) as hub,
+        a_hub(topics={"max_topics": 1}) as hub,
         spokes(hub.ticket, "sub", options=FAST) as (sub,),
         a_peer(hub.ticket) as peer,
         sub.subscribe("a") as events,
@@ -104,7 +107,7 @@ async def test_who_was_away_while_a_topic_was_ended_and_ended_again_is_told_so()
         assert (events.verdict, bool(events.why)) == ("unknown", True)
 
 
-async def test_a_mark_comes_each_second_with_events_and_to_nobody_who_is_behind() -> None:
+async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -112,22 +115,22 @@ async def test_a_mark_comes_each_second_with_events_and_to_nobody_who_is_behind(
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        life, number = events.marks[hub.node_id]
+        incarnation, number = events.marks[hub.node_id]
         await pub.publish("a", 0)
-        await until(lambda: events.marks[hub.node_id] == (life, number + 1))
+        await until(lambda: events.marks[hub.node_id] == (incarnation, number + 1))
         for _ in range(8):
             await pub.publish("a", 1)
         await pub.flush()
         await until(lambda: hub.router.topics.by_name["a"].paused)
-        assert hub.router.topics.watermarks.broadcast(swarms=True) == (life, number + 2)
+        assert hub.router.topics.watermarks.broadcast(swarms=True) == (incarnation, number + 2)
         await sub.call("hub.topics")
-        assert (events.verdict, events.marks[hub.node_id]) == ("pending", (life, number + 1))
+        assert (events.verdict, events.marks[hub.node_id]) == ("pending", (incarnation, number + 1))
         assert len(await take(events, 9)) == 9
         await until(lambda: events.verdict == "complete")
-        await until(lambda: events.marks[hub.node_id] == (life, number + 2))
+        await until(lambda: events.marks[hub.node_id] == (incarnation, number + 2))
 
 
-async def test_the_answer_to_a_subscribe_that_is_refused_in_part_has_a_gap() -> None:
+async def test_a_partly_refused_subscribe_reports_unknown_history() -> None:
     access = {"default": ["a"], "scopes": {"a": {"subscribe": ["a"]}}}
     async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
         peer.say("hub.register", {"operations": [], "protocol": 1, "capabilities": ["topic.begin"]})
@@ -136,7 +139,7 @@ async def test_the_answer_to_a_subscribe_that_is_refused_in_part_has_a_gap() -> 
             assert (await peer.hears("topic.begin", tag=topics)).get("gap") == gap
 
 
-async def test_who_hears_a_swarm_gets_its_mark_also_when_nothing_more_comes() -> None:
+async def test_a_gossip_subscriber_gets_its_watermark_after_events_stop() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -147,23 +150,23 @@ async def test_who_hears_a_swarm_gets_its_mark_also_when_nothing_more_comes() ->
         await pub.publish("a", 0)
         await pub.flush()
         assert len(await take(events, 1)) == 1
-        marks, channel = hub.router.topics.watermarks, hub.router.topics.by_name["a"]
-        marks.broadcast(swarms=True)
-        assert marks.next_deadline() is None
-        channel.gossip_subscribers.update(marks._lagging.last_watermarks)
+        watermarks, state = hub.router.topics.watermarks, hub.router.topics.by_name["a"]
+        watermarks.broadcast(swarms=True)
+        assert watermarks.next_deadline() is None
+        state.gossip_subscribers.update(hub.router.topics.lagging.last_watermarks)
         await pub.publish("a", 1)
         await pub.flush()
-        marks.broadcast(swarms=False)
-        assert marks.next_deadline() is not None
-        marks.broadcast(swarms=True)
-        assert marks.next_deadline() is None
+        watermarks.broadcast(swarms=False)
+        assert watermarks.next_deadline() is not None
+        watermarks.broadcast(swarms=True)
+        assert watermarks.next_deadline() is None
 
 
-async def test_spokes_without_the_capability_are_told_heads() -> None:
+async def test_spokes_without_topic_begin_are_sent_heads() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as old:
-        place = await pub.publish("a", 1)
+        published = await pub.publish("a", 1)
         await pub.flush()
-        head = {"topic": "a", "author": pub.node_id, "epoch": place.epoch, "seq": 1}
+        head = {"topic": "a", "author": pub.node_id, "epoch": published.epoch, "seq": 1}
         old.say("__subscribe", {"topics": ["a"], "tag": "now"})
         assert await old.hears("topic.head") == {**head, "baseline": True, "tag": "now"}
         old.say("__subscribe", {"topics": ["a"], "since": "start", "tag": "all"})
@@ -171,7 +174,7 @@ async def test_spokes_without_the_capability_are_told_heads() -> None:
         assert not any(message["type"] == "topic.begin" for message in old.received)
 
 
-async def test_answers_larger_than_a_frame_come_in_parts() -> None:
+async def test_replies_larger_than_a_frame_come_in_chunks() -> None:
     async with (
         a_hub(limits={"max_frame_bytes": 4_096}) as hub,
         spokes(hub.ticket, "sub") as (sub,),
