@@ -7,7 +7,7 @@ subscribers that keep up. messages.py validates the input first, and hub/store/ 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol
 
@@ -109,8 +109,8 @@ class Topics(Component, StoreListener):
             is_required=store.is_required,
             record_limit=metrics.record_limit,
         )
-        self.by_name: Mapping[str, TopicState] = registry.by_name
-        """All topics by name, least recently active first."""
+        self.by_name = registry.by_name
+        """The registry's table of all topics by name, least recently active first. Do not modify it."""
         fan_out = self._fan_out = FanOut(registry, sessions, clock, send)
         lagging = self.lagging = Backlog(store, transport, registry, fan_out, subscriptions, sessions, metrics, clock)
         self._ingress = RingIngress(lagging, config.topics.ring_events)
