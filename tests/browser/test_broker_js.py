@@ -265,7 +265,7 @@ async def test_ten_minutes_of_sleep(page, site):
     await page.add_init_script(
         "WebSocket = class extends WebSocket { constructor(...a) { window.socket = super(...a); } }"
     )
-    await page.clock.set_ingress()
+    await page.clock.install()
     async with joined(page, site) as (hub, python):
         await subscribe(page)
         await publish(python, [1])
@@ -314,7 +314,7 @@ async def test_the_back_button(page, site):
 
 
 async def test_a_closed_client_never_reconnects(page, site):
-    await page.clock.set_ingress()
+    await page.clock.install()
     async with joined(page, site) as (hub, _):
         await run(
             page,

@@ -157,7 +157,9 @@ def test_counters_in_alert_tests_start_as_a_real_hubs_do() -> None:
     Otherwise it must appear with its first count, or the alert could fire in its test but not in production.
     """
     hub, clock = HubMetrics(), SystemClock()
-    store = TopicStore(open_memory_store(clock), HubConfig(), clock, mark=int, touched=int, wanted=str)
+    store = TopicStore(
+        open_memory_store(clock), HubConfig(), clock, get_watermark=int, after_callbacks=int, on_required=str
+    )
     hub.registry.register(StoreMetrics(store, clock))
     hub.topic("t")  # it has had events
     exposed = [

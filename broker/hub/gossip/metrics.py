@@ -29,11 +29,14 @@ GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_byt
 class ScrapedSwarm(Protocol):
     """The attributes of a ``TopicSwarm`` that a Prometheus scrape reads."""
 
-    handles: dict[int, ext.Swarm]
-    overlay: Overlay
-    pacing: Pacing
-    sequences: Sequences[Any]
-
+    @property
+    def handles(self) -> Mapping[int, ext.Swarm]: ...
+    @property
+    def overlay(self) -> Overlay: ...
+    @property
+    def pacing(self) -> Pacing: ...
+    @property
+    def sequences(self) -> Sequences[Any]: ...
     @property
     def left_out(self) -> int: ...
 

@@ -23,13 +23,13 @@ from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.monitoring.calls import CallStats
 from broker.monitoring.exposition import OTHER, CounterTable, Histogram
 from broker.monitoring.extension import BATCH_ITEMS_HELP, extension_families
-from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family, watch_loop_lag
+from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family
 from broker.protocol.wire import CloseCode
 
 if TYPE_CHECKING:
     from broker import _gossip_ext as ext
 
-__all__ = ["HubGauges", "HubMetrics", "TopicCounters", "close_label", "watch_loop_lag"]
+__all__ = ["HubGauges", "HubMetrics", "TopicCounters", "close_label"]
 
 MAX_REASONS: Final = 64
 """The maximum number of distinct values of a reason label. The hub itself uses fewer."""

@@ -24,7 +24,7 @@ export function now({ watch }) {
     },
   });
   watch("departures", { show: all => left.show([...all].slice(-5)), fail: left.fail });
-  return [heading("Now"), word, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Recent disconnects"), left];
+  return [heading("Now"), banner, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Recent disconnects"), left];
 }
 
 function alert() {
