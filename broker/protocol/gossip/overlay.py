@@ -670,7 +670,7 @@ class Overlay:
         for pool in () if established else pools[:1] if member.hub_in_bootstrap else pools:
             if len(others) < count:
                 drawn = self._choose(pool, count + 1)
-                others += [member for member in drawn if member != member.node_id and member not in others]
+                others += [node_id for node_id in drawn if node_id != member.node_id and node_id not in others]
         return Invite(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
 
     def _resume_stream(self, peer: int, member: _OverlayMember) -> list[Effect]:
