@@ -1,9 +1,9 @@
-"""The Rust extension: an iroh endpoint, framed streams, a batch inbox, fan-out of shared buffers. This is its manual.
+"""The Rust extension: iroh endpoints, framed streams, a batched inbox, fan-out, gossip swarms and the relay server.
 
-It moves bytes and decides nothing: who may connect is a pair of sets given from Python, everything else is policy
-elsewhere. Network work happens in one tokio runtime; nothing here calls back into Python. A program either
-lets :func:`start_thread` run it beside any asyncio loop, or drives it from the loop's own thread with :func:`drive`.
-A forked child has a runtime of its own; to use there what its parent has bound raises broker.errors.Closed.
+This stub is the extension's reference. The extension moves bytes and leaves policy to Python, which for example
+supplies the lists of who may connect. All network work runs in one tokio runtime and never calls back into Python. A
+program either runs that runtime beside any asyncio loop with :func:`start_thread`, or on the loop's own thread with
+:func:`drive`. A forked child has its own runtime; using an object of the parent there raises broker.errors.Closed.
 """
 
 from collections.abc import Sequence
@@ -20,87 +20,124 @@ __all__ = [
 OPENED: Final[int]  # (OPENED, conn: int, node_id: str, incoming: bool, token: int)
 FRAMES: Final[int]  # (FRAMES, conn: int, frames: list[bytes])  payloads without their length prefix, in order
 CLOSED: Final[int]  # (CLOSED, conn: int, code: int | None, reason: str, remote: bool)  last item of a connection
-# code: the application close code of whoever closed (remote: the peer); 0 also for a peer that finished its stream at a
-# frame border and said nothing for 1 s; None when the path died (reason "idle timeout") or the stream was reset.
-# Codes given here, each with a reason that names the fault: 1 going away, 16 empty frame, 17 frame too large, 18 frame
-# cut short, 32 not admitted, 33 banned, 36 second stream, 37 no stream or first frame in time (or too many silent
+# ``code`` is the application close code of the side that closed, and ``remote`` is true if that was the peer. The code
+# is also 0 if the peer finished its stream at a frame boundary and sent no close within 1 s. It is None if the
+# connection timed out (reason "idle timeout") or the stream was reset.
+# The extension itself sends these codes, each with a reason: 1 going away, 16 empty frame, 17 frame too large, 18
+# truncated frame, 32 not admitted, 33 banned, 36 second stream, 37 no stream or first frame in time (or too many silent
 # peers), 39 frame too slow.
-DRAINED: Final[int]  # (DRAINED, conn: int)  a lane that refused a send has room again
+DRAINED: Final[int]  # (DRAINED, conn: int) a lane that refused a send has capacity again
 DIAL_FAILED: Final[int]  # (DIAL_FAILED, token: int, kind: str, code: int | None, message: str)
 DATAGRAM: Final[int]  # (DATAGRAM, conn: int, payload: bytes)
 NEIGHBOUR: Final[int]  # (NEIGHBOUR, swarm: int, node_id: str, up: bool)
 BATCH: Final[int]  # (BATCH, swarm: int, author: str, epoch: str, first_seq: int, events: list | tuple | int)
-# A checked batch of consecutive events, maybe out of order: JSON messages, and (size, event_hash) for those above the
-# message limit, to be had by stream. Joined for ``parts``: codec.Parts, if all have them; for ``count``: their number.
-HEAD: Final[int]  # (HEAD, swarm: int, author: str, epoch: str, seq: int)  the author's newest number, signed
-LAGGED: Final[int]  # (LAGGED, swarm: int)  gossip overran this program: batches are gone, nobody knows which
-SWARM_DRAINED: Final[int]  # (SWARM_DRAINED, swarm: int)  a swarm that refused a publish has room again
+# A verified batch of consecutive events; batches may arrive out of order. ``events`` is a list of JSON messages, with
+# (size, event_hash) in place of any that is too large and must be fetched by stream. In a swarm joined with
+# ``events="parts"`` it is a codec.Parts if all events can be split, and with ``events="count"`` their number if none is
+# a reference.
+HEAD: Final[int]  # (HEAD, swarm: int, author: str, epoch: str, seq: int) a publisher's latest sequence number
+LAGGED: Final[int]  # (LAGGED, swarm: int) the program fell behind, and an unknown set of batches was dropped
+SWARM_DRAINED: Final[int]  # (SWARM_DRAINED, swarm: int) a swarm that refused a publish has capacity again
 
-# Lanes of a connection's writer. Everything in CALLS goes before anything in TOPICS.
+# The two send queues (lanes) of a connection. Everything in CALLS is written before anything in TOPICS.
 CALLS: Final[int]
 TOPICS: Final[int]
 
 def generate_secret() -> bytes:
-    """A new Ed25519 secret key, 32 bytes."""
+    """Generate a new Ed25519 secret key of 32 bytes."""
 
 def is_node_id(text: str) -> bool:
-    """Whether it is 64 hex digits that are a key; half of all are none."""
+    """Return whether the text is 64 hex digits that encode a public key. About half of all such strings do not."""
 
 def node_id(secret: bytes) -> str:
-    """The NodeId (public key, 64 hex digits) of a secret key. ValueError unless it is 32 bytes."""
+    """Return the NodeId (the public key as 64 hex digits) of a secret key. Raises ValueError unless it is 32 bytes."""
 
 def sign(secret: bytes, message: bytes) -> bytes:
-    """Ed25519 signature, 64 bytes."""
+    """Sign a message with Ed25519 and return the 64-byte signature."""
 
 def verify(node_id: str, message: bytes, signature: bytes) -> bool:
-    """Whether the signature is the NodeId's. False for a malformed NodeId or signature, never an exception."""
+    """Return whether the NodeId signed the message. A malformed NodeId or signature gives False, not an exception."""
 
 def topic_id(realm_secret: bytes, topic: str, generation: int) -> bytes:
-    """The swarm id of a topic, 32 bytes: BLAKE3 keyed with the realm's secret (32 bytes). Who knows it may join."""
+    """Derive a topic's 32-byte swarm id with BLAKE3, keyed with the 32-byte cluster secret.
+
+    Peers need this id to join the swarm.
+    """
 
 def event_hash(message: bytes) -> bytes:
-    """BLAKE3 of an event as it travels, 32 bytes."""
+    """Return the 32-byte BLAKE3 hash of an encoded event."""
 
 def run_parts(
     frames: list[bytes], start: int, stop: int, sequence: tuple[str, str, str], first: int
 ) -> tuple[int, bytes]:
-    """How many of ``frames[start:stop]`` are the events of ``sequence`` (topic, author, epoch) from ``first`` on, in
-    the shape that orjson gives them and of at most 16 KiB, and their parts as a swarm gives those of a batch."""
+    """Strip the common fields from consecutive event frames, so that they can be decoded as one JSON list.
+
+    This takes the longest prefix of ``frames[start:stop]`` whose frames are the events of ``sequence`` (topic,
+    publisher, epoch) numbered from ``first``, have the layout that orjson gives them, and are at most 16 KiB each.
+
+    Returns:
+        The number of frames taken, and their parts in the form that a swarm delivers.
+    """
 
 def open_batch(
     topic: str, data: bytes, hubs: Sequence[str] = ...
 ) -> tuple[str, str, int, list[bytes | tuple[int, bytes]]]:
-    """(author, epoch, first_seq, frames) of a batch that came another way than by gossip. ValueError, beginning with
-    the counter's name (``malformed``, ``wrong_topic``, ``bad_signature``, ``not_allowed``), if it does not hold."""
+    """Verify and decode a signed batch that did not arrive by gossip. ``hubs`` may sign for other publishers.
+
+    Returns:
+        The publisher, the epoch, the first sequence number and the events.
+
+    Raises:
+        ValueError: The batch is invalid. The message begins with ``malformed``, ``wrong_topic``,
+            ``bad_signature`` or ``not_allowed``.
+    """
 
 def start_thread() -> None:
-    """Runs the runtime on a thread of its own; a second call does nothing."""
+    """Run the network runtime on a dedicated thread. A second call does nothing."""
 
 def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
-    """Runs the runtime on this thread until items arrive in an inbox (or a drain left some), ``fd`` (an epoll
-    descriptor, open for the whole call) is readable, a signal arrives, or ``timeout`` seconds have passed (None: no
-    limit; 0 or less: one turn). It may return early without any of these. Without the GIL. RuntimeError while another
-    thread is in here. An inbox that nobody drains ends one call, not every one. For signals it puts a descriptor of its
-    own into ``signal.set_wakeup_fd`` while nobody else's is there; a handler that raises, raises from here. True:
-    ``fd`` may be readable. ``keep``: the same ``fd`` comes again, and :func:`forget` before it is closed."""
+    """Run the network runtime on this thread, without the GIL, until Python has something to do.
+
+    It returns when items arrive in an inbox (or a drain left some), ``fd`` is readable, a signal arrives or the timeout
+    expires, and may also return earlier. An inbox that nobody drains ends only one call. To notice signals, it installs
+    its own descriptor with ``signal.set_wakeup_fd`` unless another is installed. An exception from a signal handler
+    propagates from this call.
+
+    Args:
+        fd: An epoll descriptor, which must stay open for the whole call.
+        timeout: Seconds to wait. None waits indefinitely; 0 or less runs the ready tasks once.
+        keep: Keep ``fd`` registered for the next call. Call :func:`forget` before closing it.
+
+    Returns:
+        Whether ``fd`` may be readable.
+
+    Raises:
+        RuntimeError: Another thread is inside this function.
+    """
 
 def forget(fd: int) -> None:
-    """Ends what ``keep`` of :func:`drive` began."""
+    """Unregister a descriptor that was passed to :func:`drive` with ``keep=True``."""
 
 def arrived(endpoints: dict[Endpoint, Any]) -> list[Endpoint]:
-    """Those of the keys whose inbox has items, in their order."""
+    """Return the endpoints among the dictionary's keys whose inbox has items, in the dictionary's order."""
 
 def runtime_stats() -> dict[str, float]:
-    """tokio's runtime, shared by all endpoints. Now: workers, alive_tasks, queue_depth (tasks woken from outside that
-    wait for their turn). Since it began: busy_seconds, parks (times that it found nothing to do)."""
+    """Return statistics of the tokio runtime, which all endpoints share.
+
+    The gauges are ``workers``, ``alive_tasks`` and ``queue_depth`` (tasks woken from outside that have not run yet).
+    The totals are ``busy_seconds`` and ``parks`` (times that the runtime went idle).
+    """
 
 @final
 class ConnectionStats:
-    """A reading of one connection. Bytes and frames count since it opened; times are seconds."""
+    """A snapshot of one connection's statistics. Counts are totals since it opened, and times are in seconds."""
 
     path: str
-    """``direct`` or ``relay``: the path in use. While none has been chosen what the open ones are, ``mixed`` if they
-    are both; ``none`` without any. A connection that has moved to a direct path keeps the other one to fall back to."""
+    """The kind of network path in use: ``direct`` or ``relay``.
+
+    Before a path is selected, it is the kind of the open paths, ``mixed`` if both kinds are open, or ``none``. A
+    connection that has moved to a direct path keeps its relay path as a fallback.
+    """
     remote_addr: str
     rtt: float
     bytes_sent: int
@@ -109,35 +146,42 @@ class ConnectionStats:
     frames_sent: int
     frames_received: int
     queued_bytes: int
-    """In the writer's two lanes, not yet handed to QUIC."""
+    """Bytes in the connection's two send lanes that have not been handed to QUIC yet."""
     queued_frames: int
     inbox_bytes: int
-    """Read from the peer and not yet drained by Python, plus 64 for each frame: what ``inbox_bytes`` bounds."""
+    """Received bytes that Python has not drained, plus 64 per frame. The ``inbox_bytes`` option limits this value."""
 
 @final
 class Overview:
-    """A reading of a whole endpoint. Its dicts have a key for each protocol: ``alkhub/1`` and ``/iroh-gossip/1``."""
+    """A snapshot of a whole endpoint's statistics. Its dicts are keyed by ALPN: ``alkhub/1`` and ``/iroh-gossip/1``."""
 
     quic: dict[str, dict[str, int]]
-    """Since bind, over live and ended connections: datagrams_in, datagrams_out, bytes_in, bytes_out (UDP payloads),
-    packets_out, packets_lost, bytes_lost (in lost packets: what QUIC sends again) and congestion_events. They never go
-    down; of gossip, what an ended connection did in its last half second may be missing, and so may the congestion
-    events of a path that has closed."""
+    """QUIC's totals since bind, over open and ended connections. They never decrease.
+
+    The keys are datagrams_in, datagrams_out, bytes_in, bytes_out (UDP payloads), packets_out, packets_lost, bytes_lost
+    (in lost packets, which QUIC resends) and congestion_events. The last half second of an ended gossip connection may
+    be missing, and so may the congestion events of a closed path.
+    """
     rtt: dict[str, dict[str, tuple[list[int], float]]]
-    """Round trips of live connections by path (:attr:`ConnectionStats.path`): how many are within each bound and above
-    the one before, those above all bounds last; and their sum in seconds."""
+    """A histogram of the open connections' round-trip times for each kind of path (:attr:`ConnectionStats.path`).
+
+    Each has the count per bucket (not cumulative, with the overflow bucket last) and the sum in seconds.
+    """
     paths: list[tuple[int, str]]
-    """(conn, path) of every framed connection."""
+    """The id and the kind of path of every ``alkhub/1`` connection."""
     queued_bytes: int
-    """In the writers of all framed connections."""
+    """Bytes in the send lanes of all ``alkhub/1`` connections."""
     queued_frames: int
     inbox_bytes: int
     sockets: list[str]
-    """Local addresses ``ip:port`` of the UDP sockets; empty after close."""
+    """The local ``ip:port`` addresses of the UDP sockets; empty after close."""
 
 @final
 class Endpoint:
-    """One identity, one UDP socket (two after :meth:`rebuild`), a router for every ALPN. Dropped, it closes."""
+    """An iroh endpoint: one identity and one UDP socket (two after :meth:`rebuild`) that serve all protocols.
+
+    It closes when it is garbage-collected.
+    """
 
     @staticmethod
     def bind(
@@ -161,162 +205,245 @@ class Endpoint:
         relay_quic_port: int = 0,
         receive_limit: int | None = None,
     ) -> Endpoint:
-        """Binds ``bind`` (``ip:port``, ``[v6]:port``; port 0 is a free one; default 127.0.0.1:0) and contacts nobody,
-        unless relays are given. Of several addresses, one a family, the first has to be there. Relays are asked by QUIC
-        for this endpoint's public address, at ``relay_quic_port`` or else the UDP port of their URL (7842 for one
-        without); names are looked up as the system says. ``relay_ca``: PEM, the only authorities to believe about
-        relays, and beside those that browsers believe about ``lookup``. ``accept`` takes incoming connections; ``open``
-        admits every NodeId that is not denied (default: only the allow set). ``*_queue_bytes`` bound each connection's
-        lanes; ``inbox_bytes`` what a connection may have read ahead of Python, then its reader stops and QUIC pushes
-        back on the peer. ``open_timeout``: an accepted connection must bring its stream and the header of its first
-        frame in time; before that it is unknown to Python. ``frame_timeout``: a frame once begun may not be silent for
-        so long, nor slower than 1 kB/s after that time (when this side did not read is not counted).
-        ``idle_timeout``: after which a peer that fell silent is dead;
-        keep-alives go out every third of it, 5 s at most. With relays a path is left for another after half of that
-        silence. Measured with ``kill -9``: noticed after idle_timeout while sending, up to 1.3 times that while idle;
-        no sooner if the peer starts again on the same port, since iroh draws the key of its stateless resets anew in
-        each process. ``gossip_message_bytes``: of a gossip message, the same in the whole realm (512 to 65,536; 0: this
-        endpoint does not gossip). With it ``/iroh-gossip/1`` is accepted, from the peers of :meth:`admit_peers` alone.
-        ``lookup``: URL of a pkarr service, where peers of unknown address are asked for and, with ``accept``, this
-        endpoint says where it is; empty: none. ``advertise``: ``ip:port`` that others reach it at and it cannot find
-        out, as behind a port mapping; told before all else. ``receive_limit``: the largest frame that a new connection
-        accepts; None: ``max_frame_bytes``. Raises broker.errors.BindError, ValueError."""
+        """Bind a new endpoint. It contacts nobody unless relays or a lookup service are given.
+
+        Args:
+            secret: The 32-byte secret key.
+            bind: ``ip:port`` or ``[v6]:port``, where port 0 picks a free one; 127.0.0.1:0 by default. Of several
+                addresses, one per IP family, only the first must be available.
+            relay_urls: The relays to use. Their host names are resolved with the system's DNS settings.
+            relay_ca: PEM certificates of the only authorities trusted for relays. For ``lookup`` they are trusted
+                in addition to the roots that browsers trust.
+            accept: Whether to accept incoming connections.
+            open: Whether to admit every NodeId that is not denied, and not just those on the allow list.
+            max_frame_bytes: The largest payload that may be sent.
+            calls_queue_bytes: The capacity of each connection's CALLS lane.
+            topics_queue_bytes: The capacity of each connection's TOPICS lane.
+            inbox_bytes: The undrained bytes at which a connection stops reading, so that QUIC slows the peer.
+            open_timeout: Seconds within which an accepted connection must open its stream and send its first
+                frame header. Python does not see the connection before that.
+            frame_timeout: Seconds for which a partly received frame may stall. After that time it must also have
+                averaged 1 kB/s. Time during which this side did not read is not counted.
+            idle_timeout: Seconds of silence after which a peer counts as dead. Keep-alives are sent every third of
+                it, and at least every 5 s. With relays, a silent path is abandoned after a third of it.
+                A peer killed with ``kill -9`` is noticed after this time while sending, and after up to 1.3 times
+                as long while idle. A restart on the same port is noticed no sooner, because iroh generates a new
+                key for stateless resets in each process.
+            gossip_message_bytes: The size limit of a gossip message, 512 to 65,536 and the same in the whole
+                cluster; 0 disables gossip. Only the peers of :meth:`admit_peers` may use ``/iroh-gossip/1``.
+            lookup: The URL of a pkarr service where unknown addresses are looked up and, with ``accept``, this
+                endpoint publishes its own. An empty string disables it.
+            advertise: ``ip:port`` addresses that the endpoint cannot discover itself, such as a port mapping.
+                They are listed before all others.
+            relay_quic_port: The UDP port at which relays are asked for this endpoint's public address. 0 uses the
+                port of each URL, or 7842 if it has none.
+            receive_limit: The largest frame that a new connection accepts; None uses ``max_frame_bytes``.
+
+        Raises:
+            broker.errors.BindError: The address cannot be bound.
+            ValueError: An argument is invalid.
+        """
 
     @property
     def node_id(self) -> str: ...
     def addrs(self) -> list[str]:
-        """Where others are told to dial it, ``ip:port``, 16 at most: what it advertises, then the bound socket; for
-        0.0.0.0 what relays see and the interfaces' addresses, the default route's first and those of bridges last."""
+        """Return up to 16 ``ip:port`` addresses at which others should dial this endpoint.
+
+        The advertised addresses come first, then the bound one. For a wildcard address, the list has the addresses that
+        relays observe and those of the interfaces, with the default route's first and bridges last.
+        """
 
     def relay_urls(self) -> list[str]:
-        """The relay that this endpoint is at home on: peers reach it there. All that it has, before that is known."""
+        """Return the URL of the home relay, through which peers reach this endpoint, or all URLs until it is known."""
 
     def home_relay(self) -> tuple[str, bool, str | None, bool] | None:
-        """The same: (URL, connected, what is wrong as far as it is known, whether the relay refuses this NodeId)."""
+        """Return the home relay's URL, whether it is connected, its last error, and whether it refuses this NodeId.
+
+        The result is None while there is no home relay.
+        """
 
     def insert_relay(self, url: str) -> None:
-        """From now on the relay may be chosen. This and all that follow: ValueError for a malformed URL, RuntimeError
-        for an endpoint that was bound without relays."""
+        """Allow a relay to be chosen as the home relay.
+
+        Like the other methods that take a relay's URL, it raises ValueError for a malformed URL, and RuntimeError if
+        the endpoint was bound without relays.
+        """
 
     def remove_relay(self, url: str) -> None:
-        """The relay is not chosen any more, but another one. What goes over it now may go on for up to a minute."""
+        """Stop using a relay as the home relay. Existing traffic may continue through it for up to a minute."""
 
     def renew_relay(self, url: str) -> None:
-        """A new connection to the relay takes the place of the one that there is, which may be dead."""
+        """Replace the connection to a relay, which may be dead, with a new one."""
 
     def renew_relays(self) -> None:
-        """All of them. Nothing happens without any."""
+        """Replace the connections to all relays with new ones. Does nothing if the endpoint has no relays."""
 
     def rebuild(self) -> None:
-        """Another socket, at a free port of the same local address and with the same identity, has the relays from now
-        on, and dials. What is direct stays where it is, and the first socket's port is dialled as before; connections
-        that go by relay are ended, with the reason, once the other is connected to one. Next time that other one is
-        replaced, and its connections end with code 1. RuntimeError for an endpoint that was bound without relays."""
+        """Start moving relay traffic and dialling to a new socket, with the same identity and a free port.
+
+        Direct connections stay on the first socket, whose port can still be dialled. Relayed connections are closed,
+        with a reason, once the new socket is connected to a relay. A later call replaces the new socket and closes its
+        connections with code 1. :meth:`rebuilt` returns the result. Raises RuntimeError if the endpoint was bound
+        without relays.
+        """
 
     def rebuilt(self) -> str | None:
-        """How that ended, once: empty, or what went wrong and left everything as it was."""
+        """Return and clear the result of :meth:`rebuild`: "" for success, an error message, or None if there is none.
+
+        A failed rebuild changes nothing.
+        """
 
     def lost_relays(self) -> list[str]:
-        """Relays that a connection was lost to and that let nobody in, once each time. For an endpoint with several."""
+        """Return and clear the relays that dropped their connection and accept no new one.
+
+        Only an endpoint with several relays detects this.
+        """
 
     def probe(self, url: str, timeout: float) -> None:
-        """Dials this endpoint through one relay, as a stranger would who has no other way. One at a time; it takes up
-        to 2 s more than ``timeout`` to find out why nobody answered, and ends in :meth:`probed`. The NodeId that
-        probes is another one, made from the secret; our own relays let it in on this one's word."""
+        """Start dialling this endpoint through one relay, as a peer with no other path would.
+
+        Run one probe at a time, and get its result from :meth:`probed`. Diagnosing a failure takes up to 2 s more than
+        ``timeout``. The probe uses a NodeId derived from the secret key, which ``broker relay`` admits with a token
+        signed by this endpoint.
+        """
 
     def probed(self) -> tuple[str, float, str] | None:
-        """The end of a probe, once: ``ok``; ``unreachable`` (the relay), ``silent`` (the relay is there, and does not
-        bring us through), or ``refused`` (it lets no probe in); the seconds, and what is wrong."""
+        """Return and clear the last probe's outcome, duration in seconds and error message; None if there is none.
+
+        The outcome is ``ok``, ``unreachable`` (the relay is down), ``silent`` (the relay is up but does not reach this
+        endpoint) or ``refused`` (the relay does not admit the probe).
+        """
 
     def network_change(self) -> None:
-        """Addresses or routes may have changed: look again. For systems that do not tell iroh, which watches them."""
+        """Make iroh check addresses and routes again, for systems that do not notify it of changes."""
 
     def fileno(self) -> int:
-        """An eventfd, readable while the inbox has items: for ``loop.add_reader``."""
+        """Return an eventfd that is readable while the inbox has items, for use with ``loop.add_reader``."""
 
     def pending(self) -> bool:
-        """Whether the inbox has items. One atomic read."""
+        """Return whether the inbox has items. This costs one atomic read."""
 
     def drain(self) -> list[tuple[Any, ...]]:
-        """Everything that has arrived, in order per connection, and lowers the eventfd. At most ~256 KiB of frames a
-        call: the eventfd stays up when there is more. Frames handed out no longer count against ``inbox_bytes``."""
+        """Remove and return the items in the inbox, in order for each connection.
+
+        One call returns about 256 KiB of frames at most; the eventfd stays readable if more remain. Returned frames no
+        longer count against ``inbox_bytes``.
+        """
 
     def dial(
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ..., timeout: float = 10.0
     ) -> None:
-        """Connects, opens the stream and reports OPENED with ``token``, or DIAL_FAILED: ``unreachable`` (also: stops,
-        or takes nobody), ``refused`` (with the close code, if the peer gave one) or ``closed`` (this endpoint). The
-        stream is opened at once, but the peer sees it only when something is sent. The dialler's handshake is done
-        first, so a peer that does not admit us is usually OPENED and then CLOSED with its code; DIAL_FAILED with it is
-        possible. ValueError for a malformed NodeId or address, broker.errors.Closed after close."""
+        """Start connecting to a peer. The result arrives in the inbox as OPENED or DIAL_FAILED, with ``token``.
+
+        The kind of a failure is ``unreachable`` (also if the peer is stopping or accepts no connections), ``refused``
+        (with the close code, if the peer gave one) or ``closed`` (this endpoint has closed). The stream opens
+        immediately, but the peer sees it only once something is sent. The dialling side finishes its handshake first,
+        so a refusal usually appears as OPENED and then CLOSED, and sometimes as DIAL_FAILED.
+
+        Raises:
+            ValueError: The NodeId or an address is malformed.
+            broker.errors.Closed: The endpoint is closed.
+        """
 
     def send(self, conn: int, frames: bytes | Sequence[bytes] | Frames, lane: int = ...) -> bool:
-        """Queues one payload, or several in one go, all or none. False: the lane is full (DRAINED follows) or the
-        connection is gone (its CLOSED is in the inbox or was). ValueError for an empty payload or one above
-        max_frame_bytes. ``lane`` is CALLS unless given. A lane with nothing queued takes any single send whose payloads
-        are within max_frame_bytes."""
+        """Queue one payload or several on a connection, all or none. ``lane`` is CALLS by default.
+
+        An empty lane accepts any single send, even one above its capacity.
+
+        Returns:
+            False if the lane is full (DRAINED follows), or the connection has ended (CLOSED reports that).
+
+        Raises:
+            ValueError: A payload is empty or larger than ``max_frame_bytes``.
+        """
 
     def pack(self, frames: Sequence[bytes]) -> Frames:
-        """Frames payloads once, to be sent to one connection after the other: they share the buffer. ValueError as for
-        :meth:`send`."""
+        """Frame payloads once, so that sends to several connections share one buffer. Raises as :meth:`send` does."""
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        """One QUIC datagram, no order, no repair. True: QUIC sends it once, and whether it arrives nobody is told.
-        False: the connection is gone, or QUIC holds 256 KiB of its datagrams already. broker.errors.EventTooLarge names
-        the path's limit (0: the peer takes none)."""
+        """Send one unreliable, unordered QUIC datagram.
+
+        Returns:
+            True if QUIC will send it once; arrival is not reported. False if the connection has ended or
+            already has 256 KiB of datagrams queued.
+
+        Raises:
+            broker.errors.EventTooLarge: The payload exceeds the path's limit, which is 0 if the peer accepts
+                no datagrams.
+        """
 
     def max_datagram_size(self, conn: int) -> int | None:
-        """What one datagram holds on this connection's path now. None: the peer takes none, or it is gone."""
+        """Return a connection's current datagram limit in bytes; None if it has ended or the peer accepts none."""
 
     def group(self) -> Group:
-        """A new, empty set of this endpoint's connections for fan-out."""
+        """Create an empty fan-out set for this endpoint's connections."""
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
-        """Ends one connection when the peer's QUIC has acknowledged what its CALLS lane held, or after 1 s. TOPICS is
-        left behind. Only the first close of a connection counts; unknown ids are ignored."""
+        """Close a connection once the peer has acknowledged the contents of its CALLS lane, or after 1 s.
+
+        Frames in the TOPICS lane are dropped. Only the first close takes effect, and unknown ids are ignored.
+        """
 
     def count_only(self, conn: int) -> None:
-        """From now on this connection's frames are counted (ConnectionStats.frames_received) and dropped: a native
-        subscriber for measurements."""
+        """Count a connection's incoming frames (``ConnectionStats.frames_received``) and drop them, for benchmarks."""
 
     def write_at_once(self, conn: int) -> None:
-        """The peer takes any number of small writes unread: they are not gathered for 5 ms when it sends nothing."""
+        """Disable write throttling for a connection whose peer tolerates any number of small unread writes.
+
+        Otherwise small writes to a peer that sends nothing are combined for 5 ms.
+        """
 
     def set_receive_limit(self, conn: int, limit: int) -> None:
         """Set the largest frame that one connection accepts from now on. A larger one closes it with code 17."""
 
     def stats(self, conn: int) -> ConnectionStats | None:
-        """None when the connection is gone."""
+        """Return a snapshot of a connection's statistics, or None if the connection has ended."""
 
     def paths(self, conn: int) -> list[tuple[str, bool, int]]:
-        """The open paths of a connection: QUIC's name, whether it is by relay, and the datagrams that came over it (one
-        every third of ``idle_timeout`` at least while it lives). Empty when the connection is gone."""
+        """Return each open path of a connection: its QUIC id, whether it is relayed, and its received datagrams.
+
+        A working path receives a datagram at least every third of ``idle_timeout``. The list is empty if the connection
+        has ended.
+        """
 
     def queued(self) -> list[tuple[int, int]]:
-        """(conn, queued bytes) of every connection that has any."""
+        """Return the id and the queued bytes of every connection that has data waiting to be sent."""
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
-        """Replaces the admission sets; deny beats allow beats open. Checked after the handshake of each incoming
-        connection for every ALPN, at no cost to Python: a refused one is closed with code 32 (``not admitted``;
-        ``draining``: 1, ``going away``) or 33 (``banned``). Returns the live connections that the new sets no longer
-        admit, and closes them."""
+        """Replace the access lists, and close the connections that they no longer admit.
+
+        ``deny`` takes precedence over ``allow`` and ``open``. The lists are checked after each incoming handshake, for
+        every ALPN, without running Python. A refused peer gets code 33 (``banned``) or 32 (``not admitted``); with
+        ``draining``, code 1 (``going away``) replaces 32.
+
+        Returns:
+            The ids of the connections that were closed.
+        """
 
     def take_refused(self) -> list[tuple[str, int]]:
-        """Returns (NodeId, close code) of the peers refused on ``alkhub/1`` since the last call: the first 64 distinct
-        pairs, oldest first. :meth:`counters` counts all refusals."""
+        """Return the NodeId and close code of the peers that were refused on ``alkhub/1`` since the last call.
+
+        The list has the first 64 distinct pairs, oldest first. :meth:`counters` counts all refusals.
+        """
 
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = ..., *, full: bool = False, framed: bool = False
     ) -> None:
-        """Who may gossip with this endpoint, in either direction; ``full``: ``add`` takes the place of the whole set.
-        Who is removed, and whoever :meth:`admit` denies, has its gossip connections closed at once (33). Asked in the
-        handshake: a NodeId that is not in the set is refused with 32 before gossip sees it. A swarm that gets more than
-        10 batches in 10 s that do not hold from one neighbour's own hand refuses it (33) until the swarm is left.
-        ``framed``: from now on all of the set may connect on ``alkhub/1`` too, as if :meth:`admit` had them; who leaves
-        the set is not cut there."""
+        """Update the set of peers that may gossip with this endpoint, in either direction.
+
+        Other peers are refused in the handshake with code 32. Removed peers, and those that :meth:`admit` denies,
+        immediately lose their gossip connections (code 33). A neighbour that originates more than 10 invalid batches in
+        10 s in a swarm is refused (code 33) until that swarm is left.
+
+        Args:
+            add: The NodeIds to add.
+            remove: The NodeIds to remove.
+            full: Replace the whole set with ``add``.
+            framed: Also admit the whole set on ``alkhub/1``. Removing a peer does not close such a connection.
+        """
 
     def learn(self, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ...) -> None:
-        """Where a peer can be dialled by gossip, in place of what was learnt before. The newest 10,000 stay."""
+        """Record the addresses at which gossip dials a peer, replacing earlier ones. The newest 10,000 peers stay."""
 
     def join(
         self,
@@ -333,67 +460,96 @@ class Endpoint:
         hub_fed: bool = False,
         candidates: Sequence[str] = ...,
     ) -> Swarm:
-        """Joins a topic's swarm by way of ``peers`` (NodeIds whose addresses were learnt; none: others join by way of
-        us). ``hubs`` may publish, and sign on behalf of other authors; ``authors``: who else may publish (None: all).
-        ``inbox_bytes`` bounds what was received and not drained: beyond it gossip overruns us and LAGGED says so.
-        ``keep_bytes`` of the newest signed batches are kept for :meth:`Swarm.batches`. Joining a second id of a topic
-        beside the first is allowed (a new generation). ``chunks``: events that fit no batch are sent in chunks; they
-        are always received. ``candidates``: peers of which up to four become neighbours, which costs the swarm far
-        fewer new connections than ``peers`` do. ``hub_fed``: all messages are expected to start at the hub, so the tree
-        is kept shallow towards it. RuntimeError without gossip_message_bytes."""
+        """Join a topic's gossip swarm. A topic may be joined under a second id as well, for a new generation.
+
+        Args:
+            topic: The topic name.
+            id: The 32-byte swarm id from :func:`topic_id`.
+            peers: Members to join through, whose addresses were given to :meth:`learn`. With none, this endpoint
+                waits for others to join through it.
+            hubs: The NodeIds that may publish and sign on behalf of other publishers.
+            authors: The other NodeIds that may publish; None allows all.
+            inbox_bytes: The limit on received, undrained bytes. Beyond it batches are dropped and LAGGED arrives.
+            keep_bytes: The size of the cache of recent signed batches, for :meth:`Swarm.batches`.
+            events: The form of the events in BATCH items.
+            chunks: Whether to send events that fit no batch in chunks. Chunks are always received.
+            hub_fed: Whether all messages are expected to start at the hub, so that the tree is kept shallow.
+            candidates: Peers of which up to four become neighbours. This causes far fewer new connections in the
+                swarm than ``peers`` does.
+
+        Raises:
+            RuntimeError: The endpoint was bound without ``gossip_message_bytes``.
+        """
 
     def gossip_direct_only(self, direct_only: bool) -> None:
-        """Whether gossip connections need a direct path, except those to a swarm's hubs. A new connection has 4 s to
-        find one; an older one is closed when it carries something through a relay."""
+        """Set whether gossip connections need a direct path, except those to a swarm's hubs.
+
+        A new connection has 4 s to find one. An older one is closed when it carries data through a relay.
+        """
 
     def overview(self, rtt_bounds: Sequence[float]) -> Overview:
-        """One walk over all connections, for whoever scrapes: about 2 us each. ``rtt_bounds``: seconds, ascending."""
+        """Take a snapshot of all connections for metrics, at about 2 us per connection.
+
+        ``rtt_bounds`` are the ascending bucket bounds of the round-trip histogram, in seconds.
+        """
 
     def counters(self) -> dict[str, int]:
-        """Totals since bind (``x_in/out``: two of them): accepted, dialled, refused_not_admitted, refused_banned,
-        bad_frames, stream_timeouts, frame_timeouts, second_streams, frames_in/out, bytes_in/out, wakeups,
-        drained_items, lane_full, datagrams_in/out, datagrams_dropped (received, and no room for it), datagrams_full,
-        datagrams_too_large, datagrams_unsupported (not sent, and why), connections_opened, connections_closed (of all
-        protocols), udp_datagrams_in, udp_batches_in (system calls), holepunch_attempts (for connections dialled here),
-        relay_connects, relay_connects_failed, relay_disconnects, relay_bytes_in/out, direct_bytes_in/out,
-        paths_to_direct, paths_to_relay (framed connections that went over), relay_cut (framed ones ended because their
-        relay was gone and there was another, or by :meth:`rebuild`), gossip_dials_failed, gossip_cut (connections of
-        removed, denied or shunned peers), gossip_stalled (of peers that took nothing: 38), gossip_unused,
-        gossip_relayed (without a direct path);
-        refusals on ``/iroh-gossip/1`` count as refused_not_admitted and refused_banned too. While it gossips, what
-        iroh-gossip counts: gossip_control_in/out, gossip_control_bytes_in/out, gossip_data_in/out,
-        gossip_data_bytes_in/out, gossip_neighbours_up, gossip_neighbours_down. And now: gossip_connections."""
+        """Return the endpoint's totals since bind, by name. Below, ``x_in/out`` stands for two counters.
+
+        - Connections: accepted, dialled, refused_not_admitted, refused_banned (both include gossip),
+          stream_timeouts, second_streams, connections_opened, connections_closed (both of all protocols).
+        - Frames: frames_in/out, bytes_in/out, bad_frames, frame_timeouts, lane_full, wakeups, drained_items.
+        - Datagrams: datagrams_in/out, datagrams_dropped (received while the inbox was full), and those not sent:
+          datagrams_full, datagrams_too_large, datagrams_unsupported.
+        - Paths: udp_datagrams_in, udp_batches_in (system calls), holepunch_attempts (for outgoing connections),
+          direct_bytes_in/out, paths_to_direct, paths_to_relay (``alkhub/1`` connections that switched).
+        - Relays: relay_connects, relay_connects_failed, relay_disconnects, relay_bytes_in/out, relay_cut
+          (connections closed because one of several relays was lost, or by :meth:`rebuild`).
+        - Gossip connections: gossip_dials_failed, gossip_cut (peer removed, denied or blocked), gossip_stalled
+          (peer not reading, code 38), gossip_unused, gossip_relayed (no direct path), and the gauge
+          gossip_connections.
+        - Only while gossip is enabled: gossip_control_in/out, gossip_control_bytes_in/out, gossip_data_in/out,
+          gossip_data_bytes_in/out, gossip_neighbours_up, gossip_neighbours_down.
+        """
 
     def close(self, timeout: float = 2.0) -> None:
-        """Closes all connections (code 1) and the socket; for ``timeout`` s at most peers may hear it. Idempotent."""
+        """Close all connections (code 1) and the socket, waiting at most ``timeout`` s. A second call does nothing."""
 
 @final
 class Frames:
-    """What :meth:`Endpoint.pack` makes."""
+    """Payloads that :meth:`Endpoint.pack` has framed once, to be sent to several connections."""
 
 @final
 class Group:
-    """Connections that get the same bytes. Membership is by conn id; a connection that ends leaves by itself."""
+    """A fan-out set: connections, given by id, that all receive the same frames. Ended connections are removed."""
 
     def add(self, conn: int) -> bool:
-        """False when the connection is gone."""
+        """Add a connection to the fan-out set. Returns False if the connection has ended."""
 
     def remove(self, conn: int) -> bool: ...
     def members(self) -> list[int]: ...
     def __len__(self) -> int: ...
     def __contains__(self, key: int, /) -> bool: ...
     def send(self, frames: Sequence[bytes]) -> list[int]:
-        """Queues the payloads on every member's TOPICS lane: framed once, one shared buffer, all or none for each
-        member. Returns the members whose lane was full: they got nothing, and left the group (DRAINED follows)."""
+        """Queue the payloads on every member's TOPICS lane as one shared buffer, all or none for each member.
+
+        Returns:
+            The members whose lane was full. They got nothing and were removed; DRAINED follows for each.
+        """
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        """One datagram to every member: how many QUIC sends, and how many were left out, each counted in
-        Endpoint.counters (datagrams_full, datagrams_too_large, datagrams_unsupported). Nobody leaves the group."""
+        """Send one datagram to every member, and return how many QUIC accepted and how many it did not.
+
+        No member is removed. :meth:`Endpoint.counters` counts the failures as datagrams_full, datagrams_too_large or
+        datagrams_unsupported.
+        """
 
 @final
 class Relay:
-    """A relay server for iroh: NodeIds that connect to it reach each other through it, whatever NAT they are behind. It
-    sees who talks to whom and how much, and nothing of what they say. Close it, or it closes when it is dropped."""
+    """An iroh relay server, through which connected NodeIds reach each other from behind any NAT.
+
+    It sees which NodeIds communicate and how much, but not the content. It closes when it is garbage-collected.
+    """
 
     @staticmethod
     def start(
@@ -404,81 +560,118 @@ class Relay:
         open: bool = False,
         allow: Sequence[str] = ...,
     ) -> Relay:
-        """Serves https at ``bind`` (``ip:port``) and QUIC address discovery at the same port of UDP (at 7842 beside
-        443, which no URL names). ``tls_cert`` is a PEM chain, ``tls_key`` its PEM key; without both it is plain http,
-        for a lab: whoever listens in sees who is there, and nobody behind NAT learns its address, so all stays with the
-        relay. ``open`` admits every NodeId, else ``allow`` alone. Raises broker.errors.BindError (names the address),
-        ValueError for a certificate or key that cannot be right (it begins with ``tls_cert:`` or ``tls_key:``)."""
+        """Start a relay server.
+
+        Args:
+            bind: The ``ip:port`` for HTTPS. QUIC address discovery uses the same UDP port, or 7842 if it is 443.
+            tls_cert: The PEM certificate chain. Without TLS the relay serves plain HTTP, which is only for tests:
+                eavesdroppers see the NodeIds, and endpoints behind NAT cannot learn their address and stay relayed.
+            tls_key: The PEM private key of the certificate.
+            open: Whether to admit every NodeId.
+            allow: The NodeIds to admit otherwise.
+
+        Raises:
+            broker.errors.BindError: The address cannot be bound.
+            ValueError: The certificate or key is invalid. The message begins with ``tls_cert:`` or ``tls_key:``.
+        """
 
     def address(self) -> str:
-        """``ip:port`` of TCP."""
+        """Return the ``ip:port`` on which the relay listens for TCP."""
 
     def quic_address(self) -> str | None:
-        """``ip:port`` of UDP; None without TLS."""
+        """Return the UDP ``ip:port`` of QUIC address discovery, or None without TLS."""
 
     def admit(self, *, open: bool, allow: Sequence[str]) -> int:
-        """Replaces who is admitted, and ends the connections of the others, within 30 s at worst for one that is just
-        being made. Returns how many NodeIds that cuts off."""
+        """Replace the allow list, disconnect the NodeIds that it no longer admits, and return their number.
+
+        A connection that is still being established may take up to 30 s to be closed.
+        """
 
     def certify(self, tls_cert: bytes, tls_key: bytes) -> None:
-        """Shows this certificate to whoever connects from now on. ValueError as from :meth:`start`; none changes."""
+        """Use this certificate for new connections. If it is invalid, raise ValueError and keep the old one."""
 
     def counters(self) -> dict[str, int]:
-        """Totals: accepted and refused (connections), cut (NodeIds no longer admitted), bytes_in, bytes_out,
-        packets_in, packets_out, packets_dropped (nobody of that NodeId was there; not those of full queues). Now:
-        clients (NodeIds), connections."""
+        """Return the relay's totals and gauges by name.
+
+        The totals are accepted and refused (connections), cut (NodeIds that are no longer admitted), bytes_in,
+        bytes_out, packets_in, packets_out and packets_dropped (the receiver was not connected; drops at full queues are
+        not counted). The gauges are clients (NodeIds) and connections.
+        """
 
     def close(self, timeout: float = 2.0) -> None:
-        """Ends all connections and frees the ports. A second call does nothing."""
+        """Close all connections and free the ports. A second call does nothing."""
 
 @final
 class Swarm:
-    """One topic's gossip overlay, as this endpoint is in it. It is left by :meth:`leave`, or when it is dropped."""
+    """This endpoint's membership of one topic's gossip swarm. It ends with :meth:`leave` or garbage collection."""
 
     @property
     def id(self) -> int:
-        """What inbox items call it; never that of a connection."""
+        """The id of this swarm in inbox items. It never equals the id of a connection."""
 
     @property
     def topic(self) -> str: ...
     def publish(self, epoch: str, first_seq: int, frames: Sequence[bytes], *, author: str | None = None) -> bool:
-        """Queues consecutive events (whole JSON messages, numbered from ``first_seq``) to be batched, signed and
-        broadcast; all or none. ``author``: on whose behalf, if not our own. Batches close at the message size, or 5 ms
-        after their first event; after 5 ms of rest an event goes at once. False: the queue is full (SWARM_DRAINED
-        follows). ValueError for malformed arguments. What is published here does not come back."""
+        """Queue consecutive events to be batched, signed and broadcast, all or none. They are not delivered locally.
+
+        A batch is sent when it reaches the message size, or 5 ms after its first event. After a pause of 5 ms, an event
+        is sent immediately.
+
+        Args:
+            epoch: The publisher's epoch, 16 hex digits.
+            first_seq: The sequence number of the first event.
+            frames: The events as whole JSON messages.
+            author: The publisher on whose behalf this endpoint signs; by default the endpoint itself.
+
+        Returns:
+            False if the queue is full; SWARM_DRAINED follows.
+
+        Raises:
+            ValueError: An argument is malformed.
+        """
 
     def head(self, epoch: str, seq: int, *, author: str | None = None) -> None:
-        """Tells the swarm the newest number of a sequence, signed. It goes after what publish has queued."""
+        """Broadcast a publisher's latest sequence number, signed, after the events that are already queued."""
 
     def relay(self, message: bytes) -> None:
-        """Broadcasts a message as it is, such as one of :meth:`batches`: its signature has to do. Waits for room."""
+        """Broadcast an already signed message unchanged, such as one from :meth:`batches`. Blocks for queue
+        capacity."""
 
     def join_peers(self, peers: Sequence[str]) -> None:
-        """More peers to join by way of: after a silence, or when halves must find each other again. A peer with which
-        nothing was exchanged for 3 s is dialled anew, where it was learnt to be last."""
+        """Send join requests to more peers, to recover from isolation or to reunite a partitioned swarm.
+
+        A peer to which nothing was sent for 3 s is dialled again, at its last known address.
+        """
 
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
-        """Replaces who may sign for others, and who may publish."""
+        """Replace the hubs that may sign for others, and the NodeIds that may publish (None allows all)."""
 
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
-        """The kept signed batches that hold any of ``a..b``, in order; our own too."""
+        """Return, in order, the cached signed batches, sent or received, that hold any of the events ``a..b``."""
 
     def neighbours(self) -> list[str]: ...
     def message_bytes(self) -> int:
-        """An event up to this size goes whole. A larger one goes by reference, unless it fits without what its batch
-        says anyway (topic, author, epoch)."""
+        """Return the size of the largest event that is certain to fit into one batch.
+
+        A larger event also fits if it does so without its topic, publisher and epoch, which the batch stores once.
+        """
 
     def max_event_bytes(self) -> int:
-        """The largest event that the swarm carries: 8 MiB with ``chunks``, else :meth:`message_bytes`."""
+        """Return the size of the largest event that the swarm carries: 8 MiB with chunks, else
+        :meth:`message_bytes`."""
 
     def arriving(self, within: float) -> list[tuple[str, str, int]]:
-        """(author, epoch, seq) of the unfinished events of which a chunk has come in the last ``within`` seconds."""
+        """Return (publisher, epoch, seq) of the incomplete events that got a chunk in the last ``within`` seconds."""
 
     def counters(self) -> dict[str, int]:
-        """Totals since join: batches_in/out, events_in/out, references_out, heads_in/out, bytes_in/out, lagged,
-        malformed, wrong_topic, bad_signature, not_allowed, bad_chain, stale, over_rate, neighbours_up, neighbours_down,
-        publish_full, sent_bytes (to all neighbours, forwarding included), unsent (a neighbour's queue was full),
-        chunks_in/out, chunks_dropped; and now: neighbours, queued_events, kept_bytes, chunk_bytes."""
+        """Return the swarm's totals since it was joined, and its gauges, by name.
+
+        The totals are batches_in/out, events_in/out, references_out, heads_in/out, bytes_in/out, lagged, malformed,
+        wrong_topic, bad_signature, not_allowed, bad_chain, stale, over_rate, neighbours_up, neighbours_down,
+        publish_full, sent_bytes (to all neighbours, including forwarding), unsent (a neighbour's queue was full),
+        chunks_in/out and chunks_dropped. The gauges are neighbours, queued_events, kept_bytes (the repair cache) and
+        chunk_bytes.
+        """
 
     def leave(self) -> None:
-        """Leaves the swarm: neighbours are told, what is queued is sent first, for 1 s at most. Once is enough."""
+        """Send the queued events, for 1 s at most, then notify the neighbours and leave. A second call does nothing."""

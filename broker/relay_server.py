@@ -1,11 +1,10 @@
-"""A relay of one's own: who may use it, its certificate, its numbers, its HTTP port.
+"""The relay server behind ``broker relay``: its configuration, allow list, TLS certificate, metrics and HTTP port.
 
-The work is the extension's (``Relay`` in _gossip_ext.pyi). Files are looked at again and again, so that a list of
-NodeIds or a renewed certificate counts without a restart. Not here: using a relay (relays.py), the command
-(cli/relay.py).
+The extension does the relaying (``Relay`` in _gossip_ext.pyi). This module polls the allow file and the certificate, so
+that changes take effect without a restart. Example::
 
-async with RelayServer(RelayConfig(open=True)) as relay:
-    print(relay.url)
+    async with RelayServer(RelayConfig(open=True)) as relay:
+        print(relay.url)
 """
 
 from __future__ import annotations
@@ -41,56 +40,68 @@ __all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer"]
 log = logging.getLogger("broker.relay")
 
 RELAY_PREFIX: Final = "BROKER_RELAY_"
+"""The prefix of the environment variables that set the keys of RelayConfig."""
 FILE_POLL_INTERVAL: Final = 1.0
-"""Seconds between looks at files that may have changed."""
+"""Seconds between checks of the allow file and the certificate files for changes."""
 HTTPS_PORT: Final = 443
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""A list of a million NodeIds."""
+"""The size limit of the allow file and of the certificate files. It fits a list of a million NodeIds."""
 
 
-GAUGES: Final = {"clients": "NodeIds that are connected to the relay.", "connections": "Their connections."}
+GAUGES: Final = {
+    "clients": "NodeIds that are connected to the relay.",
+    "connections": "Open client connections of the relay.",
+}
 COUNTERS: Final = {
-    "accepted": "Connections that were let in.",
-    "refused": "Connections of NodeIds that are not admitted.",
-    "cut": "NodeIds that were cut off because they are admitted no longer.",
-    # iroh does not count those for whom 512 wait already: they are what else came in and did not go out.
-    "packets_dropped": "Packets for NodeIds that were not there.",
+    "accepted": "Connections that the relay admitted.",
+    "refused": "Connections that the relay refused because their NodeId is not admitted.",
+    "cut": "NodeIds that were disconnected because they are no longer admitted.",
+    # iroh does not count packets dropped because 512 are already queued for the receiver. Those are the remaining
+    # difference between packets in and packets out.
+    "packets_dropped": "Packets dropped because their receiver was not connected.",
 }
 
 
 class RelayConfig(Table):
-    """Everything that a relay can be told."""
+    """The configuration of a relay server."""
 
     bind: UdpAddress = "127.0.0.1:3340"
-    """For https by TCP, and for QUIC address discovery by UDP."""
+    """Address to listen on, as ``ip:port``: TCP for HTTPS, and UDP for QUIC address discovery (UDP 7842 if the port is
+    443)."""
     tls_cert: Path | None = None
-    """PEM chain. Read again when it changes."""
+    """PEM file with the relay's certificate chain, reloaded when it changes. Without it the relay serves plain HTTP,
+    which is only suitable for tests."""
     tls_key: Annotated[Path | None, Field(validate_default=True)] = None
-    """Its PEM key."""
+    """PEM file with the private key of ``tls_cert``, reloaded when it changes. Required with ``tls_cert``."""
     http: HttpAddress = "127.0.0.1:9465"
-    """Metrics and health. ``""`` or ``"off"``: none."""
+    """Address of the HTTP server for metrics and health checks. ``""`` or ``"off"`` disables it."""
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9.:\[\]-]{1,253}$")] | None = None
-    """The host in its URL; the address of ``bind`` if not given, this machine's name if that is every interface."""
+    """Host name or address in the URL that the relay reports. The default is the address of ``bind``, or this machine's
+    host name if ``bind`` is a wildcard address."""
     open: bool = False
-    """Admits every NodeId."""
+    """Whether every NodeId may use the relay. Otherwise only those in ``allow`` and ``allow_file`` may."""
     allow: tuple[NodeId, ...] = ()
+    """NodeIds that may use the relay, in addition to those in ``allow_file``."""
     allow_file: Path | None = None
-    """NodeIds, one a line; what follows a ``#`` is not read. Read again when it changes."""
+    """File of NodeIds that may use the relay, one per line; ``#`` starts a comment. It is reloaded when it changes, and
+    removed NodeIds are disconnected."""
     drain_timeout: Annotated[float, Field(gt=0, le=3_600, allow_inf_nan=False)] = 10.0
-    """Seconds, at most, for its connections to be closed in order when it stops."""
+    """Maximum seconds to wait for connections to close when the relay stops."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
+    """Lowest severity of the messages that are logged."""
     log_format: Literal["text", "json"] = "text"
+    """Format of the log: human-readable text, or one JSON object per line."""
 
     @field_validator("tls_key")
     @classmethod
     def _require_cert_and_key(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         if (value is None) != (info.data.get("tls_cert") is None):
-            raise ValueError("tls_cert and tls_key go together")
+            raise ValueError("tls_cert and tls_key must be given together")
         return value
 
 
 class RelayServer:
-    """One relay. It serves inside its ``async with`` block."""
+    """A relay server, which runs for the duration of its ``async with`` block."""
 
     def __init__(self, config: RelayConfig | None = None) -> None:
         self.config = config or RelayConfig()
@@ -114,7 +125,7 @@ class RelayServer:
 
     @property
     def url(self) -> str:
-        """Where hubs and spokes find it."""
+        """The URL at which hubs and spokes reach this relay."""
         host, port = split_address(self.relay.address())
         if self.config.name is not None:
             host = self.config.name
@@ -126,6 +137,7 @@ class RelayServer:
 
     @property
     def relay(self) -> ext.Relay:
+        """The extension's running relay. Raises RuntimeError before the server has started."""
         if self._relay is None:
             raise RuntimeError("the relay has not started; use it as `async with RelayServer(config) as relay:`")
         return self._relay
@@ -134,36 +146,37 @@ class RelayServer:
         config = self.config
         run_network(asyncio.get_running_loop())
         certificate = _CertificateFiles(config)
-        admitted = _AllowList(config)
-        self._relay = _start_relay(config, certificate, admitted)
+        allow_list = _AllowList(config)
+        self._relay = _start_relay(config, certificate, allow_list)
         self._stack.callback(self._relay.close, config.drain_timeout)
         if config.tls_cert is None:
             log.warning(
-                "NO TLS: this relay is for a lab. Whoever listens in sees who speaks to whom, and no endpoint behind "
-                "NAT learns its address from it, so what begins through this relay stays with it"
+                "NO TLS: use this relay only for tests. Eavesdroppers can see which NodeIds communicate, and endpoints "
+                "behind NAT cannot learn their public address, so they stay relayed. Set --tls-cert and --tls-key"
             )
         registry = CollectorRegistry()
         registry.register(RelayCollector(self._relay))
         ProcessCollector(registry=registry)
-        watching = asyncio.create_task(self._reload_changed_files(certificate, admitted), name="broker-relay-files")
+        watching = asyncio.create_task(self._reload_changed_files(certificate, allow_list), name="broker-relay-files")
         self._stack.push_async_callback(_cancel_and_wait, watching)
         if config.http:
             self.http_address = await self._stack.enter_async_context(
                 serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
             )
 
-    async def _reload_changed_files(self, certificate: _CertificateFiles, admitted: _AllowList) -> None:
+    async def _reload_changed_files(self, certificate: _CertificateFiles, allow_list: _AllowList) -> None:
         while True:
             await asyncio.sleep(FILE_POLL_INTERVAL)
             try:
-                if admitted.changed():
-                    cut = self.relay.admit(open=self.config.open, allow=admitted.read())
-                    log.info("%s has changed: %d NodeIds are admitted, %d were cut off", *admitted.now(cut))
+                if allow_list.changed():
+                    cut = self.relay.admit(open=self.config.open, allow=allow_list.read())
+                    path = self.config.allow_file
+                    log.info("reloaded %s: %d NodeIds are admitted, %d were disconnected", path, allow_list.count, cut)
                 if certificate.changed():
                     self.relay.certify(*certificate.read())
-                    log.info("the certificate has changed")
+                    log.info("reloaded the TLS certificate")
             except (ConfigError, ValueError) as error:
-                log.error("what was there before stays in force: %s", error)
+                log.error("reload failed, so the previous allow list or certificate stays in use: %s", error)
 
     def _not_ready_reason(self) -> str | None:
         return "draining" if self.draining else None
@@ -173,10 +186,11 @@ class RelayServer:
         return f"broker relay {VERSION}\n{self.url}\nclients {counters['clients']}\n\n/metrics /healthz /readyz\n"
 
 
-def _start_relay(config: RelayConfig, certificate: _CertificateFiles, admitted: _AllowList) -> ext.Relay:
-    allow = admitted.read()
+def _start_relay(config: RelayConfig, certificate: _CertificateFiles, allow_list: _AllowList) -> ext.Relay:
+    """Start the extension's relay. Raises ConfigError, naming the file, if the certificate or key is invalid."""
+    allow = allow_list.read()
     if not config.open and not allow and config.allow_file is None:
-        log.warning("nobody is admitted yet: --allow NODE_ID, --allow-file F or --open changes that")
+        log.warning("nobody is admitted yet: pass --allow NODE_ID, --allow-file FILE or --open")
     cert, key = certificate.read()
     try:
         return ext.Relay.start(bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow)
@@ -188,39 +202,44 @@ def _start_relay(config: RelayConfig, certificate: _CertificateFiles, admitted: 
 
 
 class _CertificateFiles(Watched):
+    """The relay's certificate and key files, watched for changes."""
+
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.tls_cert, config.tls_key)
         self._cert, self._key = config.tls_cert, config.tls_key
 
     def read(self) -> tuple[bytes, bytes] | tuple[None, None]:
+        """Return the contents of the certificate and key files, or ``(None, None)`` if TLS is not configured."""
         if self._cert is None or self._key is None:
             return None, None
         return _read_file(self._cert, "tls_cert"), _read_file(self._key, "tls_key")
 
 
 class _AllowList(Watched):
+    """The NodeIds that may use the relay: those in the configuration, plus those in the watched allow file."""
+
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.allow_file)
-        self._file, self._allow, self._count = config.allow_file, config.allow, 0
+        self._file, self._allow = config.allow_file, config.allow
+        self.count = 0
+        """The number of distinct NodeIds that the last ``read`` returned."""
 
     def read(self) -> list[str]:
-        """NodeIds. Raises ConfigError, which names the line that is none."""
+        """Return all allowed NodeIds. Raises ConfigError, with the line number, if a line of the file is
+        not a NodeId."""
         found = list(self._allow)
         if self._file is not None:
             lines = as_utf8(_read_file(self._file, "allow_file")).decode("utf-8", "replace").splitlines()
             found += [node_id for node_id in map(self._parse_line, range(1, len(lines) + 1), lines) if node_id]
-        self._count = len(set(found))
+        self.count = len(set(found))
         return found
 
     def _parse_line(self, number: int, line: str) -> str:
         text = line.partition("#")[0].strip()
         if text and not re.fullmatch(r"[0-9a-fA-F]{64}", text):
-            message = f"{text[:80]!r} is not a NodeId, which is 64 hex digits"
+            message = f"{text[:80]!r} is not a NodeId: it must be 64 hex digits"
             raise ConfigError(message, key="allow_file", line=number, file=str(self._file))
         return text.lower()
-
-    def now(self, cut: int) -> tuple[Path | None, int, int]:
-        return self._file, self._count, cut
 
 
 def _read_file(path: Path, key: str) -> bytes:
@@ -230,29 +249,31 @@ def _read_file(path: Path, key: str) -> bytes:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}", key=key) from None
     if len(content) > MAX_FILE_BYTES:
-        raise ConfigError(f"{path} is longer than {MAX_FILE_BYTES} bytes, which hold a million NodeIds", key=key)
+        raise ConfigError(f"{path} is longer than {MAX_FILE_BYTES} bytes, the limit for this file", key=key)
     return content
 
 
 class RelayCollector(Collector):
-    """A relay's numbers, read when somebody scrapes."""
+    """A Prometheus collector that reads the relay's counters at each scrape."""
 
     def __init__(self, relay: ext.Relay) -> None:
         self._relay = relay
 
     def collect(self) -> Iterator[Metric]:
         counters = self._relay.counters()
-        yield InfoMetricFamily("broker_build", "What runs here.", value={"version": VERSION})
+        yield InfoMetricFamily("broker_build", "The version of the running program.", value={"version": VERSION})
         for name, text in GAUGES.items():
             yield GaugeMetricFamily(f"broker_relay_server_{name}", text, value=counters[name])
         for name, text in COUNTERS.items():
             yield CounterMetricFamily(f"broker_relay_server_{name}", text, value=counters[name])
         for name in ("bytes", "packets"):
             family = CounterMetricFamily(
-                f"broker_relay_server_{name}", f"{name} relayed.".title(), labels=("direction",)
+                f"broker_relay_server_{name}",
+                f"{name.title()} that the relay received (in) and sent (out).",
+                labels=("direction",),
             )
-            for way in ("in", "out"):
-                family.add_metric((way,), counters[f"{name}_{way}"])
+            for direction in ("in", "out"):
+                family.add_metric((direction,), counters[f"{name}_{direction}"])
             yield family
 
 

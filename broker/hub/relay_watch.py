@@ -1,7 +1,8 @@
-"""The hub's watch on its relays: probes itself through them, goes to another one, makes a connection anew or the
-endpoint, and tells /readyz, the metrics and the log. What to do is the core's to say (protocol/reachability.py).
+"""Keeps the hub reachable through its relays, and reports their state to /readyz, the metrics and the log.
 
-It also sees when the hub's own addresses change, which relays are what finds them out.
+The state machine in protocol/reachability.py decides when to probe a relay, switch to another, reconnect or replace the
+socket. This module feeds it from the extension and applies its effects. It also detects changes of the hub's own
+addresses, which relays discover.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ __all__ = ["RelayWatch"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between looks at what the extension knows; most cost a lock and a comparison."""
+"""Seconds between polls of the extension's relay state. Most polls cost only a lock and a comparison."""
 
 
 class RelayWatch(Collector):
-    """Of one hub. ``on_addresses`` is called when its addresses have changed."""
+    """Monitors one hub's relays and fails over between them. Calls ``on_addresses`` when the hub's addresses change."""
 
     def __init__(self, endpoint: ext.Endpoint, urls: Sequence[str], on_addresses: Callable[[], None]) -> None:
         self._endpoint, self._on_addresses = endpoint, on_addresses
@@ -50,7 +51,7 @@ class RelayWatch(Collector):
         self._last_probe_seconds = 0.0
 
     async def run(self) -> None:
-        """For as long as the hub lives."""
+        """Poll the relay state until the endpoint closes."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             try:
@@ -59,7 +60,7 @@ class RelayWatch(Collector):
                 return
 
     def not_ready_reason(self) -> str | None:
-        """Why spokes do not reach this hub, if it has no other way for them than relays."""
+        """Return why spokes cannot reach the hub, or None if a relay works or the hub has a non-loopback address."""
         if not on_this_machine(self._endpoint.addrs(), ()):
             return None
         if self._machine.reachable is False:
@@ -67,7 +68,7 @@ class RelayWatch(Collector):
         return None if self._probe_outcomes else "its relays have not been reached yet"
 
     def readiness_details(self) -> dict[str, Any]:
-        """What /readyz says besides."""
+        """Return the state of each relay for the body of /readyz."""
         rows = [
             {"url": url, "home": url == self._machine.home, "reachable": reachable, "message": message}
             for url, (reachable, message) in self._machine.relays().items()
@@ -75,10 +76,10 @@ class RelayWatch(Collector):
         return {"relays": rows}
 
     def collect(self) -> Iterable[Metric]:
-        text = "Whether a probe of its own reaches the hub through the relay. Left out where nothing is known."
+        text = "1 if the hub's probe reaches the hub through this relay, else 0. Absent while that is unknown."
         reachable = GaugeMetricFamily("broker_relay_reachable", text, labels=("relay",))
         home = GaugeMetricFamily(
-            "broker_relay_home", "1: the relay that the hub is reachable through.", labels=("relay",)
+            "broker_relay_home", "1 for the hub's home relay, through which spokes reach it, else 0.", labels=("relay",)
         )
         for url, (known, _) in self._machine.relays().items():
             if known is not None:
@@ -86,43 +87,42 @@ class RelayWatch(Collector):
             home.add_metric((url,), int(url == self._machine.home))
         yield from (reachable, home, *self._collect_counters())
 
-    # Inside.
-
     def _collect_counters(self) -> Iterator[Metric]:
-        text = "Probes of the hub through its relays, by how they ended."
+        text = "Probes of the hub through its relays, by outcome."
         probes = CounterMetricFamily("broker_relay_probes", text, labels=("outcome",))
         for outcome, count in self._probe_outcomes.items():
             probes.add_metric((outcome,), count)
         yield probes
         yield GaugeMetricFamily(
-            "broker_relay_probe_seconds", "What the last probe took.", value=self._last_probe_seconds
+            "broker_relay_probe_seconds", "Duration of the last probe through a relay.", value=self._last_probe_seconds
         )
-        done = {
-            "moves": ("Times that the hub left a relay for another.", self._machine.moves),
-            "renewals": ("Times that the hub made its connection to a relay anew.", self._machine.renewals),
-            "rebuilds": ("Times that the hub made its endpoint for relays anew.", self._machine.rebuilds),
+        counters = {
+            "moves": ("Times that the hub switched to another home relay.", self._machine.moves),
+            "renewals": ("Times that the hub reconnected to a relay.", self._machine.renewals),
+            "rebuilds": ("Times that the hub replaced its socket for relay traffic.", self._machine.rebuilds),
         }
-        for name, (text, count) in done.items():
+        for name, (text, count) in counters.items():
             yield CounterMetricFamily(f"broker_relay_{name}", text, value=count)
 
     def _poll(self) -> None:
+        """Pass the extension's relay state to the state machine, apply its effects, and check for new addresses."""
         now, home = time.monotonic(), self._endpoint.home_relay()
         effects: list[Effect] = []
         self._machine.on_relays_lost(now, map(relay_url, self._endpoint.lost_relays()))
         if error := self._endpoint.rebuilt():
-            log.warning("the endpoint for relays could not be made anew, the old one stays: %s", error)
+            log.warning("could not replace the socket for relay traffic, so the old one stays in use: %s", error)
         if (probed := self._endpoint.probed()) is not None:
             outcome, self._last_probe_seconds, message = probed
             self._probe_outcomes[outcome] = self._probe_outcomes.get(outcome, 0) + 1
             log.debug("probe by relay: %s after %.3f s: %s", outcome, self._last_probe_seconds, message)
             effects += self._machine.on_probe_result(now, outcome, message)
-        url, _, trouble, denied = home or ("", False, None, False)
-        effects += self._machine.poll(now, relay_url(url) if url else None, trouble if denied else None)
+        url, _, relay_error, denied = home or ("", False, None, False)
+        effects += self._machine.poll(now, relay_url(url) if url else None, relay_error if denied else None)
         for effect in effects:
             self._apply_effect(effect)
         self._log_changes()
         if (addrs := self._endpoint.addrs()) != self._addrs:
-            log.info("the hub's addresses are %s now, no longer %s", ", ".join(addrs), ", ".join(self._addrs))
+            log.info("the hub's addresses changed to %s (were %s)", ", ".join(addrs), ", ".join(self._addrs))
             self._addrs = addrs
             self._on_addresses()
 
@@ -131,19 +131,19 @@ class RelayWatch(Collector):
             case ProbeRelay(url, limit):
                 self._endpoint.probe(url, limit)
             case RemoveRelay(url):
-                log.warning("leaving the relay %s for another one", url)
+                log.warning("switching from the relay %s to another one", url)
                 self._endpoint.remove_relay(url)
             case RestoreRelay(url):
                 self._endpoint.insert_relay(url)
             case ReconnectRelay(url):
-                log.warning("making the connection to the relay %s anew", url)
+                log.warning("reconnecting to the relay %s", url)
                 self._endpoint.renew_relay(url)
             case RebuildEndpoint():
-                log.warning("making the endpoint for relays anew: %s", self._describe_failures())
+                log.warning("replacing the socket for relay traffic: %s", self._describe_failures())
                 self._endpoint.rebuild()
 
     def _log_changes(self) -> None:
-        """What has changed since it was last said."""
+        """Log each relay whose reachability has changed since it was last logged."""
         for url, (reachable, message) in self._machine.relays().items():
             if self._logged_reachability.get(url) == reachable:
                 continue
