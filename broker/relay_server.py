@@ -225,8 +225,7 @@ class _AllowList(Watched):
         """The number of distinct NodeIds that the last ``read`` returned."""
 
     def read(self) -> list[str]:
-        """Return all allowed NodeIds. Raises ConfigError, with the line number, if a line of the file is
-        not a NodeId."""
+        """Return all allowed NodeIds. Raises ConfigError, with the line number, for an invalid line of the file."""
         found = list(self._allow)
         if self._file is not None:
             lines = as_utf8(_read_file(self._file, "allow_file")).decode("utf-8", "replace").splitlines()

@@ -1,4 +1,4 @@
-"""Signed chunks, written out here once more so that a change of the extension's layout cannot go unseen."""
+"""Builders of signed chunks. They repeat the wire layout, so that tests notice if the extension changes it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def chunk(
     author: bytes = AUTHOR,
     topic: str = TOPIC,
 ) -> bytes:
-    """The chunk that carries ``event[start:end]``. ``size`` and ``data`` replace what is true of the event."""
+    """Build the chunk that carries ``event[start:end]``. ``size`` and ``data`` override the true values."""
     keys = bytes.fromhex(ext.node_id(signer) + ext.node_id(author))
     identity = bytes.fromhex(EPOCH) + u(8, seq) + ext.event_hash(event) + u(4, len(event) if size is None else size)
     body = u(1, 1) + u(1, 2) + keys + identity + u(4, start) + (event[start:end] if data is None else data)
@@ -26,6 +26,6 @@ def chunk(
 
 
 def announcement(event: bytes, seq: int = 1, topic: str = TOPIC) -> bytes:
-    """The batch that names an event by size and hash."""
+    """Build the batch that refers to an event by size and hash."""
     named = Event((len(event), ext.event_hash(event)), u(1, 2) + u(4, len(event)) + ext.event_hash(event))
     return batch(named, first=seq, topic=topic)

@@ -1,4 +1,4 @@
-"""Two endpoints on loopback in one process, and a reader of their inboxes that waits for items and never for time."""
+"""Test endpoints on loopback, with an inbox reader that waits for items and never sleeps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TIMEOUT = 20.0
 
 
 class Node:
-    """An endpoint with everything that its inbox ever gave."""
+    """An endpoint, and the items that were drained from its inbox and not yet consumed."""
 
     def __init__(self, secret: bytes | None = None, **options: Any) -> None:
         self.secret = secret or ext.generate_secret()
@@ -27,23 +27,23 @@ class Node:
         return self.endpoint.node_id
 
     def collect(self, wait: float) -> None:
-        """Waits for the eventfd, at most ``wait`` s, and takes what is there."""
+        """Wait at most ``wait`` seconds for the inbox to become readable, and drain it into ``items``."""
         if select.select([self.endpoint.fileno()], [], [], wait)[0]:
             self.items += self.endpoint.drain()
 
     def wait(self, *kinds: int, conn: int | None = None, timeout: float = TIMEOUT) -> tuple[Any, ...]:
-        """The first item of one of the kinds (of ``conn``). It is taken off ``items``."""
+        """Wait for the first item of one of these kinds (for ``conn``, if given), and remove and return it."""
         deadline = time.monotonic() + timeout
         while True:
-            for place, item in enumerate(self.items):
+            for index, item in enumerate(self.items):
                 if item[0] in kinds and conn in (None, item[1]):
-                    return self.items.pop(place)
+                    return self.items.pop(index)
             left = deadline - time.monotonic()
             assert left > 0, f"no item of kind {kinds}; there are {[item[:2] for item in self.items]}"
             self.collect(left)
 
     def frames(self, conn: int, count: int, timeout: float = TIMEOUT) -> list[bytes]:
-        """The next ``count`` payloads of ``conn`` or more: all that came with them."""
+        """Return at least the next ``count`` payloads of ``conn``, including any that arrived with them."""
         got: list[bytes] = []
         while len(got) < count:
             got += self.wait(ext.FRAMES, conn=conn, timeout=timeout)[2]
@@ -71,13 +71,13 @@ def node(**options: Any) -> Iterator[Node]:
 
 @contextmanager
 def hub(**options: Any) -> Iterator[Node]:
-    """A node that takes everybody, unless the options say otherwise."""
+    """Yield a node that accepts and admits every peer, unless the options say otherwise."""
     with node(**({"accept": True, "open": True} | options)) as made:
         yield made
 
 
 def connect(spoke: Node, to: Node) -> tuple[int, int]:
-    """Dials and says hello. The connection's id on either side."""
+    """Dial and send a first frame. Return the connection's id at the spoke and at the other node."""
     near = spoke.dial(to)
     assert spoke.endpoint.send(near, b"hello")
     far = int(to.wait(ext.OPENED)[1])
@@ -86,8 +86,8 @@ def connect(spoke: Node, to: Node) -> tuple[int, int]:
 
 
 def wait_until(condition: Any, timeout: float = TIMEOUT) -> None:
-    """Polls something that has no descriptor to wait for (a counter, a gauge)."""
+    """Poll a condition that has no descriptor to wait on, such as a counter."""
     deadline = time.monotonic() + timeout
     while not condition():
-        assert time.monotonic() < deadline, "it did not come true"
+        assert time.monotonic() < deadline, "the condition did not become true in time"
         select.select([], [], [], 0.005)

@@ -1,4 +1,4 @@
-"""A peer that breaks the rules: PyPI iroh, a binding that nobody here wrote. It can send any bytes."""
+"""A peer that can send arbitrary bytes. It uses the independent iroh binding from PyPI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Endpoints on loopback that gossip, and what their swarms told."""
+"""Helpers for tests of gossip swarms on loopback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Swarms = list[ext.Swarm]
 
 @contextmanager
 def peers(count: int, message_bytes: int = MESSAGE_BYTES, **options: Any) -> Iterator[list[Node]]:
-    """Endpoints that know where the others are, and admit them."""
+    """Yield endpoints that know each other's addresses and admit each other for gossip."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(hub(gossip_message_bytes=message_bytes, **options)) for _ in range(count)]
         introduce_peers(nodes)
@@ -37,10 +37,10 @@ def introduce_peers(nodes: Sequence[Node]) -> None:
 
 
 def join(nodes: Sequence[Node], topic: str = TOPIC, id_: bytes = ID, **options: Any) -> Swarms:
-    """Every node in the swarm, by way of the first, and with a neighbour."""
+    """Join every node to the swarm through the first, and wait until each has a neighbour."""
     swarms = [
-        node.endpoint.join(topic, id_, [nodes[0].node_id] if place else [], **options)
-        for place, node in enumerate(nodes)
+        node.endpoint.join(topic, id_, [nodes[0].node_id] if index else [], **options)
+        for index, node in enumerate(nodes)
     ]
     wait_until(lambda: all(swarm.neighbours() for swarm in swarms))
     return swarms
@@ -52,7 +52,7 @@ def event(author: str, seq: int, detail: Any = "x", *, topic: str = TOPIC, epoch
 
 
 def sized(author: str, seq: int, size: int) -> bytes:
-    """An event of exactly ``size`` bytes, spaced in a way in which a batch can leave nothing out."""
+    """Return an event of exactly ``size`` bytes, spaced so that a batch cannot omit any of its fields."""
     message = {"type": TOPIC, "detail": "", "meta": {"author": author, "epoch": EPOCH, "seq": seq}}
     message["detail"] = "x" * (size - len(json.dumps(message)))
     return json.dumps(message).encode()
@@ -63,12 +63,12 @@ def events(author: str, first: int, count: int, detail: Any = "x") -> list[bytes
 
 
 def reference_to(frame: bytes) -> Frame:
-    """What a batch says of an event that it does not hold."""
+    """Return the size and hash by which a batch refers to an event that it does not hold."""
     return len(frame), ext.event_hash(frame)
 
 
 def publish(node: Node, swarm: ext.Swarm, first: int, frames: Sequence[bytes]) -> None:
-    """Publishes all, some at a time, and waits for room when there is none."""
+    """Publish the frames in steps, waiting whenever the queue is full."""
     step = 100
     for start in range(0, len(frames), step):
         while not swarm.publish(EPOCH, first + start, frames[start : start + step]):
@@ -76,7 +76,7 @@ def publish(node: Node, swarm: ext.Swarm, first: int, frames: Sequence[bytes]) -
 
 
 def receive_events(node: Node, swarm: ext.Swarm, last: int, author: str | None = None) -> dict[int, Frame]:
-    """What came by number, as soon as 1 to ``last`` are there. Nothing comes twice."""
+    """Wait for ``last`` events, and return them by sequence number. Asserts that there are no duplicates."""
     got: dict[int, Frame] = {}
     while len(got) < last:
         item = node.wait(ext.BATCH, conn=swarm.id)
@@ -89,7 +89,7 @@ def receive_events(node: Node, swarm: ext.Swarm, last: int, author: str | None =
 
 
 def wait_for_neighbour(node: Node, swarm: ext.Swarm, peer: str, up: bool, timeout: float = 20.0) -> None:
-    """Waits for that piece of news."""
+    """Wait for the NEIGHBOUR item that reports this peer as up or down."""
     while True:
         item = node.wait(ext.NEIGHBOUR, conn=swarm.id, timeout=timeout)
         if item[2:] == (peer, up):

@@ -1,4 +1,4 @@
-"""Who may connect: sets given from Python, asked in Rust, without a trace in the inbox."""
+"""Admission control: Python supplies the access lists, and refused peers leave nothing in the inbox."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.ext.pair import Node, connect, hub, node, wait_until
 
 
 def refused(s: Node, h: Node) -> tuple[int | None, str]:
-    """The code and reason with which ``h`` turns ``s`` away."""
+    """Return the close code and reason with which ``h`` refuses ``s``."""
     s.endpoint.dial(9, h.node_id, h.endpoint.addrs())
     item = s.wait(ext.DIAL_FAILED, ext.OPENED)
     if item[0] == ext.DIAL_FAILED:
@@ -24,7 +24,7 @@ def refused(s: Node, h: Node) -> tuple[int | None, str]:
     return closed[2], closed[3]
 
 
-def test_nobody_is_admitted_unless_named() -> None:
+def test_only_listed_peers_are_admitted() -> None:
     with hub(open=False) as h, node() as s:
         code, reason = refused(s, h)
         assert code == 32
@@ -55,7 +55,7 @@ def test_a_change_closes_live_connections_that_it_no_longer_admits() -> None:
         assert second.wait(ext.CLOSED)[1:3] == (near2, 33)
 
 
-def test_the_allow_set_is_for_those_who_dial_us() -> None:
+def test_the_allow_list_applies_only_to_incoming_connections() -> None:
     with hub() as h, node() as s:
         s.endpoint.admit(open=False, allow=[], deny=[])
         connect(s, h)
@@ -74,8 +74,8 @@ def test_a_malformed_node_id_changes_nothing() -> None:
         connect(s, h)
 
 
-def test_of_a_long_list_only_what_is_new_is_checked() -> None:
-    """That digits are a key's takes ten times as long as all else."""
+def test_only_new_node_ids_of_a_long_list_are_validated() -> None:
+    """Validating a public key takes ten times as long as all other work."""
     ids = [ext.node_id(ext.generate_secret()) for _ in range(3_000)]
     with hub() as h:
 
@@ -89,7 +89,7 @@ def test_of_a_long_list_only_what_is_new_is_checked() -> None:
         assert again < first / 3
 
 
-async def test_a_refused_peer_of_another_make_costs_no_python() -> None:
+async def test_a_refused_third_party_peer_never_reaches_python() -> None:
     with hub(open=False) as h:
         async with raw.peer() as peer:
             connections = [await raw.connect(peer, h) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""What peers do wrong, sent for real by a foreign binding: each ends its own connection with a code and a reason."""
+"""Protocol violations, sent by a third-party binding. Each closes only its own connection, with a code and a reason."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def frame(payload: bytes) -> bytes:
 
 
 async def closes(h: Node, wire: bytes, *, finish: bool = False) -> tuple[int, str, list[bytes]]:
-    """Sends the bytes on a stream. The code and reason that the hub reports, and the frames before it."""
+    """Send the bytes on a stream. Return the close code and reason that the hub reports, and the preceding frames."""
     async with raw.peer() as peer:
         connection = await raw.connect(peer, h)
         send = (await connection.open_bi()).send()
@@ -76,7 +76,7 @@ async def test_a_second_stream(kind: str) -> None:
             await first.send().write_all(frame(b"{}"))
             conn = h.wait(ext.OPENED)[1]
             if kind == "bidirectional":
-                # Held: a dropped receiving half says STOP_SENDING, which opens the stream before the byte does.
+                # Keep a reference: dropping the receiving half sends STOP_SENDING, which would open the stream early.
                 second = await connection.open_bi()
                 await second.send().write_all(b"x")
             else:
@@ -87,7 +87,7 @@ async def test_a_second_stream(kind: str) -> None:
 
 
 @pytest.mark.parametrize(("opened", "missing"), [(False, "stream"), (True, "first frame")])
-async def test_a_peer_that_never_speaks_costs_no_python(opened: bool, missing: str) -> None:
+async def test_a_silent_peer_never_reaches_python(opened: bool, missing: str) -> None:
     with hub(open_timeout=0.3) as h:
         async with raw.peer() as peer:
             connection = await raw.connect(peer, h)
@@ -106,7 +106,7 @@ async def test_a_byte_at_a_time_is_too_slow() -> None:
             send = (await connection.open_bi()).send()
             await send.write_all(frame(b"x" * 1000)[:4])
             closed = asyncio.ensure_future(raw.closed(connection))
-            # A drop at a time keeps the connection busy; it is the minimum rate that ends it.
+            # Single bytes keep the frame from stalling, so it is the minimum rate that closes the connection.
             while not (await asyncio.wait({closed}, timeout=0.05))[0]:
                 await asyncio.wait({closed, asyncio.ensure_future(send.write_all(b"x"))}, return_when="FIRST_COMPLETED")
             assert "a frame stalled for 0.5 s, or arrived too slowly" in closed.result()
@@ -131,14 +131,14 @@ async def test_a_frame_that_arrives_steadily_outlives_the_timeout() -> None:
             await closed
 
 
-async def test_a_fast_start_earns_a_frame_no_silence() -> None:
+async def test_a_frame_that_stalls_after_a_fast_start_times_out() -> None:
     with hub(frame_timeout=0.5) as h:
         code, _, frames = await closes(h, frame(b"x" * 200_000)[:-1])
         assert (code, frames) == (39, [])
         assert h.endpoint.counters()["frame_timeouts"] == 1
 
 
-async def test_a_slow_reader_here_is_not_the_peers_fault() -> None:
+async def test_local_backpressure_does_not_count_against_the_frame_timeout() -> None:
     # The hub stops reading inside a frame because Python does not drain: that time must not count.
     with hub(frame_timeout=0.5, inbox_bytes=100_000) as h, node() as s:
         near, far = connect(s, h)
@@ -173,7 +173,7 @@ async def test_a_peers_own_close_code_is_passed_on() -> None:
             assert h.wait(ext.CLOSED, conn=conn) == (ext.CLOSED, conn, 777, "schönen Tag", True)
 
 
-async def test_the_others_do_not_notice() -> None:
+async def test_a_bad_peer_does_not_affect_other_connections() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
         await closes(h, bytes(4))

@@ -1,6 +1,6 @@
-"""Signed batches that come another way than by gossip, and swarm ids: what Python gets, and what it never gets.
+"""Tests of ``open_batch`` and of swarm ids.
 
-The layout is written out here once more, so that a change of the extension's cannot go unseen.
+The builders here repeat the wire layout of a batch, so that tests notice if the extension changes it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ details = st.recursive(
 
 
 class Event(NamedTuple):
-    """A message in one of its three forms."""
+    """An event as Python should receive it, and its encoding in one of a batch's three forms."""
 
     message: Frame
     item: bytes
@@ -84,7 +84,7 @@ def signed(body: bytes, signer: bytes = AUTHOR) -> bytes:
 
 
 def refused(data: bytes, *hubs: str, topic: str = TOPIC) -> str:
-    """The counter that a batch falls to."""
+    """Assert that a batch is refused, and return the name of the fault."""
     with pytest.raises(ValueError, match=r"^(malformed|wrong_topic|bad_signature|not_allowed): .") as caught:
         ext.open_batch(topic, data, hubs)
     return str(caught.value).partition(":")[0]
@@ -94,9 +94,7 @@ def refused(data: bytes, *hubs: str, topic: str = TOPIC) -> str:
     st.lists(st.tuples(details, st.booleans(), st.none() | st.integers(0, 2**53), st.none() | st.text()), max_size=5),
     st.sampled_from([1, 9, 99_998, MAX_SEQ - 5]),
 )
-def test_events_come_back_as_their_author_wrote_them(
-    written: list[tuple[Any, bool, int | None, str | None]], first: int
-) -> None:
+def test_events_round_trip_through_a_batch(written: list[tuple[Any, bool, int | None, str | None]], first: int) -> None:
     author = publication(first)
     events = [reference(5_000_000)]
     for seq, (detail, in_parts, ts, id) in enumerate(written, start=first + 1):
@@ -108,7 +106,7 @@ def test_events_come_back_as_their_author_wrote_them(
     assert ext.open_batch(TOPIC, batch(*events, first=first)) == expected
 
 
-def test_a_swarm_makes_of_its_authors_events_what_opens_here() -> None:
+def test_batches_built_by_a_swarm_can_be_opened() -> None:
     author = publication()
     texts = ['"', "\\", '}},"meta":{', "\x00\u2028é😀", "x" * 3_000]
     own = f',"meta":{{"author":"{author.publisher}","epoch":"{EPOCH}","seq":1}}}}'
@@ -130,12 +128,12 @@ def test_a_swarm_makes_of_its_authors_events_what_opens_here() -> None:
 
 
 @given(st.binary(max_size=400))
-def test_bytes_that_are_no_batch_are_refused_by_name(data: bytes) -> None:
+def test_random_bytes_are_refused_as_malformed(data: bytes) -> None:
     assert refused(data) == "malformed"
 
 
 @given(st.data())
-def test_a_batch_that_was_changed_is_refused_by_name(data: st.DataObject) -> None:
+def test_a_modified_batch_is_refused(data: st.DataObject) -> None:
     good = batch(templated(publication().publish({"celsius": 21.5}), 1), reference(5_000))
     at = data.draw(st.integers(0, len(good)))
     end = data.draw(st.integers(at, len(good)))
@@ -145,8 +143,8 @@ def test_a_batch_that_was_changed_is_refused_by_name(data: st.DataObject) -> Non
 
 
 @given(st.data())
-def test_whatever_a_signer_signs_says_what_it_is_or_is_refused(data: st.DataObject) -> None:
-    """A signer can make any bytes; none of them is another author's event, or another number's."""
+def test_signed_bytes_agree_with_their_header_or_are_refused(data: st.DataObject) -> None:
+    """A signer can sign any bytes, but cannot pass them off as another publisher's event or sequence number."""
     good = batch(templated(publication().publish(1), 1))[:-64]
     at = data.draw(st.integers(123 + len(TOPIC), len(good)))
     changed = signed(good[:at] + data.draw(st.binary(max_size=80)) + good[data.draw(st.integers(at, len(good))) :])
@@ -160,7 +158,7 @@ def test_whatever_a_signer_signs_says_what_it_is_or_is_refused(data: st.DataObje
     assert all(isinstance(frame, tuple) or own in frame for frame in frames)
 
 
-def test_an_event_that_claims_another_author_is_malformed() -> None:
+def test_an_event_that_claims_another_publisher_is_malformed() -> None:
     message = publication().publish(1)
     other = message.replace(ext.node_id(AUTHOR).encode(), ext.node_id(OTHER).encode())
     twice = message[:-2] + b',"author":"%s"}}' % ext.node_id(OTHER).encode()
@@ -171,7 +169,7 @@ def test_an_event_that_claims_another_author_is_malformed() -> None:
     assert ext.open_batch(TOPIC, batch(raw(message)))[3] == [message]
 
 
-def test_only_the_author_and_hubs_may_sign() -> None:
+def test_only_the_publisher_and_hubs_may_sign() -> None:
     event = templated(publication().publish(1), 1)
     by_hub = batch(event, signer=HUB)
     assert refused(by_hub) == "not_allowed"
@@ -193,26 +191,33 @@ def test_a_head_holds_no_events() -> None:
 
 
 def test_a_swarm_id_is_keyed_blake3() -> None:
-    """Expected: the PyPI package blake3."""
-    realm = bytes(range(32))
-    assert ext.topic_id(realm, TOPIC, 1).hex() == "575e18d74e82dfb360beee1ada8a41f03e0b57adec1f2b181806af10579e0b31"
+    """The expected values were computed with the PyPI package blake3."""
+    cluster_secret = bytes(range(32))
     assert (
-        ext.topic_id(realm, "a" * 255, 2**64 - 1).hex()
+        ext.topic_id(cluster_secret, TOPIC, 1).hex()
+        == "575e18d74e82dfb360beee1ada8a41f03e0b57adec1f2b181806af10579e0b31"
+    )
+    assert (
+        ext.topic_id(cluster_secret, "a" * 255, 2**64 - 1).hex()
         == "a4399260666c2ab8fd9bf5662ad144965a869e89109781f80ceaae8113bda1be"
     )
 
 
 @given(st.text(max_size=40), st.integers(0, 2**64 - 2), st.binary(min_size=32, max_size=32))
-def test_swarm_ids_differ_by_realm_topic_and_generation(topic: str, generation: int, realm: bytes) -> None:
-    one = ext.topic_id(realm, topic, generation)
+def test_swarm_ids_differ_by_cluster_topic_and_generation(topic: str, generation: int, cluster_secret: bytes) -> None:
+    one = ext.topic_id(cluster_secret, topic, generation)
     assert len(one) == 32
-    assert ext.topic_id(realm, topic, generation) == one
-    flipped = bytes([realm[0] ^ 1]) + realm[1:]
-    for other in [(realm, topic, generation + 1), (realm, topic + "\0", generation), (flipped, topic, generation)]:
+    assert ext.topic_id(cluster_secret, topic, generation) == one
+    flipped = bytes([cluster_secret[0] ^ 1]) + cluster_secret[1:]
+    for other in [
+        (cluster_secret, topic, generation + 1),
+        (cluster_secret, topic + "\0", generation),
+        (flipped, topic, generation),
+    ]:
         assert ext.topic_id(*other) != one
 
 
-@pytest.mark.parametrize("realm", [b"", bytes(31), bytes(33)])
-def test_a_realms_secret_has_32_bytes(realm: bytes) -> None:
-    with pytest.raises(ValueError, match=f"32 bytes, not {len(realm)}"):
-        ext.topic_id(realm, TOPIC, 1)
+@pytest.mark.parametrize("cluster_secret", [b"", bytes(31), bytes(33)])
+def test_the_cluster_secret_must_be_32_bytes(cluster_secret: bytes) -> None:
+    with pytest.raises(ValueError, match=f"32 bytes, not {len(cluster_secret)}"):
+        ext.topic_id(cluster_secret, TOPIC, 1)

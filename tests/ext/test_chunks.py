@@ -11,7 +11,7 @@ from tests.ext.chunks import announcement, chunk
 from tests.ext.pair import Node, wait_until
 from tests.ext.swarms import join, peers, receive_events, reference_to, sized
 from tests.ext.test_batches import EPOCH, OTHER, publication
-from tests.ext.test_invalid_batches import HONEST, beside_a_liar, told
+from tests.ext.test_invalid_batches import HONEST, assert_rejected, swarm_with_forger
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -29,9 +29,9 @@ def next_batch(a: Node, at_a: ext.Swarm) -> list[Frame]:
     return item[5]
 
 
-def relay(liar: ext.Swarm, *messages: bytes) -> None:
+def relay(forger: ext.Swarm, *messages: bytes) -> None:
     for message in messages:
-        liar.relay(message)
+        forger.relay(message)
 
 
 def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence() -> None:
@@ -48,7 +48,7 @@ def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence(
         assert (counted["chunks_dropped"], counted["chunk_bytes"], at_b.arriving(60)) == (0, 0, [])
 
 
-def test_the_largest_event_arrives_and_a_larger_one_is_only_named() -> None:
+def test_the_largest_event_arrives_and_a_larger_one_is_a_reference() -> None:
     with peers(2, 65_536) as (a, b):
         at_a, at_b = join([a, b], chunks=True)
         largest, larger = sized(a.node_id, 1, MAX_EVENT_BYTES), sized(a.node_id, 2, MAX_EVENT_BYTES + 1)
@@ -61,33 +61,33 @@ def test_the_largest_event_arrives_and_a_larger_one_is_only_named() -> None:
 
 
 def test_chunks_may_come_in_any_order_and_wait_for_their_announcement() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        relay(liar, chunk(EVENT, 2_000, END), chunk(EVENT, 0, 1_000), chunk(EVENT, 1_000, 2_000))
+    with swarm_with_forger() as (a, at_a, forger):
+        relay(forger, chunk(EVENT, 2_000, END), chunk(EVENT, 0, 1_000), chunk(EVENT, 1_000, 2_000))
         wait_until(lambda: at_a.counters()["chunks_in"] == 3)
         a.collect(0)
         assert ext.BATCH not in a.kinds()
-        liar.relay(announcement(EVENT))
+        forger.relay(announcement(EVENT))
         assert next_batch(a, at_a) == [EVENT]
 
 
-def test_an_event_with_a_missing_chunk_is_only_named_until_that_chunk_comes() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        relay(liar, chunk(EVENT, 0, 1_000), chunk(EVENT, 2_000, END), announcement(EVENT))
+def test_an_event_with_a_missing_chunk_is_a_reference_until_that_chunk_arrives() -> None:
+    with swarm_with_forger() as (a, at_a, forger):
+        relay(forger, chunk(EVENT, 0, 1_000), chunk(EVENT, 2_000, END), announcement(EVENT))
         assert next_batch(a, at_a) == [reference_to(EVENT)]
         assert at_a.arriving(60) == [(HONEST, EPOCH, 1)]
         wait_until(lambda: not at_a.arriving(0.05))
         assert at_a.counters()["chunk_bytes"] >= END - 1_000
-        liar.relay(chunk(EVENT, 1_000, 2_000))
+        forger.relay(chunk(EVENT, 1_000, 2_000))
         assert next_batch(a, at_a) == [EVENT]
         assert at_a.counters()["chunk_bytes"] == 0
 
 
 def test_overlapping_chunks_are_dropped_and_spoil_nothing() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        liar.relay(chunk(EVENT, 1_000, 2_000))
+    with swarm_with_forger() as (a, at_a, forger):
+        forger.relay(chunk(EVENT, 1_000, 2_000))
         overlaps = [(0, 1_001), (1_999, END), (1_200, 1_300), (0, END), (1_000, 2_000)]
-        relay(liar, *(chunk(EVENT, start, end, data=b"?" * (end - start)) for start, end in overlaps))
-        relay(liar, chunk(EVENT, 0, 1_000), chunk(EVENT, 2_000, END), announcement(EVENT))
+        relay(forger, *(chunk(EVENT, start, end, data=b"?" * (end - start)) for start, end in overlaps))
+        relay(forger, chunk(EVENT, 0, 1_000), chunk(EVENT, 2_000, END), announcement(EVENT))
         assert next_batch(a, at_a) == [EVENT]
         assert at_a.counters()["chunks_dropped"] == len(overlaps)
 
@@ -106,45 +106,45 @@ def test_overlapping_chunks_are_dropped_and_spoil_nothing() -> None:
     ],
 )
 def test_an_invalid_chunk_is_counted_and_takes_no_memory(message: bytes, counter: str) -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        told(a, at_a, liar, message, counter)
+    with swarm_with_forger() as (a, at_a, forger):
+        assert_rejected(a, at_a, forger, message, counter)
         assert (at_a.counters()["chunks_in"], at_a.counters()["chunk_bytes"]) == (0, 0)
-        liar.relay(announcement(EVENT))
+        forger.relay(announcement(EVENT))
         assert next_batch(a, at_a) == [reference_to(EVENT)]
 
 
 def test_a_chunk_of_a_member_that_may_not_publish_is_refused() -> None:
-    with beside_a_liar() as (a, at_a, liar):
+    with swarm_with_forger() as (a, at_a, forger):
         at_a.allow(hubs=[], authors=[HONEST])
-        told(a, at_a, liar, chunk(EVENT, 0, 1_000, signer=OTHER, author=OTHER), "not_allowed")
+        assert_rejected(a, at_a, forger, chunk(EVENT, 0, 1_000, signer=OTHER, author=OTHER), "not_allowed")
         assert at_a.counters()["chunk_bytes"] == 0
 
 
 def test_an_event_that_does_not_match_its_hash_is_dropped() -> None:
-    with beside_a_liar() as (a, at_a, liar):
+    with swarm_with_forger() as (a, at_a, forger):
         wrong = chunk(EVENT, 1_000, 2_000, data=b"7" * 1_000)
-        relay(liar, chunk(EVENT, 0, 1_000), wrong, chunk(EVENT, 2_000, END), announcement(EVENT))
+        relay(forger, chunk(EVENT, 0, 1_000), wrong, chunk(EVENT, 2_000, END), announcement(EVENT))
         assert next_batch(a, at_a) == [reference_to(EVENT)]
         assert (at_a.counters()["chunks_dropped"], at_a.counters()["chunk_bytes"]) == (3, 0)
 
 
 def test_an_event_that_contradicts_its_announcement_is_dropped() -> None:
     event = publication(2).publish("x" * 3_000)
-    with beside_a_liar() as (a, at_a, liar):
-        relay(liar, chunk(event, 0, len(event), seq=1), announcement(event, seq=1))
+    with swarm_with_forger() as (a, at_a, forger):
+        relay(forger, chunk(event, 0, len(event), seq=1), announcement(event, seq=1))
         assert next_batch(a, at_a) == [reference_to(event)]
         assert at_a.counters()["malformed"] == 1
 
 
 @pytest.mark.parametrize(("size", "count"), [(60_000, 400), (1, 1_500)], ids=["large chunks", "many events"])
 def test_unfinished_events_stay_within_the_byte_limit(size: int, count: int) -> None:
-    with beside_a_liar() as (a, at_a, liar):
+    with swarm_with_forger() as (a, at_a, forger):
         for seq in range(1, count + 1):
-            liar.relay(chunk(b"x" * size, 0, size, seq=seq, size=MAX_EVENT_BYTES, signer=OTHER, author=OTHER))
+            forger.relay(chunk(b"x" * size, 0, size, seq=seq, size=MAX_EVENT_BYTES, signer=OTHER, author=OTHER))
             if seq % 20 == 0:
                 wait_until(lambda seq=seq: at_a.counters()["chunks_in"] == seq)
                 assert at_a.counters()["chunk_bytes"] <= MAX_HELD_BYTES
-        relay(liar, chunk(EVENT, 0, 1_000), chunk(EVENT, 1_000, END), announcement(EVENT))
+        relay(forger, chunk(EVENT, 0, 1_000), chunk(EVENT, 1_000, END), announcement(EVENT))
         assert next_batch(a, at_a) == [EVENT], "a valid event still finds room"
         held = sorted(seq for _, _, seq in at_a.arriving(60))
         dropped = at_a.counters()["chunks_dropped"]

@@ -1,7 +1,8 @@
-"""Bytes between two endpoints: order, lanes, bounds, ends."""
+"""Framed connections between two endpoints: ordering, lanes, limits and closing."""
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import time
@@ -16,7 +17,7 @@ from tests.ext.pair import TIMEOUT, Node, connect, hub, node, wait_until
 ROOT = Path(__file__).parents[2]
 
 
-def test_opened_tells_who_and_which_dial() -> None:
+def test_opened_carries_the_peer_and_the_dial_token() -> None:
     with hub() as h, node() as s:
         s.endpoint.dial(77, h.node_id, h.endpoint.addrs())
         opened = s.wait(ext.OPENED)
@@ -62,7 +63,7 @@ def test_the_largest_frame_passes_and_one_byte_more_is_refused_here() -> None:
 
 
 def stall(s: Node, near: int, lane: int, size: int = 60_000) -> int:
-    """Sends until the lane refuses: the peer does not read."""
+    """Send to a peer that does not read until the lane is full. Return the number of frames sent."""
     count = 0
     while s.endpoint.send(near, b"%08d" % count + b"." * (size - 8), lane):
         count += 1
@@ -71,7 +72,7 @@ def stall(s: Node, near: int, lane: int, size: int = 60_000) -> int:
 
 
 @pytest.mark.parametrize("lane", [ext.CALLS, ext.TOPICS])
-def test_a_full_lane_refuses_and_tells_when_it_has_room(lane: int) -> None:
+def test_a_full_lane_refuses_sends_and_reports_when_it_has_capacity(lane: int) -> None:
     with (
         hub(inbox_bytes=200_000) as h,
         node(calls_queue_bytes=500_000, topics_queue_bytes=500_000) as s,
@@ -107,8 +108,8 @@ def test_calls_overtake_topics() -> None:
         topics = stall(s, near, ext.TOPICS, 4000)
         assert s.endpoint.send(near, b"call")
         got = h.frames(far, topics + 1)
-        place = got.index(b"call")
-        assert topics - place > 300, "the call waited for the whole topics lane"
+        index = got.index(b"call")
+        assert topics - index > 300, "the call waited for the whole topics lane"
         assert [int(frame[:8]) for frame in got if frame != b"call"] == list(range(topics))
 
 
@@ -132,7 +133,7 @@ def test_one_batch_for_many_frames_and_one_wake_up() -> None:
         assert h.endpoint.counters()["wakeups"] == before + 1
 
 
-def test_close_tells_the_other_side_the_code_after_what_was_sent() -> None:
+def test_the_close_code_arrives_after_the_queued_frames() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
         s.endpoint.send(near, [b"last words"] * 100)
@@ -189,14 +190,16 @@ sys.stdin.read()
 
 
 def test_a_dial_that_nobody_answers() -> None:
-    with node() as s:
-        s.endpoint.dial(5, ext.node_id(ext.generate_secret()), ["127.0.0.1:9"], timeout=0.3)
+    with node() as s, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        s.endpoint.dial(5, ext.node_id(ext.generate_secret()), [address], timeout=0.3)
         kind, token, what, code, message = s.wait(ext.DIAL_FAILED)
         assert (kind, token, what, code) == (ext.DIAL_FAILED, 5, "unreachable", None)
-        assert message == "nobody answered at 127.0.0.1:9 within 0.3 s"
+        assert message == f"nobody answered at {address} within 0.3 s"
 
 
-def test_a_dial_to_who_takes_no_connections_may_be_tried_again() -> None:
+def test_an_endpoint_that_accepts_no_connections_is_unreachable() -> None:
     with node() as deaf, node() as s:  # an endpoint that closes says the same
         s.endpoint.dial(5, deaf.node_id, deaf.endpoint.addrs())
         assert s.wait(ext.DIAL_FAILED)[1:4] == (5, "unreachable", None)
@@ -232,7 +235,7 @@ def test_count_only() -> None:
         assert not s.endpoint.pending()
 
 
-def test_small_writes_that_nothing_answers_are_held_back_unless_the_peer_takes_them() -> None:
+def test_small_writes_to_a_silent_peer_are_throttled_unless_that_is_disabled() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
         s.endpoint.count_only(near)
@@ -253,14 +256,14 @@ def test_small_writes_that_nothing_answers_are_held_back_unless_the_peer_takes_t
         h.endpoint.write_at_once(999)
 
 
-def test_a_port_in_use_is_named() -> None:
+def test_the_bind_error_names_a_port_in_use() -> None:
     with hub() as h:
         (taken,) = h.endpoint.addrs()
         with pytest.raises(BindError, match=f"cannot bind {taken}: Address already in use"):
             Node(bind=taken)
 
 
-def test_an_address_that_is_not_ours_is_named() -> None:
+def test_the_bind_error_names_a_non_local_address() -> None:
     with pytest.raises(BindError, match=r"cannot bind 192\.0\.2\.1:0.*\nthis machine has no such address"):
         Node(bind="192.0.2.1:0")
 

@@ -1,4 +1,7 @@
-"""The runtime on the event loop's own thread. In processes of their own: start_thread (other tests) is for good."""
+"""Tests of running the runtime on the event loop's thread.
+
+Each runs in a subprocess, because other tests call ``start_thread``, which cannot be undone.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class Items:
 """
 
 
-def runs(body: str) -> str:
+def run_script(body: str) -> str:
     done = subprocess.run(
         [sys.executable, "-c", PRELUDE + body], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
     )
@@ -51,7 +54,7 @@ def runs(body: str) -> str:
 
 
 def test_calls_and_answers_with_one_thread() -> None:
-    runs("""
+    run_script("""
 async def main():
     hub, spoke = pair()
     at_hub, at_spoke = Items(hub), Items(spoke)
@@ -71,7 +74,7 @@ assert not any("broker-net" in open(f"/proc/self/task/{tid}/comm").read() for ti
 
 
 def test_wakes_on_a_descriptor_on_a_timer_and_from_a_thread() -> None:
-    runs("""
+    run_script("""
 async def main():
     loop = asyncio.get_running_loop()
     here, there = socket.socketpair()
@@ -92,7 +95,7 @@ run(main())
 
 
 def test_an_idle_loop_does_not_spin() -> None:
-    runs("""
+    run_script("""
 async def main():
     hub, spoke = pair()
     at_spoke = Items(spoke)
@@ -109,8 +112,8 @@ run(main())
 """)
 
 
-def test_what_has_come_is_read_before_the_network_has_another_turn() -> None:
-    runs("""
+def test_arrived_items_are_read_before_the_network_runs_again() -> None:
+    run_script("""
 import broker.runtime.loop
 
 drive, log = ext.drive, []
@@ -145,8 +148,8 @@ run(main())
 """)
 
 
-def test_a_program_that_always_has_something_to_do_hears_endpoints_and_sockets() -> None:
-    runs("""
+def test_a_busy_loop_still_reads_endpoints_and_sockets() -> None:
+    run_script("""
 from broker.runtime.loop import watch
 
 async def main():
@@ -188,7 +191,7 @@ run(main())
 
 
 def test_arrived() -> None:
-    runs("""
+    run_script("""
 hub, spoke = pair()
 epoll = selectors.EpollSelector()
 assert ext.arrived({}) == ext.arrived({hub: None, spoke: None}) == []
@@ -215,7 +218,7 @@ else:
 
 
 def test_one_turn_reads_the_sockets() -> None:
-    runs("""
+    run_script("""
 hub, spoke = pair()
 hub.fileno(), spoke.fileno()
 epoll = selectors.EpollSelector()
@@ -231,7 +234,7 @@ while not opened:
 
 @pytest.mark.parametrize("busy", [False, True])
 def test_control_c(busy: bool) -> None:
-    out = runs(f"""
+    out = run_script(f"""
 busy = {busy}
 async def main():
     hub, spoke = pair()
@@ -254,7 +257,7 @@ except KeyboardInterrupt:
 
 
 def test_control_c_after_asyncio_gave_its_signal_handlers_back() -> None:
-    out = runs("""
+    out = run_script("""
 async def main():
     loop = asyncio.get_running_loop()
     heard = asyncio.Event()
@@ -273,7 +276,7 @@ except KeyboardInterrupt:
 
 
 def test_a_second_loop_in_the_same_process() -> None:
-    runs("""
+    run_script("""
 async def main():
     loop = asyncio.get_running_loop()
     here, there = socket.socketpair()
@@ -286,7 +289,7 @@ for _ in range(3):
 
 
 def test_two_threads_cannot_drive_at_once() -> None:
-    runs("""
+    run_script("""
 epoll = selectors.EpollSelector()
 threading.Thread(target=ext.drive, args=(epoll.fileno(), 1.0)).start()
 deadline = time.monotonic() + 20
@@ -301,8 +304,8 @@ else:
 """)
 
 
-def test_a_kept_descriptor_is_told_as_long_as_something_is_unread_and_again_when_more_comes() -> None:
-    runs("""
+def test_a_kept_descriptor_is_reported_readable_whenever_data_is_unread() -> None:
+    run_script("""
 epoll = selectors.EpollSelector()
 here, there = socket.socketpair()
 epoll.register(here, selectors.EVENT_READ)
@@ -315,12 +318,12 @@ for _ in range(3):
     here.recv(1)
     assert readable(10)
     here.recv(1)
-    readable()  # it may look once more: what was readable is watched anew
+    readable()  # tokio clears the readiness only on the next poll
 """)
 
 
-def test_a_kept_descriptor_that_was_forgotten_may_come_again_as_another() -> None:
-    runs("""
+def test_a_forgotten_descriptor_number_can_be_reused() -> None:
+    run_script("""
 for _ in range(3):
     epoll = selectors.EpollSelector()
     here, there = socket.socketpair()
@@ -337,8 +340,8 @@ for _ in range(3):
 """)
 
 
-def test_what_is_ready_is_seen_after_a_long_quiet_time() -> None:
-    runs("""
+def test_a_readable_socket_is_noticed_during_and_after_spinning() -> None:
+    run_script("""
 async def main():
     loop = asyncio.get_running_loop()
     here, there = socket.socketpair()
@@ -352,7 +355,7 @@ run(main())
 
 
 def test_arguments() -> None:
-    runs("""
+    run_script("""
 for fd, timeout, error in [(-1, 0.1, OSError), (0, float("inf"), ValueError), (0, float("nan"), ValueError)]:
     try:
         ext.drive(fd, timeout)
@@ -364,7 +367,7 @@ for fd, timeout, error in [(-1, 0.1, OSError), (0, float("inf"), ValueError), (0
 
 
 def test_swarms_with_one_thread_and_pauses() -> None:
-    runs("""
+    run_script("""
 import json
 
 def event(author, seq):

@@ -1,4 +1,4 @@
-"""Fan-out: the same bytes to many connections, and one that does not read."""
+"""Fan-out of the same frames to many connections, including one that does not read."""
 
 from __future__ import annotations
 
@@ -68,20 +68,20 @@ def test_a_connection_that_ends_leaves() -> None:
         assert len(group) == 0
 
 
-def test_a_group_that_outlives_its_endpoint_does_not_keep_the_port() -> None:
-    """It did, and each hub that had sent an event to a subscriber took all the time it had to close."""
+def test_a_fan_out_set_that_outlives_its_endpoint_does_not_keep_the_port() -> None:
+    """Otherwise a hub that had sent an event to a subscriber would use its whole timeout to close."""
     with hub() as h, node() as s:
         _, far = connect(s, h)
         group = h.endpoint.group()
         assert group.add(far)
         (address,) = h.endpoint.overview([]).sockets
         h.endpoint.close(TIMEOUT)
-        with hub(bind=address) as again:  # before a look at the group: that lets go of who has ended
+        with hub(bind=address) as again:  # before reading the set, which would drop ended members
             assert again.endpoint.overview([]).sockets == [address]
         assert group.members() == []
 
 
-def test_what_is_packed_goes_to_one_after_the_other_and_keeps_its_place() -> None:
+def test_packed_frames_can_be_sent_to_several_connections_and_keep_their_order() -> None:
     with ExitStack() as stack:
         h = stack.enter_context(hub())
         spokes = [stack.enter_context(node()) for _ in range(3)]
@@ -99,7 +99,7 @@ def test_what_is_packed_goes_to_one_after_the_other_and_keeps_its_place() -> Non
             assert stats.frames_sent == 2 * (len(events) + 2)
 
 
-def test_what_is_packed_is_taken_as_a_whole_or_not_at_all() -> None:
+def test_packed_frames_are_queued_all_or_none() -> None:
     with hub(topics_queue_bytes=300_000) as h, node(inbox_bytes=100_000) as deaf:
         near, far = connect(deaf, h)
         packed = h.endpoint.pack([b"a" * 40_000, b"b" * 40_000])
@@ -116,7 +116,7 @@ def test_what_is_packed_is_taken_as_a_whole_or_not_at_all() -> None:
         assert not h.endpoint.send(far, packed, ext.TOPICS)
 
 
-def test_only_what_can_be_sent_is_packed() -> None:
+def test_pack_rejects_invalid_payloads() -> None:
     with hub(max_frame_bytes=100) as h:
         for wrong in ([b"x", b""], [b"x" * 101]):
             with pytest.raises(ValueError, match=r"empty|above max_frame_bytes"):
@@ -125,7 +125,7 @@ def test_only_what_can_be_sent_is_packed() -> None:
             h.endpoint.pack(["text"])  # type: ignore[list-item]
 
 
-def test_groups_and_sends_keep_one_order() -> None:
+def test_fan_out_and_direct_sends_keep_one_order() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
         group = h.endpoint.group()
@@ -136,7 +136,7 @@ def test_groups_and_sends_keep_one_order() -> None:
         assert [int(frame) for frame in s.frames(near, 300)] == list(range(300))
 
 
-def test_what_a_group_refuses() -> None:
+def test_a_fan_out_set_rejects_invalid_payloads_and_connections() -> None:
     with hub(max_frame_bytes=100) as h:
         group = h.endpoint.group()
         assert group.send([]) == []

@@ -1,8 +1,7 @@
-"""A live swarm into which raw bytes are thrown: each kind of lie is counted by its name, and none of it is delivered.
+"""Invalid batches in a live swarm: each kind of fault has its own counter, and nothing invalid is delivered.
 
-The liar is a member like any other, with its own key, that broadcasts what it likes (`Swarm.relay`). The batches are
-written out in test_batches.py. Not here: the rules by themselves (gossip_ext/tests/pure/chains.rs, faults.rs), and that
-who goes on is shunned.
+The forger is an ordinary member with its own key that broadcasts arbitrary bytes with ``Swarm.relay``. The rules are
+also unit-tested in gossip_ext/tests/pure/chains.rs and faults.rs.
 """
 
 from __future__ import annotations
@@ -23,51 +22,51 @@ pytestmark = pytest.mark.timeout(120)
 
 HONEST = ext.node_id(AUTHOR)
 STARTED = slice(82, 90)
-"""Of a body: when its epoch began, after version, kind, two keys, epoch and number."""
+"""The position of ``started`` in a batch, after the version, kind, two keys, epoch and sequence number."""
 PREVIOUS = slice(90, 122)
-"""The hash of the batch before."""
+"""The position of the previous batch's hash in a batch."""
 RATE, BURST = 400_000, 800_000
-"""Points a second that an author may spend, and those that it may have saved (gossip_ext/src/wire/chain.rs)."""
+"""A publisher's rate limit in points per second, and its burst allowance (gossip_ext/src/wire/chain.rs)."""
 MANY = 6_400
 """Events of 10 bytes that fill a message: 6,408 points."""
 
 
 @contextmanager
-def beside_a_liar() -> Iterator[tuple[Node, ext.Swarm, ext.Swarm]]:
-    """A member, its swarm, and the liar's."""
+def swarm_with_forger() -> Iterator[tuple[Node, ext.Swarm, ext.Swarm]]:
+    """Yield an honest node, its swarm, and the forger's swarm."""
     options = {"accept": True, "open": True, "gossip_message_bytes": 65_536}
-    with node(**options) as a, node(secret=OTHER, **options) as liar:
-        introduce_peers([a, liar])
-        at_a, at_liar = join([a, liar], TOPIC, ID)
-        yield a, at_a, at_liar
+    with node(**options) as a, node(secret=OTHER, **options) as forger:
+        introduce_peers([a, forger])
+        at_a, at_forger = join([a, forger], TOPIC, ID)
+        yield a, at_a, at_forger
 
 
-def of(first: int, count: int = 3) -> bytes:
-    """A batch that holds, of the honest author."""
+def valid_batch(first: int, count: int = 3) -> bytes:
+    """Build a valid batch of the honest publisher."""
     author = publication(first)
     return batch(*(templated(author.publish(seq), seq) for seq in range(first, first + count)), first=first)
 
 
-def altered(data: bytes, place: slice, value: bytes) -> bytes:
-    """The same with other bytes there, signed anew by its author."""
+def altered(data: bytes, index: slice, value: bytes) -> bytes:
+    """Replace some bytes of a batch, and sign it again as its publisher."""
     body = bytearray(data[:-64])
-    assert len(body[place]) == len(value)
-    body[place] = value
+    assert len(body[index]) == len(value)
+    body[index] = value
     return signed(bytes(body))
 
 
 def delivered(a: Node, at_a: ext.Swarm) -> list[int]:
-    """Numbers of the honest author, in the order of arrival."""
+    """Return the sequence numbers delivered from the honest publisher, in order of arrival."""
     a.collect(0)
     batches = [item for item in a.items if item[0] == ext.BATCH and item[1] == at_a.id]
     assert {item[2] for item in batches} <= {HONEST}
     return [seq for item in batches for seq in range(item[4], item[4] + len(item[5]))]
 
 
-def told(a: Node, at_a: ext.Swarm, liar: ext.Swarm, message: bytes, counter: str) -> None:
-    """It arrives, is counted by that name alone, and nothing comes of it."""
+def assert_rejected(a: Node, at_a: ext.Swarm, forger: ext.Swarm, message: bytes, counter: str) -> None:
+    """Broadcast a message, and assert that only this fault counter rises and nothing is delivered."""
     before, had = at_a.counters(), delivered(a, at_a)
-    liar.relay(message)
+    forger.relay(message)
     wait_until(lambda: at_a.counters()[counter] == before[counter] + 1)
     after = at_a.counters()
     bad = ("malformed", "wrong_topic", "bad_signature", "not_allowed", "bad_chain", "stale", "over_rate")
@@ -75,76 +74,76 @@ def told(a: Node, at_a: ext.Swarm, liar: ext.Swarm, message: bytes, counter: str
     assert (after["batches_in"], delivered(a, at_a)) == (before["batches_in"], had)
 
 
-def test_what_holds_is_delivered_whoever_passes_it_on() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        liar.relay(of(1))
+def test_a_valid_batch_is_delivered_whoever_forwards_it() -> None:
+    with swarm_with_forger() as (a, at_a, forger):
+        forger.relay(valid_batch(1))
         wait_until(lambda: delivered(a, at_a) == [1, 2, 3])
         assert at_a.counters()["batches_in"] == 1
 
 
 def test_a_wrong_signature() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        forged = bytearray(of(1))
+    with swarm_with_forger() as (a, at_a, forger):
+        forged = bytearray(valid_batch(1))
         forged[-1] ^= 1
-        told(a, at_a, liar, bytes(forged), "bad_signature")
+        assert_rejected(a, at_a, forger, bytes(forged), "bad_signature")
         another = batch(raw(publication().publish("forged")), signer=OTHER, author=AUTHOR)
-        told(a, at_a, liar, another, "not_allowed")
-        told(a, at_a, liar, of(1)[:-64] + of(4)[-64:], "bad_signature")
-        told(a, at_a, liar, b"no batch at all", "malformed")
-        told(a, at_a, liar, batch(topic="another"), "wrong_topic")
+        assert_rejected(a, at_a, forger, another, "not_allowed")
+        assert_rejected(a, at_a, forger, valid_batch(1)[:-64] + valid_batch(4)[-64:], "bad_signature")
+        assert_rejected(a, at_a, forger, b"no batch at all", "malformed")
+        assert_rejected(a, at_a, forger, batch(topic="another"), "wrong_topic")
 
 
-def test_a_wrong_hash_of_the_batch_before() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        liar.relay(of(1))
+def test_a_wrong_previous_hash() -> None:
+    with swarm_with_forger() as (a, at_a, forger):
+        forger.relay(valid_batch(1))
         wait_until(lambda: delivered(a, at_a) == [1, 2, 3])
-        told(a, at_a, liar, altered(of(4), PREVIOUS, b"\x55" * 32), "bad_chain")
+        assert_rejected(a, at_a, forger, altered(valid_batch(4), PREVIOUS, b"\x55" * 32), "bad_chain")
 
 
-def test_a_recording_of_an_earlier_epoch_and_of_this_one() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        liar.relay(of(1))
+def test_replays_of_an_earlier_and_of_the_current_epoch_are_stale() -> None:
+    with swarm_with_forger() as (a, at_a, forger):
+        forger.relay(valid_batch(1))
         wait_until(lambda: delivered(a, at_a) == [1, 2, 3])
-        earlier = of(1).replace(bytes.fromhex(EPOCH), b"\x00" * 7 + b"\x01", 1)
+        earlier = valid_batch(1).replace(bytes.fromhex(EPOCH), b"\x00" * 7 + b"\x01", 1)
         earlier = altered(earlier, STARTED, (1_780_000_000_000).to_bytes(8, "big"))
-        told(a, at_a, liar, earlier, "stale")
+        assert_rejected(a, at_a, forger, earlier, "stale")
         author = publication(2)
-        told(a, at_a, liar, batch(templated(author.publish(2), 2), first=2), "stale")
+        assert_rejected(a, at_a, forger, batch(templated(author.publish(2), 2), first=2), "stale")
 
 
 def flood(first: int) -> bytes:
-    """The liar's own, and right: what is wrong with them is their number. None follows another, so none is chained."""
+    """Build a large valid batch of the forger. The batches are not adjacent, so their hashes are not compared."""
     event = Event(b"", u(1, 1) + u(4, 1) + b"1" + u(2, 2) + b"}}")
     return batch(*[event] * MANY, first=first, signer=OTHER, author=OTHER)
 
 
-def test_a_flood_beyond_an_authors_rate() -> None:
-    with beside_a_liar() as (a, at_a, liar):
-        began, sent, heard = time.monotonic(), 0, {ext.node_id(OTHER): 0, HONEST: 0}
+def test_a_flood_beyond_a_publishers_rate_limit() -> None:
+    with swarm_with_forger() as (a, at_a, forger):
+        began, sent, received = time.monotonic(), 0, {ext.node_id(OTHER): 0, HONEST: 0}
 
-        def looked() -> bool:
-            """Takes what has come. Whether so many are under way that gossip might drop some."""
+        def collect_and_check_backlog() -> bool:
+            """Drain the inbox, and return whether few enough batches are in flight that none is dropped."""
             a.collect(0)
             for item in a.items:
                 if item[0] == ext.BATCH:
-                    heard[item[2]] += len(item[5])
+                    received[item[2]] += len(item[5])
             a.items.clear()
             counted = at_a.counters()
             return sent - counted["batches_in"] - counted["over_rate"] < 20
 
         while not at_a.counters()["over_rate"] >= 20:
-            wait_until(looked)
-            liar.relay(flood(1 + sent * 2 * MANY))
+            wait_until(collect_and_check_backlog)
+            forger.relay(flood(1 + sent * 2 * MANY))
             sent += 1
             assert time.monotonic() < began + 60, "this machine passes on less than the rate"
-        liar.relay(of(1))
-        wait_until(lambda: looked() and heard[HONEST] == 3)
+        forger.relay(valid_batch(1))
+        wait_until(lambda: collect_and_check_backlog() and received[HONEST] == 3)
         wait_until(lambda: at_a.counters()["batches_in"] + at_a.counters()["over_rate"] == sent + 1)
-        looked()
+        collect_and_check_backlog()
         counted = at_a.counters()
         assert counted["lagged"] == 0
         taken = counted["batches_in"] - 1
-        assert heard[ext.node_id(OTHER)] == taken * MANY, "what was over the rate is not delivered"
+        assert received[ext.node_id(OTHER)] == taken * MANY, "what was over the rate is not delivered"
         assert taken * (MANY + 8) <= BURST + RATE * (time.monotonic() - began)
         totals = SwarmTotals()
         totals.add(counted)

@@ -1,4 +1,4 @@
-"""Readings of a whole endpoint, and of the runtime."""
+"""Statistics of a whole endpoint and of the runtime."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BOUNDS = (0.0, 1e-9, 10.0)
 OURS, GOSSIP = "alkhub/1", "/iroh-gossip/1"
 
 
-def test_it_sums_over_the_connections() -> None:
+def test_the_overview_sums_over_all_connections() -> None:
     with hub() as h, node() as one, node() as two:
         ends = [connect(one, h)[1], connect(two, h)[1]]
         seen = h.endpoint.overview(BOUNDS)
@@ -28,7 +28,7 @@ def test_it_sums_over_the_connections() -> None:
         assert (seen.queued_bytes, seen.queued_frames) == (0, 0)
 
 
-def test_what_ended_connections_did_stays_in_the_totals() -> None:
+def test_ended_connections_stay_in_the_totals() -> None:
     with hub() as h:
         before = h.endpoint.overview(BOUNDS)
         assert set(before.quic[OURS].values()) == {0}
@@ -49,7 +49,7 @@ def test_what_ended_connections_did_stays_in_the_totals() -> None:
         assert totals["udp_datagrams_in"] > 0
 
 
-def test_what_waits_in_the_writers_is_counted() -> None:
+def test_queued_frames_are_counted() -> None:
     with hub() as h, node(inbox_bytes=1_000) as s:
         _, far = connect(s, h)
         while h.endpoint.send(far, b"x" * 100_000):
@@ -73,7 +73,7 @@ def test_bounds_belong_to_the_lower_bucket() -> None:
         assert counts == ([1, 0] if again <= total else [0, 1])
 
 
-def test_the_runtime_tells_what_it_does() -> None:
+def test_the_runtime_reports_its_statistics() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
         before = ext.runtime_stats()

@@ -1,4 +1,4 @@
-"""Who may gossip, how neighbours come and go, and what one that misbehaves does to the others."""
+"""Gossip peers: admission, neighbour changes, and the effect of a misbehaving member on the others."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ sys.stdin.read()
 """
 
 
-def test_who_is_not_among_the_peers_is_refused_in_the_handshake_and_counted() -> None:
+def test_an_unlisted_peer_is_refused_in_the_handshake_and_counted() -> None:
     with hub(gossip_message_bytes=MESSAGE_BYTES) as a, hub(gossip_message_bytes=MESSAGE_BYTES) as b:
         b.endpoint.admit_peers([a.node_id])
         b.endpoint.learn(a.node_id, a.endpoint.addrs())
@@ -66,7 +66,7 @@ def test_who_is_not_among_the_peers_is_refused_in_the_handshake_and_counted() ->
         assert a.endpoint.counters()["refused_banned"] == 0
 
 
-def test_a_peer_that_is_removed_is_cut_at_once_and_stays_out() -> None:
+def test_a_removed_peer_is_disconnected_immediately_and_stays_out() -> None:
     with peers(3) as (a, b, c):
         at_a, at_b, at_c = swarms = join([a, b, c])
         wait_until(lambda: all(len(swarm.neighbours()) == 2 for swarm in swarms))
@@ -85,13 +85,13 @@ def test_a_peer_that_is_removed_is_cut_at_once_and_stays_out() -> None:
         assert a.endpoint.counters()["gossip_cut"] >= 1
         at_b.join_peers([a.node_id])
         wait_until(lambda: a.endpoint.counters()["refused_not_admitted"] >= 1)
-        at_a.join_peers([b.node_id])  # nor does it dial who is not among its peers
+        at_a.join_peers([b.node_id])  # it does not dial an unlisted peer either
         wait_until(lambda: a.endpoint.counters()["gossip_dials_failed"] >= 1)
         assert b.node_id not in at_a.neighbours()
         assert sorted(at_c.neighbours()) == sorted([a.node_id, b.node_id])
 
 
-def test_full_takes_the_place_of_the_whole_set() -> None:
+def test_full_replaces_the_whole_peer_set() -> None:
     with peers(3) as (a, b, c):
         swarms = join([a, b, c])
         at_a = swarms[0]
@@ -102,7 +102,7 @@ def test_full_takes_the_place_of_the_whole_set() -> None:
         assert all(swarm.neighbours() for swarm in swarms)
 
 
-def test_who_is_denied_is_cut_from_gossip_too_and_refused_as_banned() -> None:
+def test_a_denied_peer_loses_its_gossip_connections_and_is_refused_as_banned() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         a.endpoint.admit(open=True, allow=[], deny=[b.node_id])
@@ -121,11 +121,11 @@ def test_peers_may_gossip_with_a_spoke_that_admits_nobody_else() -> None:
         stranger.endpoint.dial(1, a.node_id, a.endpoint.addrs())
         item = stranger.wait(ext.CLOSED, ext.DIAL_FAILED)
         assert 32 in item
-        b.endpoint.dial(1, a.node_id, a.endpoint.addrs())  # nor a peer, when it wants more than gossip
+        b.endpoint.dial(1, a.node_id, a.endpoint.addrs())  # a gossip peer is refused on alkhub/1 too
         assert 32 in b.wait(ext.CLOSED, ext.DIAL_FAILED)
 
 
-def test_peers_that_are_framed_may_connect_for_more_than_gossip_until_they_are_none() -> None:
+def test_framed_admits_gossip_peers_on_streams_until_they_are_removed() -> None:
     with peers(2, open=False) as (a, b), node() as stranger:
         a.endpoint.admit_peers([], framed=True)
         b.endpoint.dial(1, a.node_id, a.endpoint.addrs())
@@ -151,7 +151,7 @@ def test_gossip_and_streams_share_an_endpoint() -> None:
 
 
 @pytest.mark.parametrize("dropped", [False, True])
-def test_leaving_sends_what_is_queued_and_tells_the_neighbours(dropped: bool) -> None:
+def test_leaving_sends_the_queue_and_notifies_the_neighbours(dropped: bool) -> None:
     with peers(2) as (a, b):
         swarms = join([a, b])
         at_b = swarms.pop()
@@ -214,7 +214,7 @@ def test_candidates_that_refuse_are_replaced_by_the_others() -> None:
         assert receive_events(newcomer, at_newcomer, 1) == {1: event(willing.node_id, 1)}
 
 
-def test_halves_that_lost_their_middle_find_each_other_again() -> None:
+def test_a_partitioned_swarm_is_reunited_by_join_peers() -> None:
     with peers(3) as (middle, a, b):
         a.endpoint.admit_peers([], [b.node_id])  # so that they are neighbours of the middle alone
         b.endpoint.admit_peers([], [a.node_id])
@@ -229,7 +229,7 @@ def test_halves_that_lost_their_middle_find_each_other_again() -> None:
         assert receive_events(a, at_a, 1) == {1: event(b.node_id, 1)}
 
 
-def test_a_program_that_drains_nothing_is_overrun_and_told_so_and_goes_on() -> None:
+def test_a_program_that_does_not_drain_gets_lagged_and_recovers() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], inbox_bytes=200_000)
         wait_for_neighbour(a, at_a, b.node_id, up=True)
@@ -254,7 +254,7 @@ def test_a_program_that_drains_nothing_is_overrun_and_told_so_and_goes_on() -> N
 
 @contextmanager
 def member(secret: bytes, nodes: list[Node]) -> Iterator[subprocess.Popen[str]]:
-    """A member in a process of its own, by way of every node; they know it and it knows them."""
+    """Run a member in a subprocess. It joins through all the nodes, which admit it."""
     others = json.dumps({node.node_id: node.endpoint.addrs() for node in nodes})
     for other in nodes:
         other.endpoint.admit_peers([ext.node_id(secret)])
@@ -296,7 +296,7 @@ def test_a_neighbour_that_stops_reading_does_not_hold_up_the_others_for_long() -
 
 
 async def test_a_peer_that_is_no_neighbour_loses_its_connection_though_it_uses_it() -> None:
-    """iroh-gossip tells it of messages, or sends them, for as long as there is a connection."""
+    """Otherwise iroh-gossip would keep announcing or sending messages to it while the connection lasts."""
     with peers(2) as (a, b):
         at_a, _ = join([a, b])
         async with raw.peer() as stranger:
@@ -304,7 +304,7 @@ async def test_a_peer_that_is_no_neighbour_loses_its_connection_though_it_uses_i
             connection = await raw.connect(stranger, a, b"/iroh-gossip/1")
             ended = asyncio.create_task(raw.closed(connection))
             stream = await connection.open_uni()
-            await stream.write_all(struct.pack(">I", 1_000))  # of a header that takes its time
+            await stream.write_all(struct.pack(">I", 1_000))  # begins a frame that never completes
             while not ended.done():
                 await asyncio.wait([ended], timeout=0.2)
                 with suppress(iroh.IrohError):

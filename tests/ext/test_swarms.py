@@ -1,4 +1,4 @@
-"""Topics over gossip between endpoints on loopback: what arrives, as what, and how it is counted."""
+"""Gossip between endpoints on loopback: which events arrive, in which form, and how they are counted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.ext.swarms import (
 )
 
 
-def test_two_exchange() -> None:
+def test_two_members_exchange_events() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         assert at_a.neighbours() == [b.node_id]
@@ -42,7 +42,7 @@ def test_two_exchange() -> None:
         assert (at_a.counters()["events_out"], at_a.counters()["events_in"]) == (3, 3)
 
 
-def test_five_hear_everything_once_and_nothing_of_their_own() -> None:
+def test_five_members_receive_every_event_once_except_their_own() -> None:
     with peers(5) as nodes:
         swarms = join(nodes)
         author, swarm = nodes[2], swarms[2]
@@ -64,7 +64,7 @@ def test_a_thousand_identical_payloads_all_arrive() -> None:
             assert receive_events(node, swarm, 1000) == dict(enumerate(frames, 1))
 
 
-def test_who_joined_for_parts_reads_in_them_what_others_read_in_messages() -> None:
+def test_parts_decode_to_the_same_events_as_whole_messages() -> None:
     with peers(3) as (a, b, c):
         at_a, at_b, at_c = (
             a.endpoint.join(TOPIC, ID, []),
@@ -77,9 +77,9 @@ def test_who_joined_for_parts_reads_in_them_what_others_read_in_messages() -> No
         assert receive_events(c, at_c, len(frames)) == dict(enumerate(frames, 1))
         read: dict[int, Message] = {}
         while len(read) < len(frames):
-            *_, seq, told = b.wait(ext.BATCH, conn=at_b.id)
-            assert isinstance(told, tuple)
-            read |= enumerate(decode_parts(told, TOPIC, a.node_id, EPOCH, seq, Event), seq)
+            *_, seq, payload = b.wait(ext.BATCH, conn=at_b.id)
+            assert isinstance(payload, tuple)
+            read |= enumerate(decode_parts(payload, TOPIC, a.node_id, EPOCH, seq, Event), seq)
         assert read == dict(enumerate(map(decode, frames), 1))
 
 
@@ -103,7 +103,7 @@ def test_a_batch_with_an_event_that_has_no_parts_comes_in_frames(odd: Callable[[
         assert receive_events(b, at_b, 2) == dict(enumerate(expected, 1))
 
 
-def test_who_joined_to_count_is_told_how_many_came_and_which_are_only_named() -> None:
+def test_count_mode_gives_the_number_of_events_unless_one_is_a_reference() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], events="count")
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
@@ -119,37 +119,37 @@ def test_who_joined_to_count_is_told_how_many_came_and_which_are_only_named() ->
         assert receive_events(b, at_b, 2) == {41: frames[0], 42: reference_to(large)}
 
 
-def test_what_was_opened_for_one_of_a_process_is_told_to_each_in_its_way() -> None:
-    """More batches than a process keeps opened (wire/verify.rs); most of these hear each as the third or a
-    later one."""
-    ways: list[Literal["frames", "parts", "count"]] = ["frames", "parts", "count"] * 3
-    with peers(1 + len(ways)) as (author, *others):
+def test_a_cached_batch_reaches_each_swarm_of_the_process_in_its_own_format() -> None:
+    """There are more batches than the process caches (wire/verify.rs), and most members get each from that cache."""
+    formats: list[Literal["frames", "parts", "count"]] = ["frames", "parts", "count"] * 3
+    with peers(1 + len(formats)) as (author, *others):
         own = author.endpoint.join(TOPIC, ID, [])
         swarms = [
-            node.endpoint.join(TOPIC, ID, [author.node_id], events=way) for node, way in zip(others, ways, strict=True)
+            node.endpoint.join(TOPIC, ID, [author.node_id], events=event_format)
+            for node, event_format in zip(others, formats, strict=True)
         ]
         wait_until(lambda: all(swarm.neighbours() for swarm in swarms))
         frames = [event(author.node_id, seq, f"{seq}" + "x" * 200) for seq in range(1, 2_001)]
         publish(author, own, 1, frames)
-        for node, swarm, way in zip(others, swarms, ways, strict=True):
-            if way == "frames":
+        for node, swarm, event_format in zip(others, swarms, formats, strict=True):
+            if event_format == "frames":
                 assert receive_events(node, swarm, len(frames), author.node_id) == dict(enumerate(frames, 1))
                 continue
             read: dict[int, Message | None] = {}
             while len(read) < len(frames):
-                *_, first, told = node.wait(ext.BATCH, conn=swarm.id)
-                if isinstance(told, int):
-                    read |= dict.fromkeys(range(first, first + told))
+                *_, first, payload = node.wait(ext.BATCH, conn=swarm.id)
+                if isinstance(payload, int):
+                    read |= dict.fromkeys(range(first, first + payload))
                 else:
-                    read |= enumerate(decode_parts(told, TOPIC, author.node_id, EPOCH, first, Event), first)
+                    read |= enumerate(decode_parts(payload, TOPIC, author.node_id, EPOCH, first, Event), first)
             assert read == (
-                dict(enumerate(map(decode, frames), 1)) if way == "parts" else dict.fromkeys(range(1, 2_001))
+                dict(enumerate(map(decode, frames), 1)) if event_format == "parts" else dict.fromkeys(range(1, 2_001))
             )
         assert own.counters()["batches_out"] > 64
 
 
-def test_events_are_told_in_ways_that_there_are() -> None:
-    with peers(1) as (a,), pytest.raises(ValueError, match='told as frames, parts or count, not "words"'):
+def test_an_unknown_event_format_is_rejected() -> None:
+    with peers(1) as (a,), pytest.raises(ValueError, match='must be "frames", "parts" or "count", not "words"'):
         a.endpoint.join(TOPIC, ID, [], events="words")  # type: ignore[arg-type]
 
 
@@ -170,7 +170,7 @@ def test_an_event_of_the_limit_fits_and_one_byte_more_goes_by_reference(message_
         assert at_b.counters()["malformed"] == 0
 
 
-def test_a_lone_event_is_not_held() -> None:
+def test_a_single_event_is_not_delayed() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         took = []
@@ -195,19 +195,19 @@ def test_a_flood_is_batched_and_a_trickle_waits_5_ms_at_most() -> None:
         assert at_a.counters()["batches_out"] < 400
 
 
-def test_heads_come_after_what_was_published_before_and_are_all_heard() -> None:
+def test_heads_follow_earlier_events_and_are_all_received() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         assert at_a.publish(EPOCH, 1, events(a.node_id, 1, 3))
         at_a.head(EPOCH, 3)
         assert b.wait(ext.BATCH, ext.HEAD)[0] == ext.BATCH
         assert b.wait(ext.HEAD) == (ext.HEAD, at_b.id, a.node_id, EPOCH, 3)
-        at_a.head(EPOCH, 3)  # the same again is news: the author is there
+        at_a.head(EPOCH, 3)  # a repeated head is delivered: it shows that the publisher is alive
         assert b.wait(ext.HEAD) == (ext.HEAD, at_b.id, a.node_id, EPOCH, 3)
         assert (at_a.counters()["heads_out"], at_b.counters()["heads_in"]) == (2, 2)
 
 
-def test_batches_are_kept_and_open_again() -> None:
+def test_batches_are_cached_for_repair() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         frames = events(a.node_id, 1, 200, "y" * 50)
@@ -228,7 +228,7 @@ def test_batches_are_kept_and_open_again() -> None:
             ext.open_batch("orders.other", everything[0])
 
 
-def test_no_more_than_keep_bytes_is_kept() -> None:
+def test_the_repair_cache_is_limited_to_keep_bytes() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b], keep_bytes=20_000)
         publish(a, at_a, 1, events(a.node_id, 1, 2000, "y" * 100))
@@ -238,7 +238,7 @@ def test_no_more_than_keep_bytes_is_kept() -> None:
         assert len(at_b.batches(a.node_id, EPOCH, 1, 2000)) > 1
 
 
-def test_a_full_queue_refuses_and_says_when_there_is_room() -> None:
+def test_a_full_queue_refuses_publishes_and_reports_when_it_has_capacity() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b], inbox_bytes=1 << 28)  # nothing is drained meanwhile
         frames = events(a.node_id, 1, 8000, "y" * 100)
@@ -278,7 +278,7 @@ def test_a_hub_publishes_on_behalf_of_others_and_nobody_else_does() -> None:
         assert ext.BATCH not in b.kinds()
 
 
-def test_who_may_not_publish_is_counted_and_not_heard() -> None:
+def test_batches_of_a_forbidden_publisher_are_counted_and_dropped() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], authors=[])
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
@@ -290,7 +290,7 @@ def test_who_may_not_publish_is_counted_and_not_heard() -> None:
         assert at_b.batches(a.node_id, EPOCH, 1, 1) == []
 
 
-def test_another_topic_on_the_same_id_is_counted_and_its_sender_shunned() -> None:
+def test_another_topic_on_the_same_id_is_counted_and_its_sender_blocked() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join("orders.other", ID, []), b.endpoint.join(TOPIC, ID, [a.node_id])
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
@@ -302,7 +302,7 @@ def test_another_topic_on_the_same_id_is_counted_and_its_sender_shunned() -> Non
         assert b.endpoint.counters()["gossip_cut"] == 1
         at_a.join_peers([b.node_id])
         wait_until(lambda: b.endpoint.counters()["refused_banned"] >= 1)
-        at_b.leave()  # and with it what it held against its neighbour
+        at_b.leave()  # this also unblocks the neighbour
         again = b.endpoint.join("orders.other", ID, [a.node_id])
         wait_for_neighbour(b, again, a.node_id, up=True)
 
@@ -316,7 +316,7 @@ def test_malformed_arguments_say_what_is_wrong() -> None:
             a.endpoint.join(TOPIC, b"abc", [])
         with pytest.raises(ValueError, match="not a NodeId"):
             a.endpoint.join(TOPIC, ID, ["xyz"])
-        with pytest.raises(ValueError, match="topic has 1 to 255 bytes"):
+        with pytest.raises(ValueError, match="topic name must be 1 to 255 bytes"):
             a.endpoint.join("x" * 256, ID, [])
         with pytest.raises(ValueError, match="not an epoch"):
             swarm.publish("7", 1, [b"{}"])

@@ -1,4 +1,4 @@
-"""The authority of each test."""
+"""The fixture that gives each relay test its own certificate authority."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ from tests.relay_server.rig import RelayRig
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> RelayRig:
+def rig(tmp_path: Path) -> RelayRig:
     return RelayRig(tmp_path / "pki")

@@ -1,5 +1,4 @@
-"""What the tests of relays stand on: a certificate authority, relays of ours on loopback, hubs and spokes that have no
-other way to each other, and a valve before a relay that can shut it up. Not here: any expectation."""
+"""Helpers for relay tests: a certificate authority, relays on loopback, relay-only spokes and a pausable proxy."""
 
 from __future__ import annotations
 
@@ -12,6 +11,7 @@ from typing import Any
 
 from broker import Hub
 from broker.config import split_address
+from broker.hub.relay_watch import RelayWatch
 from broker.lab.authority import Authority, Issued
 from broker.protocol.ticket import Ticket
 from broker.relay_server import RelayConfig, RelayServer
@@ -22,7 +22,7 @@ HOSTS = ("127.0.0.1", "localhost")
 
 
 class RelayRig:
-    """A directory with an authority, and one certificate of its that relays on loopback show."""
+    """Starts relays and hubs that share a test certificate authority and one certificate for loopback."""
 
     def __init__(self, directory: Path) -> None:
         self.authority = Authority(directory)
@@ -31,7 +31,7 @@ class RelayRig:
 
     @asynccontextmanager
     async def relay(self, **config: Any) -> AsyncIterator[RelayServer]:
-        """Open to everybody, with TLS and without HTTP, on a free port, unless the config says otherwise."""
+        """Run a relay. By default it is open, uses TLS and a free port, and has no HTTP server."""
         files = {"tls_cert": self.issued.cert, "tls_key": self.issued.key}
         given = {"bind": "127.0.0.1:0", "http": "", "open": True} | files | config
         async with RelayServer(RelayConfig.model_validate(given)) as server:
@@ -48,17 +48,23 @@ class RelayRig:
 
     @property
     def relay_only_options(self) -> SpokeOptions:
-        """Of a spoke that no direct path leads to: it speaks IPv6, and the hub IPv4."""
+        """Options for a spoke without a direct path: it binds IPv6, while the hub binds IPv4."""
         return replace(self.options, bind="[::1]:0")
 
 
 def relay_only_ticket(hub: Hub) -> str:
-    """Its ticket without a direct address."""
+    """Return the hub's ticket without its direct addresses."""
     return replace(Ticket.decode(hub.ticket), addrs=()).encode()
 
 
+def watch_of(hub: Hub) -> RelayWatch:
+    """Return the component that monitors the hub's relays."""
+    assert hub._relay_watch is not None
+    return hub._relay_watch
+
+
 class PausableProxy:
-    """Passes TCP on to a relay, until it is shut: then it takes connections, and what is sent, and is silent."""
+    """A TCP proxy in front of a relay. While paused, it accepts connections and data but forwards nothing."""
 
     def __init__(self, relay: RelayServer) -> None:
         self._target = split_address(relay.relay.address())
@@ -79,7 +85,7 @@ class PausableProxy:
             onward, back = await asyncio.open_connection(*self._target)
             await asyncio.gather(self._pump(reader, back), self._pump(onward, writer))
         except OSError:
-            pass  # one of the two ends is gone, and so the other one goes
+            pass  # one side has closed, so the other is closed too
         finally:
             for end in filter(None, (writer, back)):
                 end.transport.abort()
@@ -97,12 +103,12 @@ async def pausable_proxy(relay: RelayServer) -> AsyncIterator[PausableProxy]:
     made = PausableProxy(relay)
     tasks: set[asyncio.Task[None]] = set()
 
-    def came(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(made._forward(reader, writer))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    server = await asyncio.start_server(came, "127.0.0.1", 0)
+    server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
     made.url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:
         yield made
@@ -111,4 +117,4 @@ async def pausable_proxy(relay: RelayServer) -> AsyncIterator[PausableProxy]:
         for task in list(tasks):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.sleep(0)  # for what was aborted to be closed
+        await asyncio.sleep(0)  # let the aborted transports close

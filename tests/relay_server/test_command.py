@@ -1,4 +1,4 @@
-"""``broker relay`` as a process, and what it says of wrong files, ports and keys."""
+"""``broker relay`` as a process, and its errors for invalid files, ports and keys."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.relay_server.rig import RelayRig
 
 
 @pytest.fixture
-def files(stage: RelayRig) -> tuple[str, ...]:
-    return ("--tls-cert", str(stage.issued.cert), "--tls-key", str(stage.issued.key))
+def files(rig: RelayRig) -> tuple[str, ...]:
+    return ("--tls-cert", str(rig.issued.cert), "--tls-key", str(rig.issued.key))
 
 
-def test_a_hub_and_spokes_by_way_of_the_command_alone(stage: RelayRig, files: tuple[str, ...], tmp_path: Path) -> None:
-    ticket, ca = tmp_path / "ticket", ("--relay-ca", str(stage.ca))
+def test_relay_hub_and_spokes_work_from_the_command_line(rig: RelayRig, files: tuple[str, ...], tmp_path: Path) -> None:
+    ticket, ca = tmp_path / "ticket", ("--relay-ca", str(rig.ca))
     relay = ("relay", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--open", *files, "--json")
     with Running(*relay, errors=tmp_path / "relay.err") as server:
         ready = server.row()
@@ -34,7 +34,7 @@ def test_a_hub_and_spokes_by_way_of_the_command_alone(stage: RelayRig, files: tu
                 assert serving.row()["event"] == "ready"
                 called = broker("call", f"@{ticket}", "count", '"four"', *ca)
                 assert called.stdout.strip() == "6", called.stderr
-                listed = broker("ls", f"@{ticket}", "spokes", "--json", BROKER_RELAY_CA=str(stage.ca))
+                listed = broker("ls", f"@{ticket}", "spokes", "--json", BROKER_RELAY_CA=str(rig.ca))
                 assert '"path":"relay"' in listed.stdout, listed.stderr
         with urllib.request.urlopen(f"http://{ready['http']}/metrics", timeout=10) as response:
             metrics = response.read().decode()
@@ -46,7 +46,7 @@ def test_a_hub_and_spokes_by_way_of_the_command_alone(stage: RelayRig, files: tu
         assert "stopping" in server.errors
 
 
-def test_plain_http_is_said_loudly(tmp_path: Path) -> None:
+def test_plain_http_logs_a_warning(tmp_path: Path) -> None:
     with Running("relay", "--bind", "127.0.0.1:0", "--http", "off", "--json", errors=tmp_path / "err") as server:
         assert server.row()["url"].startswith("http://")
         assert server.end(signal.SIGINT) == 130
@@ -64,16 +64,16 @@ CERT, KEY = ("--tls-cert", "relay.pem"), ("--tls-key", "relay.key")
         ((*CERT, "--tls-key", "other.key"), ("tls_key: ", "does not belong to the certificate")),
         (("--tls-cert", "nonsense", *KEY), ("tls_cert: ", "no PEM certificate")),
         ((*CERT, "--tls-key", "nonsense"), ("tls_key: ", "no PEM private key")),
-        (CERT, ("go together", "tls_key")),
-        (KEY, ("go together", "tls_key")),
+        (CERT, ("must be given together", "tls_key")),
+        (KEY, ("must be given together", "tls_key")),
         (("--allow-file", "list"), ("list:2: allow_file", "64 hex digits")),
         (("--allow", "nobody"), ("not a NodeId", "--allow")),
         (("--config", "nonsense"), ("nonsense", "not valid TOML")),
     ],
 )
-def test_mistakes_are_named(stage: RelayRig, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
-    here = stage.ca.parent
-    stage.authority.issue("other", ["127.0.0.1"])
+def test_invalid_options_are_explained(rig: RelayRig, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
+    here = rig.ca.parent
+    rig.authority.issue("other", ["127.0.0.1"])
     (here / "nonsense").write_text("not PEM at all")
     (here / "list").write_text("# nobody\n" + "a" * 63 + "\n")
     ended = broker("relay", "--bind", "127.0.0.1:0", "--http", "off", "--open", *arguments, cwd=here)
@@ -82,7 +82,7 @@ def test_mistakes_are_named(stage: RelayRig, arguments: tuple[str, ...], words: 
     assert len(ended.stderr.splitlines()) <= 3
 
 
-def test_a_port_that_is_taken_by_anybody_is_named(files: tuple[str, ...]) -> None:
+def test_a_port_in_use_for_tcp_or_udp_is_reported(files: tuple[str, ...]) -> None:
     for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
         with socket.socket(socket.AF_INET, kind) as taken:
             taken.bind(("127.0.0.1", 0))
@@ -95,10 +95,10 @@ def test_a_port_that_is_taken_by_anybody_is_named(files: tuple[str, ...]) -> Non
             assert "another program uses that port" in ended.stderr
 
 
-def test_every_flag_has_a_key_and_a_variable(stage: RelayRig, tmp_path: Path) -> None:
+def test_every_flag_has_a_key_and_a_variable(rig: RelayRig, tmp_path: Path) -> None:
     config = tmp_path / "relay.toml"
-    config.write_text(f'bind = "127.0.0.1:0"\nhttp = "off"\ntls_cert = "{stage.issued.cert}"\nname = "relay.example"\n')
-    relay, key = ("relay", "--config", config, "--json"), str(stage.issued.key)
+    config.write_text(f'bind = "127.0.0.1:0"\nhttp = "off"\ntls_cert = "{rig.issued.cert}"\nname = "relay.example"\n')
+    relay, key = ("relay", "--config", config, "--json"), str(rig.issued.key)
     with Running(*relay, errors=tmp_path / "err", BROKER_RELAY_TLS_KEY=key, BROKER_RELAY_OPEN="1") as server:
         assert server.row()["url"].startswith("https://relay.example:")
         assert "nobody is admitted" not in server.errors
@@ -115,7 +115,7 @@ def test_a_relays_config_is_checked_like_a_hubs(tmp_path: Path) -> None:
     assert '"variable":"BROKER_RELAY_TLS_CERT"' in keys.stdout
 
 
-def test_a_file_of_authorities_that_is_none_is_named(tmp_path: Path) -> None:
+def test_an_invalid_ca_file_is_reported(tmp_path: Path) -> None:
     nonsense = tmp_path / "ca.pem"
     nonsense.write_text("nothing")
     hub = ("hub", "--http", "off", "--relay", "https://relay.example")

@@ -1,4 +1,4 @@
-"""An endpoint that was made anew for its relays: what goes where, what ends, what is counted, what is left behind."""
+"""Replacing an endpoint's socket for relay traffic: which connections move or end, the counters, and cleanup."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.rig import Pkarr, until
 
 pytestmark = pytest.mark.timeout(120)
 
-RETRIED = 60.0
-"""Patience with iroh, which tries again to reach a relay after 16 s at most."""
+RECONNECT_TIMEOUT = 60.0
+"""Seconds to wait for iroh, which retries a relay after 16 s at most."""
 T = TypeVar("T")
 GOING_AWAY, REFUSED, BANNED = 1, 32, 33
 
 
-def with_relay(stage: RelayRig, relay: RelayServer) -> dict[str, Any]:
-    return {"relay_urls": [relay.url], "relay_ca": stage.authority.file.read_bytes()}
+def with_relay(rig: RelayRig, relay: RelayServer) -> dict[str, Any]:
+    return {"relay_urls": [relay.url], "relay_ca": rig.authority.file.read_bytes()}
 
 
 def connected(one: Node) -> bool:
@@ -37,22 +37,22 @@ def connected(one: Node) -> bool:
 
 
 @contextmanager
-def at_home(stage: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
-    """A hub that is connected to the relay."""
-    with hub(**with_relay(stage, relay), **options) as made:
+def hub_on_relay(rig: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
+    """Yield an accepting node that is connected to the relay."""
+    with hub(**with_relay(rig, relay), **options) as made:
         wait_until(lambda: connected(made))
         yield made
 
 
 @contextmanager
-def apart(stage: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
-    """A node that no direct path leads to."""
-    with node(bind="[::1]:0", **with_relay(stage, relay), **options) as made:
+def relay_only_node(rig: RelayRig, relay: RelayServer, **options: Any) -> Iterator[Node]:
+    """Yield a node that has no direct path to the others."""
+    with node(bind="[::1]:0", **with_relay(rig, relay), **options) as made:
         yield made
 
 
-def told(question: Callable[[], T | None]) -> T:
-    """The first answer."""
+def poll_result(question: Callable[[], T | None]) -> T:
+    """Poll a function until it returns something other than None, and return that."""
     answers: list[T] = []
 
     def asked() -> bool:
@@ -66,7 +66,7 @@ def told(question: Callable[[], T | None]) -> T:
 
 def rebuild(one: Node) -> None:
     one.endpoint.rebuild()
-    assert told(one.endpoint.rebuilt) == ""
+    assert poll_result(one.endpoint.rebuilt) == ""
     wait_until(lambda: connected(one))
 
 
@@ -74,8 +74,8 @@ def sockets(one: Node) -> list[str]:
     return one.endpoint.overview([]).sockets
 
 
-def by_relay(spoke: Node, to: Node, relay: RelayServer) -> tuple[int, int]:
-    """Connects, and gives the connection's id on either side."""
+def connect_by_relay(spoke: Node, to: Node, relay: RelayServer) -> tuple[int, int]:
+    """Connect through the relay, and return the connection's id on each side."""
     spoke.endpoint.dial(7, to.node_id, [], [relay.url])
     near = int(spoke.wait(ext.OPENED)[1])
     assert spoke.endpoint.send(near, b"hello")
@@ -86,7 +86,7 @@ def by_relay(spoke: Node, to: Node, relay: RelayServer) -> tuple[int, int]:
     return near, far
 
 
-def free(address: str) -> bool:
+def is_port_free(address: str) -> bool:
     host, port = address.rsplit(":", 1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
@@ -96,16 +96,16 @@ def free(address: str) -> bool:
     return True
 
 
-def speaks(spoke: Node, near: int, to: Node, far: int) -> None:
+def assert_round_trip(spoke: Node, near: int, to: Node, far: int) -> None:
     assert spoke.endpoint.send(near, b"there")
     assert to.frames(far, 1) == [b"there"]
     assert to.endpoint.send(far, b"and back")
     assert spoke.frames(near, 1) == [b"and back"]
 
 
-async def test_what_is_direct_stays_and_what_is_new_by_relay_comes_to_another_socket(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
-        with at_home(stage, relay) as h, node() as near, node() as newcomer, apart(stage, relay) as far:
+async def test_direct_connections_stay_and_new_relayed_ones_use_the_new_socket(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
+        with hub_on_relay(rig, relay) as h, node() as near, node() as newcomer, relay_only_node(rig, relay) as far:
             stays = connect(near, h)
             before, addrs = sockets(h), h.endpoint.addrs()
             rebuild(h)
@@ -113,18 +113,18 @@ async def test_what_is_direct_stays_and_what_is_new_by_relay_comes_to_another_so
             assert len(sockets(h)) == 2
             assert h.endpoint.addrs() == addrs
             assert h.endpoint.relay_urls() == [f"{relay.url}/"]
-            comes = by_relay(far, h, relay)
-            speaks(far, comes[0], h, comes[1])
-            speaks(near, stays[0], h, stays[1])
+            comes = connect_by_relay(far, h, relay)
+            assert_round_trip(far, comes[0], h, comes[1])
+            assert_round_trip(near, stays[0], h, stays[1])
             connect(newcomer, h)
             assert ext.CLOSED not in h.kinds() + near.kinds()
             h.endpoint.probe(relay.url, 10.0)
-            assert told(h.endpoint.probed)[0] == "ok"
+            assert poll_result(h.endpoint.probed)[0] == "ok"
 
 
-async def test_bound_to_all_addresses_it_is_dialled_at_its_port_and_where_relays_see_the_other(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
-        with at_home(stage, relay, bind="0.0.0.0:0") as h:  # the relay sees loopback, which is no interface's here
+async def test_a_wildcard_endpoint_lists_its_first_port_and_the_new_sockets_public_address(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
+        with hub_on_relay(rig, relay, bind="0.0.0.0:0") as h:  # the relay sees loopback, which is no interface's here
             interfaces = {address for address in h.endpoint.addrs() if not address.startswith("127.")}
             rebuild(h)
             seen = "127.0.0.1:" + sockets(h)[1].rsplit(":", 1)[1]
@@ -136,29 +136,29 @@ async def test_bound_to_all_addresses_it_is_dialled_at_its_port_and_where_relays
                     newcomer.wait(ext.OPENED)
 
 
-async def test_who_goes_by_relay_is_told_and_comes_back(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
-        with at_home(stage, relay) as h, apart(stage, relay) as far:
-            gone, _ = by_relay(far, h, relay)
+async def test_a_relayed_peer_is_disconnected_and_can_reconnect(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
+        with hub_on_relay(rig, relay) as h, relay_only_node(rig, relay) as far:
+            gone, _ = connect_by_relay(far, h, relay)
             rebuild(h)
             _, conn, code, reason, remote = far.wait(ext.CLOSED)
             assert (conn, code, remote) == (gone, 0, True)
             assert "relays anew" in reason
-            by_relay(far, h, relay)
+            connect_by_relay(far, h, relay)
             assert h.endpoint.counters()["relay_cut"] == 1
 
 
-async def test_a_second_time_replaces_the_other_socket_and_no_count_goes_back(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
+async def test_a_second_rebuild_replaces_the_new_socket_and_no_counter_decreases(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
         with (
-            at_home(stage, relay) as h,
+            hub_on_relay(rig, relay) as h,
             node() as near,
-            node(**with_relay(stage, relay)) as moves,
-            apart(stage, relay) as far,
+            node(**with_relay(rig, relay)) as moves,
+            relay_only_node(rig, relay) as far,
         ):
             stays = connect(near, h)
             rebuild(h)
-            by_relay(far, h, relay)
+            connect_by_relay(far, h, relay)
             moves.endpoint.dial(7, h.node_id, [], [relay.url])
             ends = int(moves.wait(ext.OPENED)[1])
             assert moves.endpoint.send(ends, b"hello")
@@ -181,49 +181,49 @@ async def test_a_second_time_replaces_the_other_socket_and_no_count_goes_back(st
             now = {"gossip_connections"}
             for sooner, later in pairwise(counted):
                 assert {name for name in sooner.keys() - now if later[name] < sooner[name]} == set()
-            speaks(near, stays[0], h, stays[1])
-            by_relay(far, h, relay)
+            assert_round_trip(near, stays[0], h, stays[1])
+            connect_by_relay(far, h, relay)
 
 
-async def test_closing_leaves_no_port_and_no_task(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
+async def test_closing_leaves_no_port_and_no_task(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
         before = ext.runtime_stats()["alive_tasks"]
         for times in (1, 2):
-            with at_home(stage, relay) as h:
+            with hub_on_relay(rig, relay) as h:
                 for _ in range(times):
                     rebuild(h)
                 bound = sockets(h)
             assert len(bound) >= 2
-            assert free(bound[0])
-            wait_until(lambda: all(map(free, bound)))  # noqa: B023 - it is called here
+            assert is_port_free(bound[0])
+            wait_until(lambda: all(map(is_port_free, bound)))  # noqa: B023 - it is called here
             with pytest.raises(Closed):
                 h.endpoint.rebuild()
             assert sockets(h) == []
             wait_until(lambda: ext.runtime_stats()["alive_tasks"] <= before)
 
 
-async def test_closing_at_once_leaves_nothing_either(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
-        with at_home(stage, relay) as h:
+async def test_closing_during_a_rebuild_frees_the_ports(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
+        with hub_on_relay(rig, relay) as h:
             h.endpoint.rebuild()
             bound = h.endpoint.addrs()
         assert sockets(h) == []
-        assert all(map(free, bound))
+        assert all(map(is_port_free, bound))
 
 
-async def test_admission_is_one_for_both(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
+async def test_both_sockets_share_the_access_lists(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
         with (
-            at_home(stage, relay, open=False) as h,
+            hub_on_relay(rig, relay, open=False) as h,
             node() as near,
             node() as stranger,
-            apart(stage, relay) as far,
-            apart(stage, relay) as far_stranger,
+            relay_only_node(rig, relay) as far,
+            relay_only_node(rig, relay) as far_stranger,
         ):
             h.endpoint.admit(open=False, allow=[near.node_id, far.node_id], deny=[])
             direct = connect(near, h)[1]
             rebuild(h)
-            relayed = by_relay(far, h, relay)[1]
+            relayed = connect_by_relay(far, h, relay)[1]
             stranger.endpoint.dial(1, h.node_id, h.endpoint.addrs())
             far_stranger.endpoint.dial(1, h.node_id, [], [relay.url])
             for refused in (stranger, far_stranger):
@@ -234,11 +234,14 @@ async def test_admission_is_one_for_both(stage: RelayRig) -> None:
             assert (near.wait(ext.CLOSED)[2], far.wait(ext.CLOSED)[2]) == (BANNED, BANNED)
 
 
-async def test_gossip_goes_by_the_socket_that_has_the_relays_in_both_directions(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
+async def test_gossip_uses_the_new_socket_in_both_directions(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
         options = {"gossip_message_bytes": 4096, "accept": True, "open": True}
         for dials in ("hub", "peer"):
-            with at_home(stage, relay, gossip_message_bytes=4096) as h, apart(stage, relay, **options) as far:
+            with (
+                hub_on_relay(rig, relay, gossip_message_bytes=4096) as h,
+                relay_only_node(rig, relay, **options) as far,
+            ):
                 wait_until(lambda: connected(far))
                 rebuild(h)
                 for one, other in ((h, far), (far, h)):
@@ -252,57 +255,57 @@ async def test_gossip_goes_by_the_socket_that_has_the_relays_in_both_directions(
                 wait_until(lambda: all(swarm.neighbours() for swarm in swarms))  # noqa: B023 - as above
 
 
-async def test_the_first_socket_does_not_come_back_to_a_relay_that_comes_back(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
+async def test_the_first_socket_does_not_reconnect_to_a_restarted_relay(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
         address = relay.relay.address()
-        with at_home(stage, relay) as h, apart(stage, relay) as far:
+        with hub_on_relay(rig, relay) as h, relay_only_node(rig, relay) as far:
             rebuild(h)
             await asyncio.to_thread(relay.relay.close)
             wait_until(lambda: not connected(h))
-            async with stage.relay(bind=address) as again:
-                wait_until(lambda: connected(h), RETRIED)
+            async with rig.relay(bind=address) as again:
+                wait_until(lambda: connected(h), RECONNECT_TIMEOUT)
                 failed = h.endpoint.counters()["relay_connects_failed"]
-                wait_until(lambda: h.endpoint.counters()["relay_connects_failed"] > failed, RETRIED)
-                by_relay(far, h, again)
+                wait_until(lambda: h.endpoint.counters()["relay_connects_failed"] > failed, RECONNECT_TIMEOUT)
+                connect_by_relay(far, h, again)
                 wait_until(lambda: again.relay.counters()["clients"] == 2)
                 assert again.relay.counters()["connections"] == 2
 
 
-async def test_a_lookup_service_is_told_where_the_socket_that_has_the_relays_is(stage: RelayRig) -> None:
-    async with stage.relay() as relay, Pkarr.on_loopback() as (pkarr, url):
-        with at_home(stage, relay, lookup=url) as h:
+async def test_the_new_sockets_address_is_published_to_the_lookup_service(rig: RelayRig) -> None:
+    async with rig.relay() as relay, Pkarr.on_loopback() as (pkarr, url):
+        with hub_on_relay(rig, relay, lookup=url) as h:
 
-            def said(address: str) -> bool:
+            def is_published(address: str) -> bool:
                 return any(address.encode() in record for record in pkarr.records.values())
 
             (first,) = sockets(h)
-            await until(lambda: said(first))
+            await until(lambda: is_published(first))
             h.endpoint.rebuild()
             await until(lambda: len(sockets(h)) == 2)
             second = sockets(h)[1]
-            await until(lambda: said(second) and said(relay.url))
-            assert not said(first)
+            await until(lambda: is_published(second) and is_published(relay.url))
+            assert not is_published(first)
 
 
-async def test_what_goes_wrong_is_told_and_changes_nothing(stage: RelayRig) -> None:
-    async with stage.relay() as relay:
-        with at_home(stage, relay) as h, apart(stage, relay) as far:
-            by_relay(far, h, relay)
+async def test_a_failed_rebuild_is_reported_and_changes_nothing(rig: RelayRig) -> None:
+    async with rig.relay() as relay:
+        with hub_on_relay(rig, relay) as h, relay_only_node(rig, relay) as far:
+            connect_by_relay(far, h, relay)
             before, limits = sockets(h), resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
             try:
                 h.endpoint.rebuild()
-                error = told(h.endpoint.rebuilt)
+                error = poll_result(h.endpoint.rebuilt)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
             assert "Too many open files" in error
             assert h.endpoint.rebuilt() is None
             assert sockets(h) == before
             rebuild(h)
-            by_relay(far, h, relay)
+            connect_by_relay(far, h, relay)
 
 
-def test_an_endpoint_without_relays_has_none_to_be_made_anew_for() -> None:
+def test_an_endpoint_without_relays_cannot_be_rebuilt() -> None:
     with hub() as h:
         with pytest.raises(RuntimeError, match="has no relays"):
             h.endpoint.rebuild()
@@ -310,13 +313,13 @@ def test_an_endpoint_without_relays_has_none_to_be_made_anew_for() -> None:
         assert h.endpoint.lost_relays() == []
 
 
-async def test_an_endpoint_with_several_relays_says_which_one_is_gone(stage: RelayRig) -> None:
-    async with stage.relay() as one, stage.relay() as other:
-        options = with_relay(stage, one) | {"relay_urls": [one.url, other.url]}
+async def test_an_endpoint_with_several_relays_reports_the_lost_one(rig: RelayRig) -> None:
+    async with rig.relay() as one, rig.relay() as other:
+        options = with_relay(rig, one) | {"relay_urls": [one.url, other.url]}
         with hub(**options) as h:
             wait_until(lambda: connected(h))
             dies = one if h.endpoint.relay_urls() == [f"{one.url}/"] else other
             assert h.endpoint.lost_relays() == []
             await asyncio.to_thread(dies.relay.close)
-            assert told(lambda: h.endpoint.lost_relays() or None) == [f"{dies.url}/"]
+            assert poll_result(lambda: h.endpoint.lost_relays() or None) == [f"{dies.url}/"]
             assert h.endpoint.lost_relays() == []

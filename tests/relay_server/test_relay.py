@@ -1,4 +1,4 @@
-"""A relay of ours between a hub and its spokes: who gets through, by which way, and what is shown of it."""
+"""A relay between a hub and its spokes: admission, the choice of path, and what is reported about them."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ from broker.relay_server import RelayConfig, RelayServer
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, Numbers, serving, spokes, until
 
-ANSWER = 15.0
+CALL_TIMEOUT = 15.0
 """Seconds for a call that may have to wait for its relay."""
 
 
-async def test_a_spoke_reaches_a_hub_by_relay_alone_and_moves_to_a_direct_path(stage: RelayRig) -> None:
+async def test_a_spoke_reaches_a_hub_by_relay_alone_and_moves_to_a_direct_path(rig: RelayRig) -> None:
     async with (
-        stage.relay() as relay,
-        stage.hub(relay.url) as hub,
-        serving(relay_only_ticket(hub), "answers", options=stage.options, echo=lambda text: text),
-        spokes(relay_only_ticket(hub), "asks", options=stage.options) as (asks,),
+        rig.relay() as relay,
+        rig.hub(relay.url) as hub,
+        serving(relay_only_ticket(hub), "answers", options=rig.options, echo=lambda text: text),
+        spokes(relay_only_ticket(hub), "asks", options=rig.options) as (asks,),
     ):
-        assert await asks.call("echo", {"text": "through"}, timeout=ANSWER) == "through"
+        assert await asks.call("echo", {"text": "through"}, timeout=CALL_TIMEOUT) == "through"
         assert relay.relay.counters()["clients"] >= 3
         await until(lambda: (stats := asks.stats()) is not None and stats.path == "direct")
         await until(lambda: Numbers(hub)("spokes_connected", path="direct") == 2)
-        # Who has moved before its first message came is not seen to move.
+        # A spoke that goes direct before its first message arrives is not counted as a path change.
         assert Numbers(hub)("path_changes_total", to="direct") <= 2
         assert Numbers(hub)("path_changes_total", to="relay") == 0
-        assert await asks.call("echo", {"text": "still"}, timeout=ANSWER) == "still"
+        assert await asks.call("echo", {"text": "still"}, timeout=CALL_TIMEOUT) == "still"
 
 
-async def test_where_there_is_no_direct_path_the_relay_stays_and_is_shown(stage: RelayRig) -> None:
+async def test_where_there_is_no_direct_path_the_relay_stays_and_is_shown(rig: RelayRig) -> None:
     async with (
-        stage.relay() as relay,
-        stage.hub(relay.url) as hub,
-        spokes(hub.ticket, "far", options=stage.relay_only_options) as (far,),
+        rig.relay() as relay,
+        rig.hub(relay.url) as hub,
+        spokes(hub.ticket, "far", options=rig.relay_only_options) as (far,),
     ):
-        (row,) = await far.call("hub.spokes", timeout=ANSWER)
+        (row,) = await far.call("hub.spokes", timeout=CALL_TIMEOUT)
         assert row["path"] == "relay"
         assert 0 < row["rtt_ms"] < 1_000
         assert (stats := far.stats()) is not None
@@ -54,57 +54,59 @@ async def test_where_there_is_no_direct_path_the_relay_stays_and_is_shown(stage:
         assert Numbers(hub)("spokes_connected", path="relay") == 1
         assert Numbers(hub)("path_changes_total") == 0
         assert relay.relay.counters()["packets_in"] > 0
-        await until(lambda: _left(relay) == 0)
+        await until(lambda: _unaccounted_packets(relay) == 0)
 
 
-def _left(relay: RelayServer) -> int:
-    """Packets that somebody was too slow for, and those that are on their way (docs/relays.md)."""
+def _unaccounted_packets(relay: RelayServer) -> int:
+    """Return the packets that are in flight or were dropped for a slow receiver (docs/relays.md)."""
     counters = relay.relay.counters()
     return counters["packets_in"] - counters["packets_out"] - counters["packets_dropped"]
 
 
-async def test_a_relay_is_asked_for_the_public_address_at_the_port_that_is_named(stage: RelayRig) -> None:
-    """iroh's own answers at another one than its URL's."""
+async def test_address_discovery_uses_relay_quic_port(rig: RelayRig) -> None:
+    """iroh's own relay answers address discovery on a different port than its URL's."""
     with socket.socket(type=socket.SOCK_DGRAM) as asked:
         asked.bind(("127.0.0.1", 0))
         asked.setblocking(False)
-        async with stage.relay() as relay, stage.hub(relay.url, relay_quic_port=asked.getsockname()[1]):
-            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(asked, 2_000), ANSWER)
+        async with rig.relay() as relay, rig.hub(relay.url, relay_quic_port=asked.getsockname()[1]):
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(asked, 2_000), CALL_TIMEOUT)
 
 
-async def test_a_plain_relay_relays(stage: RelayRig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_plain_relay_relays(rig: RelayRig, caplog: pytest.LogCaptureFixture) -> None:
     async with (
-        stage.relay(tls_cert=None, tls_key=None) as relay,
-        stage.hub(relay.url, relay_ca=None) as hub,
+        rig.relay(tls_cert=None, tls_key=None) as relay,
+        rig.hub(relay.url, relay_ca=None) as hub,
         spokes(relay_only_ticket(hub), "far", options=replace(FAST, bind="[::1]:0")) as (far,),
     ):
         assert relay.url.startswith("http://")
         assert relay.relay.quic_address() is None
-        assert await far.call("hub.topics", timeout=ANSWER) == []
+        assert await far.call("hub.topics", timeout=CALL_TIMEOUT) == []
         assert "NO TLS" in caplog.text
 
 
-async def test_only_admitted_node_ids_get_through_and_those_taken_off_are_cut(stage: RelayRig, tmp_path: Path) -> None:
+async def test_only_listed_node_ids_are_admitted_and_removed_ones_are_disconnected(
+    rig: RelayRig, tmp_path: Path
+) -> None:
     key, spoke_secret = tmp_path / "hub.key", ext.generate_secret()
     hub_secret = load_or_create(key)
     admitted = tmp_path / "admitted"
     names = [ext.node_id(secret) for secret in (hub_secret, spoke_secret)]
     admitted.write_text(f"{names[0]}  # the hub\n\n{names[1]}\n")
     async with (
-        stage.relay(open=False, allow_file=admitted) as relay,
-        stage.hub(relay.url, key=key) as hub,
+        rig.relay(open=False, allow_file=admitted) as relay,
+        rig.hub(relay.url, key=key) as hub,
     ):
         async with connect(
-            relay_only_ticket(hub), secret=spoke_secret, options=stage.relay_only_options, timeout=ANSWER
+            relay_only_ticket(hub), secret=spoke_secret, options=rig.relay_only_options, timeout=CALL_TIMEOUT
         ) as spoke:
-            assert await spoke.call("hub.topics", timeout=ANSWER) == []
+            assert await spoke.call("hub.topics", timeout=CALL_TIMEOUT) == []
             with pytest.raises(ConnectError, match="refuses this NodeId: this NodeId is not on the relay's list"):
-                await _refused(relay_only_ticket(hub), stage.relay_only_options)
+                await _refused(relay_only_ticket(hub), rig.relay_only_options)
             assert relay.relay.counters()["refused"] > 0
             admitted.write_text(f"{names[0]}\n")
             await until(lambda: relay.relay.counters()["cut"] == 1)
             await until(lambda: not spoke.connected)
-        await until(lambda: relay.relay.counters()["clients"] <= 2)  # the hub, and its probe on the hub's word
+        await until(lambda: relay.relay.counters()["clients"] <= 2)  # the hub and its prober
 
 
 async def _refused(ticket: str, options: SpokeOptions) -> None:
@@ -112,24 +114,26 @@ async def _refused(ticket: str, options: SpokeOptions) -> None:
         raise AssertionError("it got through")
 
 
-async def test_a_wrong_certificate_is_named_and_nobody_waits_for_ever(stage: RelayRig, tmp_path: Path) -> None:
+async def test_an_unusable_relay_fails_the_connect_with_a_reason(rig: RelayRig, tmp_path: Path) -> None:
     other = RelayRig(tmp_path / "other")
-    async with stage.relay() as relay, stage.hub(relay.url) as hub:
+    async with rig.relay() as relay, rig.hub(relay.url) as hub:
         with pytest.raises(ConnectError, match="certificate is signed by nobody who is believed here"):
             await _refused(relay_only_ticket(hub), other.relay_only_options)
         with pytest.raises(ConnectError, match="certificate is signed by nobody who is believed here"):
             await _refused(relay_only_ticket(hub), replace(FAST, bind="[::1]:0"))
         ticket = Ticket.decode(hub.ticket)
-        away = replace(ticket, addrs=(), relays=(relay.url.replace("127.0.0.1", "127.0.0.2"),)).encode()
-        with pytest.raises(ConnectError, match="cannot be used"):
-            await _refused(away, stage.relay_only_options)
+        with socket.socket() as not_listening:
+            not_listening.bind(("127.0.0.1", 0))
+            url = f"https://127.0.0.1:{not_listening.getsockname()[1]}"
+            with pytest.raises(ConnectError, match="cannot be used"):
+                await _refused(replace(ticket, addrs=(), relays=(url,)).encode(), rig.relay_only_options)
 
 
-async def test_a_renewed_certificate_is_shown_without_a_restart(stage: RelayRig) -> None:
-    fresh = RelayRig(stage.ca.parent / "fresh")
-    async with stage.relay() as relay:
-        stage.issued.cert.write_bytes(fresh.issued.cert.read_bytes())
-        stage.issued.key.write_bytes(fresh.issued.key.read_bytes())
+async def test_a_renewed_certificate_is_used_without_a_restart(rig: RelayRig) -> None:
+    fresh = RelayRig(rig.ca.parent / "fresh")
+    async with rig.relay() as relay:
+        rig.issued.cert.write_bytes(fresh.issued.cert.read_bytes())
+        rig.issued.key.write_bytes(fresh.issued.key.read_bytes())
         async with asyncio.timeout(20):
             while True:
                 async with fresh.hub(relay.url) as hub:
@@ -137,13 +141,13 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(stage: RelayRig)
                         async with connect(
                             relay_only_ticket(hub), options=fresh.relay_only_options, timeout=3
                         ) as spoke:
-                            assert await spoke.call("hub.topics", timeout=ANSWER) == []
+                            assert await spoke.call("hub.topics", timeout=CALL_TIMEOUT) == []
                             return
                     except ConnectError:
                         continue
 
 
-async def test_a_list_that_is_not_read_to_its_end_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_oversized_allow_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.relay_server.MAX_FILE_BYTES", 100)
     (tmp_path / "admitted").write_text("# nobody\n" * 12)
     config = RelayConfig(bind="127.0.0.1:0", http="", allow_file=tmp_path / "admitted")
