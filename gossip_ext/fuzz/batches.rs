@@ -18,8 +18,9 @@ use std::sync::LazyLock;
 
 use iroh::{PublicKey, SecretKey};
 use serde_json::Value;
-use wire::batch::{CONTEXT, Item, MAX_SEQ, epoch_text, open};
-use wire::{event, verify::template};
+use wire::batch::{CONTEXT, MAX_SEQ, epoch_text};
+use wire::event;
+use wire::verify::{Item, open, template};
 
 const TOPIC: &str = "t";
 const EPOCH: u64 = 0x0123_4567_89ab_cdef;

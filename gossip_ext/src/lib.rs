@@ -3,10 +3,12 @@
 #![deny(missing_docs)]
 #![deny(unsafe_code)]
 
+mod endpoint;
 mod gossip;
 mod net;
 mod python;
 mod relay;
+mod runtime;
 mod wire;
 
 /// The module.
@@ -23,13 +25,13 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::overview::Overview;
     #[pymodule_export]
+    use crate::python::relay::Relay;
+    #[pymodule_export]
     use crate::python::runtime::{drive, forget, runtime_stats, start_thread};
     #[pymodule_export]
     use crate::python::stats::ConnectionStats;
     #[pymodule_export]
     use crate::python::swarm::Swarm;
-    #[pymodule_export]
-    use crate::relay::server::Relay;
 
     use pyo3::prelude::*;
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::gossip::overlay::Gossip;
 use crate::gossip::swarm::{Outgoing, Phase, Shared};
 use crate::net::core::Core;
-use crate::python::inbox::Told;
+use crate::runtime::inbox::Told;
 use crate::wire::batch::{self, Builder, Push};
 use crate::wire::chain::OutChains;
 use crate::wire::chunk;
@@ -169,7 +169,7 @@ impl Sending<'_> {
         let limit = shared.payload_bytes;
         for chunk in chunk::split(&shared.topic, &gossip.secret, origin, event, limit) {
             self.make_room(chunk.len()).await;
-            shared.node(gossip).broadcast_chunk(&chunk);
+            gossip.node(shared).broadcast_chunk(&chunk);
             shared.totals.chunks_out.inc();
         }
     }
@@ -229,7 +229,7 @@ impl Sending<'_> {
 
     async fn broadcast(&mut self, bytes: Bytes) {
         self.make_room(bytes.len()).await;
-        self.shared.node(self.gossip).broadcast(bytes);
+        self.gossip.node(self.shared).broadcast(bytes);
     }
 
     /// Counts a message that is about to be sent, and waits while the neighbours' queues are full.

@@ -6,21 +6,19 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use iroh::PublicKey;
-use iroh::endpoint::{Connection, RecvStream, SendStream};
+use iroh::endpoint::{Connection, SendStream};
 use iroh_gossip::proto::TopicId;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::gossip::lock;
 use crate::gossip::message::{self, Framed, Kind};
-use crate::gossip::overlay::Gossip;
-use crate::net::{close, stream};
-use crate::wire::frame::Decoder;
+use crate::runtime::counters::Counters;
+use crate::wire::close;
 
 /// Bytes that wait for one peer, beside the megabyte that QUIC holds. A hub keeps less than that under way in a swarm.
 const QUEUE_BYTES: usize = 2 * 1024 * 1024;
@@ -37,12 +35,6 @@ const MAX_BLOCK: Duration = Duration::from_millis(500);
 
 /// How long QUIC may take to accept one message before the peer is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a request to join waits for this endpoint to enter that swarm: the hub invites both at the same time.
-const JOIN_WAIT: Duration = Duration::from_secs(2);
-
-/// Messages that one stream hands over before other tasks get their turn.
-const TURN: u32 = 8;
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -84,6 +76,11 @@ impl Link {
     /// Whether a connection was adopted.
     pub fn is_connected(&self) -> bool {
         self.connection.borrow().is_some()
+    }
+
+    /// Returns a receiver that always holds the newest connection.
+    pub fn watch_connection(&self) -> watch::Receiver<Option<Connection>> {
+        self.connection.subscribe()
     }
 
     /// Queues a message. False if it was dropped for lack of room.
@@ -149,35 +146,15 @@ impl Link {
         self.written.notify_waiters();
     }
 
-    fn clear(&self) {
+    pub fn clear(&self) {
         *lock(&self.queue) = Queue::default();
         self.written.notify_waiters();
     }
 }
 
-/// Writes to a peer until no connection to it is left, and then tells the swarms.
-pub async fn run(gossip: Arc<Gossip>, link: Arc<Link>) {
-    let mut newest = link.connection.subscribe();
-    if newest.borrow().is_none() {
-        tokio::select! {
-            _ = gossip.dial(link.peer) => {}
-            _ = newest.changed() => {}
-        }
-    }
-    loop {
-        let connection = newest.borrow_and_update().clone();
-        match connection.filter(|connection| connection.close_reason().is_none()) {
-            Some(connection) => write(&gossip, &link, &connection, &mut newest).await,
-            None => break,
-        }
-    }
-    link.clear();
-    gossip.disconnected(&link.peer);
-}
-
 /// Returns when the connection has ended, or another one has taken its place.
-async fn write(
-    gossip: &Gossip,
+pub async fn write(
+    counters: &Counters,
     link: &Link,
     connection: &Connection,
     newest: &mut watch::Receiver<Option<Connection>>,
@@ -199,7 +176,7 @@ async fn write(
             Ok(Some(())) => continue,
             Ok(None) => close::unused(),
             Err(_) => {
-                gossip.counters.gossip_stalled.inc();
+                counters.gossip_stalled.inc();
                 close::stalled(WRITE_TIMEOUT)
             }
         };
@@ -229,56 +206,4 @@ async fn write_one(
         streams.remove(&topic);
     }
     Some(())
-}
-
-/// Reads the streams of a connection until it ends.
-pub async fn read(gossip: Arc<Gossip>, connection: Connection) {
-    let mut streams = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = connection.accept_uni() => match accepted {
-                Ok(stream) => {
-                    streams.spawn(read_stream(gossip.clone(), connection.remote_id(), stream));
-                }
-                Err(_) => break,
-            },
-            Some(_) = streams.join_next() => {}
-        }
-    }
-    // What arrived before the end can still be read.
-    streams.detach_all();
-}
-
-/// Hands the messages of one stream to their swarm. Ends with the stream, or at the first frame that is invalid.
-async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStream) -> Option<()> {
-    let mut decoder = Decoder::new(gossip.message_bytes);
-    let mut next = async || loop {
-        if let Some(frame) = decoder.next_frame().ok()? {
-            return Some(frame);
-        }
-        stream::fill(&mut stream, &mut decoder).await.ok()??;
-    };
-    let topic = TopicId::from_bytes(next().await?[..].try_into().ok()?);
-    let mut turn = 0;
-    loop {
-        let frame = next().await?;
-        let kind = Kind::of(&frame);
-        gossip.count_in(kind, frame.len());
-        let swarm = match kind {
-            Kind::Join => timeout(JOIN_WAIT, gossip.entered(&topic)).await.ok(),
-            _ => gossip.swarm(&topic),
-        };
-        if let Some(swarm) = swarm {
-            if kind == Kind::Payload {
-                gossip.room(&swarm, Some(&peer)).await;
-            }
-            swarm
-                .node(&gossip)
-                .receive(peer, kind, message::decode(&frame)?);
-        }
-        turn = (turn + 1) % TURN;
-        if turn == 0 {
-            tokio::task::yield_now().await;
-        }
-    }
 }

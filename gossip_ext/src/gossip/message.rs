@@ -8,7 +8,8 @@ use bytes::{Bytes, BytesMut};
 use iroh::{EndpointAddr, PublicKey, RelayUrl};
 use iroh_gossip::proto::{PeerData, topic};
 
-use crate::wire::{batch, frame};
+use crate::wire::batch;
+use crate::wire::frame;
 
 /// A message of one swarm.
 pub type Message = topic::Message<PublicKey>;

@@ -2,105 +2,23 @@
 //! asks for. Nothing here waits, so no peer can hold up another. Connections are in link.rs; wire/tree.rs decides when
 //! the broadcast tree changes.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, MutexGuard};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
 use iroh::PublicKey;
-use iroh_gossip::proto::topic::{InEvent, OutEvent, State, Timer};
-use iroh_gossip::proto::util::TimerMap;
-use iroh_gossip::proto::{Command, Config, Event, HyparviewConfig, PlumtreeConfig, Scope};
-use rand::rngs::StdRng;
+use iroh_gossip::proto::topic::{InEvent, OutEvent, Timer};
+use iroh_gossip::proto::{Command, Event, PeerData, Scope, TopicId};
 use tokio::time::Instant;
 
 use crate::gossip::message::{self, Framed, Kind, Message};
-use crate::gossip::overlay::Gossip;
+use crate::gossip::protocol::{FIRST_GRAFT, NEXT_GRAFT, Payload, Protocol, SHUFFLE};
 use crate::gossip::swarm::Shared;
-use crate::wire::tree::Tree;
-
-/// How long a payload is held to answer grafts, 30 s by default: at 50,000 events/s of 256 B that would be 170 MB a swarm.
-/// Older gaps are repaired by stream.
-const KEEP_PAYLOADS: Duration = Duration::from_secs(5);
-
-/// How long the id of a payload is remembered, 90 s by default. It must outlive caches and the queues of slow members:
-/// with 15 s and a machine five times overloaded, messages came round again. At the rate above it is 10 MB.
-const KEEP_IDS: Duration = Duration::from_secs(60);
-
-/// How often payloads and ids are cleaned.
-const EVICT: Duration = Duration::from_millis(500);
-
-/// How long announcements are gathered into one packet, 5 ms by default. With that a member of 50 sent four packets a
-/// delivery.
-const ANNOUNCE: Duration = Duration::from_millis(50);
-
-/// The delays of the timers for a first and a further graft. They only identify those timers, whose types are private:
-/// [`Tree`] decides when they are due.
-const FIRST_GRAFT: Duration = Duration::from_nanos(1);
-const NEXT_GRAFT: Duration = Duration::from_nanos(2);
-
-/// How often members exchange lists of peers. It costs a new connection, so an idle swarm leaves it out.
-const SHUFFLE: Duration = Duration::from_secs(60);
-
-/// A peer that does not answer within 500 ms (the default) is taken for dead; a first dial needs longer.
-const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::runtime::counters::Traffic;
 
 /// Neighbours that a newcomer asks for. They make room for it. Further ones, up to the second number, do not.
 const FIRST_NEIGHBOURS: usize = 2;
 const ENOUGH_NEIGHBOURS: usize = 4;
-
-/// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
-const PEER_BYTES: usize = 480;
-
-/// Neighbours of a hub that feeds a swarm; any other member has five. Each costs the hub's uplink a copy of everything.
-const HUB_NEIGHBOURS: usize = 3;
-
-/// Hops that another parent must save for a member to change to it, where all messages start at the hub. With the default
-/// of 7 a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long. With several
-/// origins a low value would change the tree for each of them in turn.
-const SHORTCUT_HOPS: u16 = 2;
-
-fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
-    // This node, 3 of the active view and 4 of the passive, when they fit.
-    let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
-    let defaults = HyparviewConfig::default();
-    let active = defaults.shuffle_active_view_count.min(listed);
-    Config {
-        membership: HyparviewConfig {
-            active_view_capacity: match is_hub && hub_fed {
-                true => HUB_NEIGHBOURS,
-                false => defaults.active_view_capacity,
-            },
-            neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
-            shuffle_interval: SHUFFLE,
-            shuffle_active_view_count: active,
-            shuffle_passive_view_count: defaults.shuffle_passive_view_count.min(listed - active),
-            ..defaults
-        },
-        broadcast: PlumtreeConfig {
-            message_cache_retention: KEEP_PAYLOADS,
-            message_id_retention: KEEP_IDS,
-            cache_evict_interval: EVICT,
-            dispatch_timeout: ANNOUNCE,
-            optimization_threshold: match hub_fed {
-                true => SHORTCUT_HOPS.into(),
-                false => PlumtreeConfig::default().optimization_threshold,
-            },
-            graft_timeout_1: FIRST_GRAFT,
-            graft_timeout_2: NEXT_GRAFT,
-        },
-        max_message_size: message_bytes,
-    }
-}
-
-/// A payload that arrived for the first time.
-#[derive(Debug)]
-pub struct Payload {
-    /// A batch, a head or a chunk, unchecked.
-    pub content: Bytes,
-    /// The neighbour that sent it, if that neighbour is its origin.
-    pub origin: Option<PublicKey>,
-}
 
 /// Which changes of the tree the state machine has asked for in one step.
 #[derive(Debug, Default)]
@@ -109,63 +27,39 @@ pub struct Asked {
     prune: bool,
 }
 
-/// The protocol state of one swarm.
-#[derive(Debug)]
-pub struct Protocol {
-    /// `None` after the swarm was left.
-    state: Option<State<PublicKey, StdRng>>,
-    timers: TimerMap<Timer<PublicKey>>,
-    tree: Tree<PublicKey, Timer<PublicKey>>,
-    /// When [`run_timers`] wakes next.
-    alarm: Option<Instant>,
-    /// The timer that starts a shuffle.
-    shuffle: Option<Timer<PublicKey>>,
-    /// Whether a payload has passed since the last shuffle.
-    busy: bool,
-    /// The most neighbours that there have been.
-    most_neighbours: usize,
-    /// The neighbours.
-    pub neighbours: BTreeSet<PublicKey>,
-    /// Payloads that receive.rs has not taken yet.
-    pub received: VecDeque<Payload>,
-    /// Whether payloads were dropped from `received`.
-    pub overrun: bool,
-}
-
-impl Protocol {
-    /// The state before any peer is known.
-    pub fn new(gossip: &Gossip, is_hub: bool, hub_fed: bool) -> Self {
-        let (me, config) = (
-            gossip.secret.public(),
-            config(gossip.message_bytes, is_hub, hub_fed),
-        );
-        let address = Some(gossip.own_address());
-        Self {
-            state: Some(State::with_rng(me, address, config, rand::make_rng())),
-            timers: TimerMap::new(),
-            tree: Tree::default(),
-            alarm: None,
-            shuffle: None,
-            busy: false,
-            most_neighbours: 0,
-            neighbours: BTreeSet::new(),
-            received: VecDeque::new(),
-            overrun: false,
-        }
-    }
+/// The services that a swarm's protocol needs from its endpoint.
+pub trait Host {
+    /// Returns the endpoint's NodeId.
+    fn node_id(&self) -> PublicKey;
+    /// Returns the size limit of a gossip message in bytes.
+    fn message_bytes(&self) -> usize;
+    /// Returns the traffic counters of all swarms.
+    fn traffic(&self) -> &Traffic;
+    /// Returns the median round-trip time to the gossip peers.
+    fn round_trip(&self) -> Duration;
+    /// Queues a message for a peer, dialling it if necessary. Returns false if the peer's queue was full.
+    fn send(&self, peer: PublicKey, topic: TopicId, message: Framed) -> bool;
+    /// Records a peer's address as another member reported it. It is tried in addition to what a hub reported.
+    fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData);
 }
 
 /// The protocol of one swarm, locked for one step.
-pub struct Node<'a> {
-    /// The endpoint's gossip.
-    pub gossip: &'a Arc<Gossip>,
-    /// The swarm.
-    pub swarm: &'a Shared,
-    /// Its state.
-    pub protocol: MutexGuard<'a, Protocol>,
+pub struct Node<'a, H> {
+    host: &'a H,
+    swarm: &'a Shared,
+    protocol: MutexGuard<'a, Protocol>,
 }
 
-impl Node<'_> {
+impl<'a, H: Host> Node<'a, H> {
+    /// Locks the protocol state of a swarm.
+    pub fn lock(host: &'a H, swarm: &'a Shared) -> Self {
+        Self {
+            host,
+            swarm,
+            protocol: swarm.protocol(),
+        }
+    }
+
     /// Handles a message of a peer.
     pub fn receive(&mut self, peer: PublicKey, kind: Kind, message: Message) {
         // Plumtree would treat the sender of a late prune or graft as a neighbour from then on.
@@ -205,7 +99,7 @@ impl Node<'_> {
     /// Remembers some peers, and asks one of all that are known to be a neighbour.
     fn ask_one_of(&mut self, peers: &[PublicKey]) {
         if let Some(list) = message::peer_list(peers) {
-            self.handle(InEvent::RecvMessage(self.gossip.secret.public(), list));
+            self.handle(InEvent::RecvMessage(self.host.node_id(), list));
         }
     }
 
@@ -241,7 +135,7 @@ impl Node<'_> {
     /// them like anything else, but disconnect a neighbour that is their origin.
     pub fn broadcast_chunk(&mut self, content: &Bytes) {
         if let Some(message) = message::from_origin(content) {
-            self.handle(InEvent::RecvMessage(self.gossip.secret.public(), message));
+            self.handle(InEvent::RecvMessage(self.host.node_id(), message));
         }
     }
 
@@ -267,7 +161,7 @@ impl Node<'_> {
                 OutEvent::SendMessage(peer, message) => {
                     let framed = match last.take() {
                         Some((same, framed)) if same == message => framed,
-                        _ => message::encode(&message, self.gossip.message_bytes),
+                        _ => message::encode(&message, self.host.message_bytes()),
                     };
                     if let Some(framed) = &framed {
                         asked.graft |= framed.kind == Kind::Graft;
@@ -278,7 +172,7 @@ impl Node<'_> {
                 }
                 OutEvent::EmitEvent(event) => self.emit(event, now),
                 OutEvent::ScheduleTimer(delay, timer) => self.schedule(delay, timer, now),
-                OutEvent::PeerData(peer, data) => self.gossip.learn_from_swarm(peer, &data),
+                OutEvent::PeerData(peer, data) => self.host.learn_from_swarm(peer, &data),
                 // Other swarms may use the connection. The watchdog closes it when none does.
                 OutEvent::DisconnectPeer(_) => {}
             }
@@ -304,7 +198,7 @@ impl Node<'_> {
             _ => {}
         }
         let bytes = message.bytes.len() as u64;
-        match self.gossip.send(peer, self.swarm.topic_id, message) {
+        match self.host.send(peer, self.swarm.topic_id, message) {
             true => self.swarm.totals.sent_bytes.add(bytes),
             false => self.swarm.totals.unsent.inc(),
         }
@@ -315,16 +209,16 @@ impl Node<'_> {
         match event {
             Event::NeighborUp(peer) => {
                 protocol.neighbours.insert(peer);
-                self.gossip.traffic.gossip_neighbours_up.inc();
+                self.host.traffic().gossip_neighbours_up.inc();
             }
             Event::NeighborDown(peer) => {
                 protocol.neighbours.remove(&peer);
                 protocol.tree.unprune(&peer);
-                self.gossip.traffic.gossip_neighbours_down.inc();
+                self.host.traffic().gossip_neighbours_down.inc();
             }
             Event::Received(payload) => {
                 let from = payload.delivered_from;
-                if from == self.gossip.secret.public() {
+                if from == self.host.node_id() {
                     return;
                 }
                 protocol.busy = true;
@@ -355,7 +249,7 @@ impl Node<'_> {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let graft = self.protocol.tree.next_due(self.gossip.round_trip());
+        let graft = self.protocol.tree.next_due(self.host.round_trip());
         let graft = graft.map(|due| self.swarm.began + due);
         let timer = self.protocol.timers.first().copied();
         graft.into_iter().chain(timer).min()
@@ -372,7 +266,7 @@ impl Node<'_> {
                 self.handle(InEvent::TimerExpired(timer));
             }
         }
-        let (round_trip, elapsed) = (self.gossip.round_trip(), now - self.swarm.began);
+        let (round_trip, elapsed) = (self.host.round_trip(), now - self.swarm.began);
         while let Some(timer) = self.protocol.tree.take_due(round_trip, elapsed) {
             if self.handle(InEvent::TimerExpired(timer)).graft {
                 for timer in self.protocol.tree.take_unasked() {
@@ -386,9 +280,9 @@ impl Node<'_> {
 }
 
 /// Fires the timers of a swarm, for ever.
-pub async fn run_timers(gossip: &Arc<Gossip>, swarm: &Shared) {
+pub async fn run_timers(host: &impl Host, swarm: &Shared) {
     loop {
-        let due = swarm.node(gossip).fire();
+        let due = Node::lock(host, swarm).fire();
         let changed = swarm.timers_changed.notified();
         match due {
             Some(due) => drop(tokio::time::timeout_at(due, changed).await),

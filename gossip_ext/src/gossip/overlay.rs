@@ -9,27 +9,30 @@ use std::time::Duration;
 
 use iroh::address_lookup::EndpointInfo;
 use iroh::address_lookup::memory::MemoryLookup;
-use iroh::endpoint::Connection;
+use iroh::endpoint::{Connection, RecvStream};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use iroh::{EndpointAddr, PublicKey, SecretKey};
 use iroh_gossip::proto::topic::InEvent;
 use iroh_gossip::proto::{PeerData, TopicId};
 use n0_future::StreamExt;
 use tokio::sync::{Notify, OnceCell};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::gossip::link::{self, Link};
 use crate::gossip::lock;
 use crate::gossip::message::{self, Framed, Kind};
-use crate::gossip::peers::Live;
+use crate::gossip::node::{Host, Node};
 use crate::gossip::swarm::Shared;
 use crate::net::admission::Admission;
-use crate::net::metrics::{Counters, Traffic};
+use crate::net::gossip_peers::Live;
+use crate::net::paths;
 use crate::net::sockets::Sockets;
-use crate::net::{close, paths};
-
-/// The ALPN of iroh-gossip.
-pub const GOSSIP: &[u8] = b"/iroh-gossip/1";
+use crate::net::stream;
+use crate::runtime::counters::{Counters, Traffic};
+use crate::wire::alpn::GOSSIP;
+use crate::wire::close;
+use crate::wire::frame::Decoder;
 
 /// Below it iroh-gossip panics; above it one message is a second of a slow uplink.
 pub const MESSAGE_BYTES: std::ops::RangeInclusive<usize> = 512..=65_536;
@@ -49,6 +52,12 @@ const FRESH: Duration = Duration::from_secs(3);
 
 /// How long each step of closing may take, before everything is dropped.
 const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+
+/// How long a request to join waits for this endpoint to enter that swarm: the hub invites both at the same time.
+const JOIN_WAIT: Duration = Duration::from_secs(2);
+
+/// Messages that one stream hands over before other tasks get their turn.
+const TURN: u32 = 8;
 
 /// Where peers can be dialled.
 #[derive(Debug, Default)]
@@ -76,7 +85,8 @@ pub struct Gossip {
     /// Whether a connection to a peer that is no hub needs a direct path.
     pub direct_only: AtomicBool,
     sockets: Arc<Sockets>,
-    admission: Arc<Admission>,
+    /// The endpoint's admission control, which also tracks the gossip connections.
+    pub admission: Arc<Admission>,
     places: Mutex<Places>,
     lookup: MemoryLookup,
     own_address: Mutex<PeerData>,
@@ -134,17 +144,6 @@ impl Gossip {
         self.lookup.set_endpoint_info(addr);
     }
 
-    /// Records where a member says that a peer can be dialled. It is tried beside what a hub has told.
-    pub fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
-        if let Some(address) = message::decode_address(peer, data) {
-            let known = &mut lock(&self.places).from_swarms;
-            if known.len() >= LEARNT {
-                known.clear();
-            }
-            known.insert(peer, address);
-        }
-    }
-
     /// All known addresses of a peer. iroh itself asks a lookup only while it has no path, and a dead one counts for a while.
     pub fn address(&self, peer: PublicKey) -> EndpointAddr {
         let known = self.lookup.get_endpoint_info(peer);
@@ -170,11 +169,6 @@ impl Gossip {
     }
 
     // Connections.
-
-    /// The median round trip to the peers.
-    pub fn round_trip(&self) -> Duration {
-        *lock(&self.round_trip)
-    }
 
     /// Records a new measurement of it.
     pub fn set_round_trip(&self, round_trip: Duration) {
@@ -229,7 +223,7 @@ impl Gossip {
             return false;
         }
         self.link(connection.remote_id()).adopt(connection.clone());
-        tokio::spawn(link::read(self.clone(), connection));
+        tokio::spawn(read_connection(self.clone(), connection));
         true
     }
 
@@ -253,7 +247,7 @@ impl Gossip {
     fn link(self: &Arc<Self>, peer: PublicKey) -> Arc<Link> {
         let start = || {
             let link = Arc::new(Link::new(peer));
-            tokio::spawn(link::run(self.clone(), link.clone()));
+            tokio::spawn(run_link(self.clone(), link.clone()));
             link
         };
         lock(&self.links).entry(peer).or_insert_with(start).clone()
@@ -263,27 +257,11 @@ impl Gossip {
     pub fn disconnected(self: &Arc<Self>, peer: &PublicKey) {
         lock(&self.links).remove(peer);
         for swarm in self.swarms() {
-            swarm.node(self).disconnected(*peer);
+            self.node(&swarm).disconnected(*peer);
         }
     }
 
     // Messages.
-
-    /// Queues a message for a peer, which is dialled if need be. False if the message was dropped for lack of room.
-    pub fn send(self: &Arc<Self>, peer: PublicKey, topic: TopicId, message: Framed) -> bool {
-        let (kind, bytes) = (message.kind, message.bytes.len() as u64);
-        if !self.link(peer).send(topic, message) {
-            return false;
-        }
-        if kind == Kind::Payload {
-            self.traffic.gossip_data_out.inc();
-            self.traffic.gossip_data_bytes_out.add(bytes);
-        } else {
-            self.traffic.gossip_control_out.inc();
-            self.traffic.gossip_control_bytes_out.add(bytes);
-        }
-        true
-    }
 
     /// Counts a message that has arrived.
     pub fn count_in(&self, kind: Kind, bytes: usize) {
@@ -315,11 +293,16 @@ impl Gossip {
 
     // Swarms.
 
+    /// Locks the protocol of a swarm for one step.
+    pub fn node<'a>(self: &'a Arc<Self>, swarm: &'a Shared) -> Node<'a, Arc<Self>> {
+        Node::lock(self, swarm)
+    }
+
     /// Adds a swarm. One with the same id that is still being left ends now.
     pub fn enter(self: &Arc<Self>, swarm: &Arc<Shared>) {
         let before = lock(&self.swarms).insert(swarm.topic_id, Arc::downgrade(swarm));
         if let Some(before) = before.as_ref().and_then(Weak::upgrade) {
-            before.node(self).quit();
+            self.node(&before).quit();
         }
         self.swarm_entered.notify_waiters();
     }
@@ -361,7 +344,7 @@ impl Gossip {
 
     fn tell_swarms(self: &Arc<Self>, event: &InEvent<PublicKey>) {
         for swarm in self.swarms() {
-            swarm.node(self).handle(event.clone());
+            self.node(&swarm).handle(event.clone());
         }
     }
 
@@ -383,6 +366,123 @@ impl Gossip {
             }
         };
         let _ = timeout(CLOSE_LIMIT, flushed).await;
+    }
+}
+
+impl Host for Arc<Gossip> {
+    fn node_id(&self) -> PublicKey {
+        self.secret.public()
+    }
+
+    fn message_bytes(&self) -> usize {
+        self.message_bytes
+    }
+
+    fn traffic(&self) -> &Traffic {
+        &self.traffic
+    }
+
+    fn round_trip(&self) -> Duration {
+        *lock(&self.round_trip)
+    }
+
+    fn send(&self, peer: PublicKey, topic: TopicId, message: Framed) -> bool {
+        let (kind, bytes) = (message.kind, message.bytes.len() as u64);
+        if !self.link(peer).send(topic, message) {
+            return false;
+        }
+        if kind == Kind::Payload {
+            self.traffic.gossip_data_out.inc();
+            self.traffic.gossip_data_bytes_out.add(bytes);
+        } else {
+            self.traffic.gossip_control_out.inc();
+            self.traffic.gossip_control_bytes_out.add(bytes);
+        }
+        true
+    }
+
+    fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
+        if let Some(address) = message::decode_address(peer, data) {
+            let known = &mut lock(&self.places).from_swarms;
+            if known.len() >= LEARNT {
+                known.clear();
+            }
+            known.insert(peer, address);
+        }
+    }
+}
+
+/// Writes to a peer until no connection to it is left, and then tells the swarms.
+async fn run_link(gossip: Arc<Gossip>, link: Arc<Link>) {
+    let mut newest = link.watch_connection();
+    if newest.borrow().is_none() {
+        tokio::select! {
+            _ = gossip.dial(link.peer) => {}
+            _ = newest.changed() => {}
+        }
+    }
+    loop {
+        let connection = newest.borrow_and_update().clone();
+        match connection.filter(|connection| connection.close_reason().is_none()) {
+            Some(connection) => {
+                link::write(&gossip.counters, &link, &connection, &mut newest).await
+            }
+            None => break,
+        }
+    }
+    link.clear();
+    gossip.disconnected(&link.peer);
+}
+
+/// Reads the streams of a connection until it ends.
+async fn read_connection(gossip: Arc<Gossip>, connection: Connection) {
+    let mut streams = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = connection.accept_uni() => match accepted {
+                Ok(stream) => {
+                    streams.spawn(read_stream(gossip.clone(), connection.remote_id(), stream));
+                }
+                Err(_) => break,
+            },
+            Some(_) = streams.join_next() => {}
+        }
+    }
+    // What arrived before the end can still be read.
+    streams.detach_all();
+}
+
+/// Hands the messages of one stream to their swarm. Ends with the stream, or at the first frame that is invalid.
+async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStream) -> Option<()> {
+    let mut decoder = Decoder::new(gossip.message_bytes);
+    let mut next = async || loop {
+        if let Some(frame) = decoder.next_frame().ok()? {
+            return Some(frame);
+        }
+        stream::fill(&mut stream, &mut decoder).await.ok()??;
+    };
+    let topic = TopicId::from_bytes(next().await?[..].try_into().ok()?);
+    let mut turn = 0;
+    loop {
+        let frame = next().await?;
+        let kind = Kind::of(&frame);
+        gossip.count_in(kind, frame.len());
+        let swarm = match kind {
+            Kind::Join => timeout(JOIN_WAIT, gossip.entered(&topic)).await.ok(),
+            _ => gossip.swarm(&topic),
+        };
+        if let Some(swarm) = swarm {
+            if kind == Kind::Payload {
+                gossip.room(&swarm, Some(&peer)).await;
+            }
+            gossip
+                .node(&swarm)
+                .receive(peer, kind, message::decode(&frame)?);
+        }
+        turn = (turn + 1) % TURN;
+        if turn == 0 {
+            tokio::task::yield_now().await;
+        }
     }
 }
 

@@ -8,16 +8,17 @@ use bytes::Bytes;
 use iroh::PublicKey;
 use tokio::time::Instant;
 
-use crate::gossip::node::Payload;
+use crate::gossip::protocol::Payload;
 use crate::gossip::swarm::Shared;
 use crate::net::core::Core;
-use crate::python::inbox::Told;
-use crate::python::process::PerProcess;
-use crate::wire::batch::{Fault, HASH, Header, Item, Kind, Memory, Opened, epoch_text};
+use crate::runtime::inbox::Told;
+use crate::runtime::process::PerProcess;
+use crate::wire::batch::{HASH, Header, Kind, epoch_text};
 use crate::wire::chain::{Chains, Verdict};
 use crate::wire::chunk::{self, EventId};
 use crate::wire::event::Template;
 use crate::wire::run::{self, Checked};
+use crate::wire::verify::{Fault, Item, Memory, Opened};
 
 /// Messages that are opened in one go, before other tasks get their turn. A signature costs 50 us, more than all the rest;
 /// in a flood one answers for the batches that its own names, and that the one before names, and so on.
@@ -78,8 +79,8 @@ impl Hearing<'_> {
     async fn run(&mut self) {
         let shared = self.shared;
         loop {
-            if shared.inbox.full() {
-                shared.inbox.room().await;
+            if shared.inbox.share.full() {
+                shared.inbox.share.room().await;
             }
             self.tell_neighbours();
             let turn = self.take_turn();
@@ -96,7 +97,7 @@ impl Hearing<'_> {
 
     /// Takes the payloads that are waiting, as far as the inbox has room for them.
     fn take_turn(&self) -> Vec<Payload> {
-        let mut room = (self.shared.inbox.left() / GROWTH).max(1);
+        let mut room = (self.shared.inbox.share.left() / GROWTH).max(1);
         let mut protocol = self.shared.protocol();
         if std::mem::take(&mut protocol.overrun) && self.shared.lag() {
             self.shared.tell(self.core, Told::Lagged);

@@ -11,23 +11,17 @@ use iroh_gossip::proto::TopicId;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::gossip::broadcast;
-use crate::gossip::kept::Kept;
 use crate::gossip::lock;
-use crate::gossip::node::{self, Node, Protocol};
-use crate::gossip::overlay::Gossip;
-use crate::gossip::receive;
-use crate::net::connection::InboxShare;
+use crate::gossip::protocol::Protocol;
+use crate::gossip::repair_cache::Kept;
 use crate::net::core::Core;
-use crate::net::metrics::Totals;
-use crate::python::error::{Error, Result};
-use crate::python::inbox::{FRAME_COST, Item, Told};
-use crate::python::keys;
-use crate::python::runtime::{self, Writer};
-use crate::python::swarm::Join;
+use crate::runtime::counters::Totals;
+use crate::runtime::executor::{self, Writer};
+use crate::runtime::inbox::{FRAME_COST, InboxShare, Item, SwarmInbox, Telling, Told};
 use crate::wire::batch;
 use crate::wire::chunk::Reassembly;
 use crate::wire::event;
+use crate::wire::verify;
 
 /// What publish may have queued beyond what is queued for the neighbours: some ms of a flood. A queue with
 /// nothing in it takes any single publish.
@@ -40,31 +34,6 @@ const QUEUE_EVENTS: usize = 4096;
 /// oldest are dropped, and Python is told.
 const RECEIVED: std::ops::RangeInclusive<usize> = 384..=1280;
 
-/// What Python is told of a batch's events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Telling {
-    /// Whole messages.
-    Frames,
-    /// What their batch does not say of them, where that can be told apart.
-    Parts,
-    /// How many they are, where all of them are here.
-    Count,
-}
-
-impl Telling {
-    /// By its name in Python.
-    pub fn parse(name: &str) -> Result<Self> {
-        match name {
-            "frames" => Ok(Self::Frames),
-            "parts" => Ok(Self::Parts),
-            "count" => Ok(Self::Count),
-            _ => Err(Error::Value(format!(
-                "events are told as frames, parts or count, not {name:?}"
-            ))),
-        }
-    }
-}
-
 /// Who may say what in a swarm.
 #[derive(Debug)]
 pub struct Rules {
@@ -75,14 +44,6 @@ pub struct Rules {
 }
 
 impl Rules {
-    fn parse(hubs: &[String], authors: Option<&[String]>) -> Result<Self> {
-        let parse = |ids: &[String]| ids.iter().map(|id| keys::public(id)).collect::<Result<_>>();
-        Ok(Self {
-            hubs: parse(hubs)?,
-            authors: authors.map(parse).transpose()?,
-        })
-    }
-
     /// Whether this signer may speak for this author.
     pub fn allow(&self, signer: &PublicKey, author: &PublicKey) -> bool {
         let signs = signer == author || self.hubs.contains(signer);
@@ -140,6 +101,25 @@ pub enum Phase {
     Left,
 }
 
+/// The options with which a swarm is joined.
+#[derive(Debug)]
+pub struct SwarmOptions {
+    /// The topic name.
+    pub topic: String,
+    /// The swarm's id in iroh-gossip.
+    pub topic_id: TopicId,
+    /// The signers and publishers that are allowed.
+    pub rules: Rules,
+    /// Bound of what is not drained.
+    pub inbox_bytes: usize,
+    /// Bound of the kept batches.
+    pub keep_bytes: usize,
+    /// What is wanted of events.
+    pub events: Telling,
+    /// Whether events that fit no batch are sent in chunks.
+    pub chunks: bool,
+}
+
 /// The shared part of a swarm.
 #[derive(Debug)]
 pub struct Shared {
@@ -161,10 +141,8 @@ pub struct Shared {
     pub arrived: Notify,
     /// Signals a timer that is due sooner than all others.
     pub timers_changed: Notify,
-    /// What Python wants of events.
-    pub events: Telling,
     /// Undrained bytes.
-    pub inbox: InboxShare,
+    pub inbox: Arc<SwarmInbox>,
     /// Totals.
     pub totals: Totals,
     phase: watch::Sender<Phase>,
@@ -175,48 +153,44 @@ pub struct Shared {
     queue: Mutex<Queue>,
     dirty: AtomicBool,
     queued: Notify,
-    lag_waits: AtomicBool,
 }
 
 impl Shared {
     /// Before anything of it runs.
-    pub fn new(core: &Core, gossip: &Gossip, join: &Join, topic_id: TopicId) -> Result<Self> {
-        let fit = join.inbox_bytes / gossip.message_bytes;
-        let rules = Rules::parse(&join.hubs, join.authors.as_deref())?;
-        Ok(Self {
-            protocol: Mutex::new(Protocol::new(
-                gossip,
-                rules.hubs.contains(&core.id),
-                join.hub_fed,
-            )),
-            id: core.next_id(),
-            topic: join.topic.clone(),
-            topic_id,
-            payload_bytes: batch::usable(gossip.message_bytes),
+    pub fn new(id: u64, options: SwarmOptions, message_bytes: usize, protocol: Protocol) -> Self {
+        let fit = options.inbox_bytes / message_bytes;
+        Self {
+            protocol: Mutex::new(protocol),
+            id,
+            inbox: Arc::new(SwarmInbox {
+                id,
+                topic: options.topic.clone(),
+                events: options.events,
+                share: InboxShare::new(options.inbox_bytes),
+                lag_pending: AtomicBool::new(false),
+            }),
+            topic: options.topic,
+            topic_id: options.topic_id,
+            payload_bytes: batch::usable(message_bytes),
             max_received: fit.clamp(*RECEIVED.start(), *RECEIVED.end()),
-            chunks: join.chunks,
+            chunks: options.chunks,
             began: Instant::now(),
             arrived: Notify::new(),
             timers_changed: Notify::new(),
-            events: join.events,
-            inbox: InboxShare::new(join.inbox_bytes),
             totals: Totals::default(),
             phase: watch::Sender::new(Phase::In),
-            rules: RwLock::new(rules),
+            rules: RwLock::new(options.rules),
             reassembly: Mutex::default(),
-            kept: Mutex::new(Kept::new(join.keep_bytes)),
+            kept: Mutex::new(Kept::new(options.keep_bytes)),
             queue: Mutex::default(),
             dirty: AtomicBool::new(false),
             queued: Notify::new(),
-            lag_waits: AtomicBool::new(false),
-        })
+        }
     }
 
     /// From now on these may say what.
-    pub fn allow(&self, hubs: &[String], authors: Option<&[String]>) -> Result<()> {
-        let rules = Rules::parse(hubs, authors)?;
+    pub fn allow(&self, rules: Rules) {
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
-        Ok(())
     }
 
     /// Events that were queued and not yet taken.
@@ -237,15 +211,6 @@ impl Shared {
     /// The state of iroh-gossip's protocol.
     pub fn protocol(&self) -> MutexGuard<'_, Protocol> {
         lock(&self.protocol)
-    }
-
-    /// The same, to make a step with.
-    pub fn node<'a>(&'a self, gossip: &'a Arc<Gossip>) -> Node<'a> {
-        Node {
-            gossip,
-            swarm: self,
-            protocol: self.protocol(),
-        }
     }
 
     /// The large events that are not whole yet.
@@ -344,7 +309,7 @@ impl Shared {
             }),
         }
         drop(queue);
-        runtime::kick(self);
+        executor::kick(self);
         true
     }
 
@@ -359,31 +324,26 @@ impl Shared {
             .waiting
             .push_back(Outgoing::Head { author, epoch, seq });
         drop(queue);
-        runtime::kick(self);
+        executor::kick(self);
     }
 
     /// Whether LAGGED must be put in the inbox: it is not there yet.
     pub fn lag(&self) -> bool {
         self.totals.lagged.inc();
-        !self.lag_waits.swap(true, Ordering::AcqRel)
-    }
-
-    /// Python has heard of it.
-    pub fn lag_told(&self) {
-        self.lag_waits.store(false, Ordering::Release);
+        !self.inbox.lag_pending.swap(true, Ordering::AcqRel)
     }
 
     /// Of an event, here and when Python has it.
-    fn cost(&self, seq: u64, item: &batch::Item) -> usize {
+    fn cost(&self, seq: u64, item: &verify::Item) -> usize {
         let comes_back = match item.parts() {
-            Some(_) if self.events == Telling::Frames => event::left_out(&self.topic, seq),
+            Some(_) if self.inbox.events == Telling::Frames => event::left_out(&self.topic, seq),
             _ => 0,
         };
         item.bytes() + comes_back + FRAME_COST
     }
 
     /// Puts something into the inbox.
-    pub fn tell(self: &Arc<Self>, core: &Core, told: Told) {
+    pub fn tell(&self, core: &Core, told: Told) {
         let frames = match &told {
             Told::Batch(opened) => (opened.header.first..)
                 .zip(&opened.items)
@@ -392,9 +352,9 @@ impl Shared {
             _ => 0,
         };
         let cost = frames + FRAME_COST;
-        self.inbox.add(cost);
+        self.inbox.share.add(cost);
         core.inbox.push(Item::Swarm {
-            swarm: self.clone(),
+            swarm: self.inbox.clone(),
             told,
             cost,
         });
@@ -409,38 +369,5 @@ impl Writer for Shared {
     fn wake_writer(&self) {
         self.dirty.store(false, Ordering::Release);
         self.queued.notify_one();
-    }
-}
-
-/// Joins by way of `peers`, runs both directions until the swarm is left, and forgets it.
-pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peers: Vec<PublicKey>) {
-    ask(&gossip, &shared, peers);
-    let sending = async {
-        tokio::select! {
-            () = broadcast::run(&core, &gossip, &shared) => {}
-            () = node::run_timers(&gossip, &shared) => {}
-        }
-        shared.node(&gossip).quit();
-        shared.set_left();
-    };
-    tokio::join!(sending, receive::run(&core, &shared));
-    gossip.forget(&shared);
-}
-
-/// Asks each peer to let us join, once there is a connection with it.
-pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
-    for peer in peers {
-        let (gossip, shared) = (gossip.clone(), shared.clone());
-        tokio::spawn(async move {
-            let joining = async {
-                if gossip.connect(peer).await {
-                    shared.node(&gossip).join(peer);
-                }
-            };
-            tokio::select! {
-                () = joining => {}
-                () = shared.reached(Phase::Leaving) => {}
-            }
-        });
     }
 }

@@ -2,16 +2,15 @@
 //! drops large events that stay unfinished.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::PublicKey;
 use tokio::time::Instant;
 
 use crate::gossip::overlay::{DIRECT_LIMIT, Gossip};
-use crate::gossip::peers::Live;
-use crate::net::close;
-use crate::net::core::Core;
+use crate::net::gossip_peers::Live;
+use crate::wire::close;
 
 /// How often it looks.
 const LOOK: Duration = Duration::from_millis(500);
@@ -27,17 +26,16 @@ const UNUSED: Duration = Duration::from_secs(30);
 const STRANGE: u32 = 4;
 
 /// Runs until the endpoint closes.
-pub async fn run(core: Weak<Core>) {
+pub async fn run(current: impl Fn() -> Option<Arc<Gossip>>) {
     let mut strangers = Strangers::default();
     let mut last = Instant::now();
     loop {
         tokio::time::sleep(LOOK).await;
-        let Some(core) = core.upgrade() else { return };
-        let Some(gossip) = core.gossip() else { return };
+        let Some(gossip) = current() else { return };
         let now = Instant::now();
         let pause = (now - last).saturating_sub(LOOK);
         last = now;
-        let live = core.admission.peers.look(now, pause);
+        let live = gossip.admission.peers.look(now, pause);
         let (swarms, mut neighbours) = (gossip.swarms(), HashSet::new());
         for swarm in &swarms {
             neighbours.extend(&swarm.protocol().neighbours);

@@ -6,9 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use iroh::TransportAddr;
-
-use crate::relay::client;
+use iroh::{RelayUrl, TransportAddr};
 
 /// What every program takes that reads a registration.
 const MOST: usize = 16;
@@ -68,7 +66,7 @@ impl Whereabouts {
         for place in places {
             match place {
                 TransportAddr::Ip(addr) => found.push(*addr),
-                TransportAddr::Relay(url) => relays.push(TransportAddr::Relay(client::plain(url))),
+                TransportAddr::Relay(url) => relays.push(TransportAddr::Relay(plain(url))),
                 _ => {}
             }
         }
@@ -109,4 +107,23 @@ fn standings() -> HashMap<IpAddr, Standing> {
 fn is_bridge(interface: &str) -> bool {
     let interface = Path::new("/sys/class/net").join(interface);
     interface.join("bridge").exists()
+}
+
+/// A relay's URL without what [`Relays::renew`] adds to tell connections apart.
+pub fn plain(url: &RelayUrl) -> RelayUrl {
+    if url.fragment().is_none() {
+        return url.clone();
+    }
+    let mut plain = (**url).clone();
+    plain.set_fragment(None);
+    plain.into()
+}
+
+/// An address as it is shown.
+pub fn shown(addr: &TransportAddr) -> String {
+    match addr {
+        TransportAddr::Ip(addr) => addr.to_string(),
+        TransportAddr::Relay(url) => plain(url).to_string(),
+        other => format!("{other:?}"),
+    }
 }

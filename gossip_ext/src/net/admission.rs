@@ -8,13 +8,12 @@ use iroh::endpoint::{
 };
 use iroh::{EndpointAddr, PublicKey};
 
-use crate::gossip::overlay::GOSSIP;
-use crate::gossip::peers::Peers;
-use crate::net::close;
-use crate::net::metrics::Counters;
-use crate::python::error::Result;
-use crate::python::keys;
-use crate::relay::probe::PROBE;
+use crate::net::gossip_peers::Peers;
+use crate::net::keys;
+use crate::runtime::counters::Counters;
+use crate::runtime::error::Result;
+use crate::wire::alpn::{GOSSIP, PROBE};
+use crate::wire::close;
 use crate::wire::token::unhex;
 
 /// Refused peers that are remembered until Python takes them. Further ones are only counted.

@@ -12,9 +12,10 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, SendDatagramError};
 use tokio::sync::Notify;
 
-use crate::net::close::Close;
-use crate::net::metrics::{Counter, Counters};
-use crate::python::runtime::{self, Writer};
+use crate::runtime::counters::{Counter, Counters};
+use crate::runtime::executor::{self, Writer};
+use crate::runtime::inbox::InboxShare;
+use crate::wire::close::Close;
 use crate::wire::outbox::{Outbox, Push, Shared};
 
 /// How long a close waits for the peer's QUIC to acknowledge what CALLS held. A LAN needs 1 ms, a far relay 300 ms; a
@@ -45,64 +46,6 @@ pub enum Flown {
     Unsupported,
     /// The connection has ended or is ending.
     Gone,
-}
-
-/// A connection's share of the inbox, or a swarm's.
-#[derive(Debug)]
-pub struct InboxShare {
-    bytes: AtomicUsize,
-    limit: usize,
-    room: Notify,
-    /// Where its open FRAMES item is; owned by the inbox, used under its lock.
-    pub item: AtomicU64,
-}
-
-impl InboxShare {
-    /// With nothing undrained.
-    pub fn new(limit: usize) -> Self {
-        Self {
-            bytes: AtomicUsize::new(0),
-            limit,
-            room: Notify::new(),
-            item: AtomicU64::new(0),
-        }
-    }
-
-    /// Undrained bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Acquire)
-    }
-
-    /// More is undrained.
-    pub fn add(&self, cost: usize) {
-        self.bytes.fetch_add(cost, Ordering::AcqRel);
-    }
-
-    /// That much was drained. The reader goes on below half the bound: at the bound itself it would be woken for each frame.
-    pub fn release(&self, cost: usize) {
-        let before = self.bytes.fetch_sub(cost, Ordering::AcqRel);
-        let border = self.limit / 2;
-        if before > border && before - cost <= border {
-            self.room.notify_one();
-        }
-    }
-
-    /// What may still be read.
-    pub fn left(&self) -> usize {
-        self.limit.saturating_sub(self.bytes())
-    }
-
-    /// Whether the reader must stop.
-    pub fn full(&self) -> bool {
-        self.bytes() >= self.limit
-    }
-
-    /// Returns when there is room.
-    pub async fn room(&self) {
-        while self.bytes() > self.limit / 2 {
-            self.room.notified().await;
-        }
-    }
 }
 
 /// One framed connection.
@@ -199,7 +142,7 @@ impl Link {
         };
         match pushed {
             Push::Queued => {
-                runtime::kick(self);
+                executor::kick(self);
                 Sent::Queued
             }
             Push::Full => Sent::Full,

@@ -1,12 +1,13 @@
-//! One endpoint: its sockets, who may connect, and its framed connections.
+//! The connection layer of one endpoint: its sockets, admission control and framed `alkhub/1` connections.
 
 pub mod addresses;
 pub mod admission;
-pub mod bind;
-pub mod close;
 pub mod connection;
 pub mod core;
-pub mod metrics;
+pub mod gossip_peers;
+pub mod keys;
+pub mod open;
 pub mod paths;
 pub mod sockets;
+pub mod stats;
 pub mod stream;

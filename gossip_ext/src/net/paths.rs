@@ -6,7 +6,7 @@ use iroh::endpoint::PathList;
 use n0_future::StreamExt;
 
 use crate::net::connection::Link;
-use crate::net::core::Core;
+use crate::runtime::counters::Counters;
 
 /// `direct` or `relay`: the path in use. While none has been chosen, what the open ones are, `mixed` when they are both; and
 /// `none` without any. A connection that has moved to a direct path keeps the one by relay, to fall back to.
@@ -28,7 +28,7 @@ pub fn kind(paths: &PathList<'_>) -> &'static str {
 }
 
 /// Counts the changes of one connection, until it ends. Only where there are relays: without, its kind does not change.
-pub async fn count(core: Arc<Core>, link: Arc<Link>) {
+pub async fn count(counters: Arc<Counters>, link: Arc<Link>) {
     // Made before the first look: no change is missed in between.
     let mut events = link.quic.path_events();
     let handle = link.quic.weak_handle();
@@ -43,8 +43,8 @@ pub async fn count(core: Arc<Core>, link: Arc<Link>) {
         if now != last && matches!(now, "direct" | "relay") {
             match (last, now) {
                 ("none", _) => {} // the first way is no change
-                (_, "direct") => core.counters.paths_to_direct.inc(),
-                _ => core.counters.paths_to_relay.inc(),
+                (_, "direct") => counters.paths_to_direct.inc(),
+                _ => counters.paths_to_relay.inc(),
             }
             last = now;
         }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use iroh::endpoint::{ReadError, RecvStream, SendStream};
 use tokio::time::Instant;
 
-use crate::net::close::{self, Close, Ended};
 use crate::net::connection::Link;
 use crate::net::core::Core;
-use crate::python::inbox::{FRAME_COST, Item};
+use crate::runtime::inbox::{FRAME_COST, Item};
+use crate::wire::close::{self, Close, Ended};
 use crate::wire::frame::Decoder;
 use crate::wire::pace::Unread;
 
@@ -138,7 +138,7 @@ fn take(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
     link.frames_in.add(frames.len() as u64);
     core.counters.frames_in.add(frames.len() as u64);
     if !link.count_only.load(Ordering::Relaxed) {
-        core.inbox.push_frames(link, frames);
+        core.inbox.push_frames(link.id, &link.inbox, frames);
     }
 }
 

@@ -6,11 +6,11 @@ use iroh::PublicKey;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 
-use crate::python::error::{Error, Result};
-use crate::python::keys;
-use crate::wire::batch::{self, Item, Kind};
+use crate::net::keys;
+use crate::runtime::error::{Error, Result};
+use crate::wire::batch::{self, Kind};
 use crate::wire::event::{self, Template};
-use crate::wire::verify;
+use crate::wire::verify::{self, Item};
 
 const CONTEXT: &[u8] = b"iroh-broker swarm v1\0";
 
@@ -113,7 +113,7 @@ pub fn open_batch<'py>(
         .iter()
         .map(|hub| keys::public(hub))
         .collect::<Result<_>>()?;
-    let opened = batch::open(topic, data).map_err(Error::value)?;
+    let opened = verify::open(topic, data).map_err(Error::value)?;
     let header = opened.header;
     if header.kind == Kind::Head {
         return Err(Error::value("malformed: it is a head, and holds no events"));

@@ -1,90 +1,41 @@
 //! The Python face of one endpoint: arguments in, errors out, and nothing else.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
-use iroh::{EndpointAddr, PublicKey, RelayUrl, TransportAddr};
+use iroh::{EndpointAddr, RelayUrl, TransportAddr};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
+use crate::endpoint::dial;
+use crate::endpoint::factory::Settings;
+use crate::endpoint::lifecycle;
+use crate::endpoint::rebuild;
+use crate::endpoint::state::EndpointState;
 use crate::gossip::overlay::MESSAGE_BYTES;
-use crate::gossip::swarm::Telling;
 use crate::net::admission::Sets;
-use crate::net::bind::{self, Settings};
-use crate::net::close::{self, Close};
 use crate::net::connection::{Bounds, Flown, Link, Sent};
 use crate::net::core::{Core, Options};
-use crate::python::error::{Error, Result};
+use crate::net::keys;
+use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
 use crate::python::fanout::{Frames, Group};
-use crate::python::keys;
+use crate::python::inbox;
 use crate::python::overview::Overview;
-use crate::python::runtime;
-use crate::python::spin;
 use crate::python::stats::ConnectionStats;
 use crate::python::swarm::{Join, Swarm};
-use crate::relay::client;
-use crate::relay::client::{Authorities, Relays};
-use crate::relay::replacement;
+use crate::relay::client::{self, Relays};
+use crate::relay::tls::Authorities;
+use crate::runtime::error::{Error, Result};
+use crate::runtime::executor;
+use crate::runtime::inbox::Telling;
+use crate::runtime::spin;
+use crate::wire::close::{self, Close};
 use crate::wire::outbox::{CALLS, Shared, TOPICS};
-
-/// Seconds from Python as a duration.
-pub fn seconds(name: &str, value: f64) -> Result<Duration> {
-    Duration::try_from_secs_f64(value)
-        .ok()
-        .filter(|duration| !duration.is_zero())
-        .ok_or_else(|| {
-            Error::Value(format!(
-                "{name} must be a positive number of seconds, not {value}"
-            ))
-        })
-}
-
-fn parse_all<T: FromStr<Err: std::fmt::Display>>(what: &str, texts: &[String]) -> Result<Vec<T>> {
-    let parse = |text: &String| {
-        text.parse()
-            .map_err(|error| Error::Value(format!("not {what}: {text:?} ({error})")))
-    };
-    texts.iter().map(parse).collect()
-}
-
-fn public_set(ids: &[String]) -> Result<HashSet<PublicKey>> {
-    ids.iter().map(|id| keys::public(id)).collect()
-}
-
-fn check_payload(payload: &[u8], options: &Options) -> Result<()> {
-    match payload.len() {
-        0 => Err(Error::value("an empty payload cannot be sent")),
-        size if size > options.max_frame_bytes => Err(Error::Value(format!(
-            "a payload of {size} bytes is above max_frame_bytes ({})",
-            options.max_frame_bytes
-        ))),
-        _ => Ok(()),
-    }
-}
-
-/// One payload or several, checked.
-pub fn payloads<'py>(
-    frames: &Bound<'py, PyAny>,
-    options: &Options,
-) -> PyResult<Vec<Bound<'py, PyBytes>>> {
-    let payloads = match frames.cast::<PyBytes>() {
-        Ok(single) => vec![single.clone()],
-        Err(_) => frames
-            .try_iter()?
-            .map(|payload| Ok(payload?.cast_into::<PyBytes>()?))
-            .collect::<PyResult<Vec<_>>>()?,
-    };
-    for payload in &payloads {
-        check_payload(payload.as_bytes(), options)?;
-    }
-    Ok(payloads)
-}
 
 fn relay(url: &str) -> Result<RelayUrl> {
     RelayUrl::from_str(url)
@@ -99,6 +50,18 @@ fn address(node_id: &str, addrs: &[String], relay_urls: &[String]) -> Result<End
     let relays = parse_all::<RelayUrl>("a relay URL", relay_urls)?;
     let places = ips.chain(relays.into_iter().map(TransportAddr::Relay));
     Ok(EndpointAddr::from_parts(keys::public(node_id)?, places))
+}
+
+/// Parses the `events` argument of `Endpoint.join`.
+fn parse_event_format(name: &str) -> Result<Telling> {
+    match name {
+        "frames" => Ok(Telling::Frames),
+        "parts" => Ok(Telling::Parts),
+        "count" => Ok(Telling::Count),
+        _ => Err(Error::Value(format!(
+            "events are told as frames, parts or count, not {name:?}"
+        ))),
+    }
 }
 
 /// Local addresses as Python gives them.
@@ -131,6 +94,8 @@ impl Bind {
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Endpoint {
+    state: Arc<EndpointState>,
+    /// The same as `state.core`, held here to save a pointer dereference on every send.
     core: Arc<Core>,
 }
 
@@ -199,10 +164,12 @@ impl Endpoint {
                 },
                 open_timeout: seconds("open_timeout", open_timeout)?,
                 frame_timeout: seconds("frame_timeout", frame_timeout)?,
+                has_relays: !relay_urls.is_empty(),
             },
         };
-        let core = py.detach(|| runtime::block_on(bind::bind(settings)))??;
-        Ok(Self { core })
+        let state = py.detach(|| executor::block_on(lifecycle::bind(settings)))??;
+        let core = state.core.clone();
+        Ok(Self { state, core })
     }
 
     #[getter]
@@ -211,12 +178,16 @@ impl Endpoint {
     }
 
     fn addrs(&self) -> Vec<String> {
-        let told = self.core.recipe.whereabouts.told(self.core.sockets.addrs());
+        let told = self
+            .state
+            .recipe
+            .whereabouts
+            .told(self.core.sockets.addrs());
         told.iter().map(ToString::to_string).collect()
     }
 
     fn relay_urls(&self) -> Vec<String> {
-        let (Some(endpoint), Some(relays)) = (self.core.endpoint(), &self.core.relays) else {
+        let (Some(endpoint), Some(relays)) = (self.core.endpoint(), &self.state.relays) else {
             return Vec::new();
         };
         let urls = match client::home(&endpoint) {
@@ -248,7 +219,7 @@ impl Endpoint {
     }
 
     fn renew_relays(&self) -> Result<()> {
-        if self.core.relays.is_none() || self.core.closed.load(Ordering::Acquire) {
+        if self.state.relays.is_none() || self.core.closed.load(Ordering::Acquire) {
             return Ok(());
         }
         self.with_relays(|relays, endpoint| async move {
@@ -260,17 +231,17 @@ impl Endpoint {
 
     fn rebuild(&self) -> Result<()> {
         let relays = self.relays()?;
-        runtime::runtime()?.spawn(replacement::make(self.core.clone(), relays));
+        executor::runtime()?.spawn(rebuild::make(self.state.clone(), relays));
         Ok(())
     }
 
     fn rebuilt(&self) -> Option<String> {
-        let made = self.core.relays.as_ref()?.rebuilt()?;
+        let made = self.state.relays.as_ref()?.rebuilt()?;
         Some(made.unwrap_or_default())
     }
 
     fn lost_relays(&self) -> Vec<String> {
-        let lost = self.core.relays.as_ref().map(|relays| relays.lost());
+        let lost = self.state.relays.as_ref().map(|relays| relays.lost());
         let lost = lost.unwrap_or_default();
         lost.iter().map(ToString::to_string).collect()
     }
@@ -281,7 +252,7 @@ impl Endpoint {
         let url = relay(url)?;
         let relays = self.relays()?;
         let core = self.core.clone();
-        runtime::runtime()?.spawn(async move {
+        executor::runtime()?.spawn(async move {
             if let Some(endpoint) = core.endpoint() {
                 relays.probe(&endpoint, url, limit).await;
             }
@@ -290,13 +261,13 @@ impl Endpoint {
     }
 
     fn probed(&self) -> Option<(&'static str, f64, String)> {
-        let probed = self.core.relays.as_ref()?.probed()?;
+        let probed = self.state.relays.as_ref()?.probed()?;
         Some((probed.kind, probed.seconds, probed.message))
     }
 
     fn network_change(&self) -> Result<()> {
         for socket in self.core.sockets.staying() {
-            runtime::runtime()?.spawn(async move { socket.iroh.network_change().await });
+            executor::runtime()?.spawn(async move { socket.iroh.network_change().await });
         }
         Ok(())
     }
@@ -310,7 +281,7 @@ impl Endpoint {
     }
 
     fn drain<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        self.core.inbox.drain(py)
+        inbox::drain(&self.core.inbox, py)
     }
 
     #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0))]
@@ -325,7 +296,7 @@ impl Endpoint {
         let addr = address(node_id, &addrs, &relay_urls)?;
         let limit = seconds("timeout", timeout)?;
         self.check_open()?;
-        runtime::runtime()?.spawn(self.core.clone().dial(token, addr, limit));
+        executor::runtime()?.spawn(dial::dial(self.state.clone(), token, addr, limit));
         Ok(())
     }
 
@@ -391,7 +362,7 @@ impl Endpoint {
         if let Some(link) = self.core.link(conn) {
             // A second close of the same connection would be a second task.
             if !std::mem::replace(&mut link.outbox().closing, true) {
-                let runtime = runtime::runtime()?;
+                let runtime = executor::runtime()?;
                 runtime.spawn(link.finish(Close::new(code, reason)));
             }
         }
@@ -495,8 +466,8 @@ impl Endpoint {
     #[pyo3(signature = (node_id, addrs, relay_urls=Vec::new()))]
     fn learn(&self, node_id: &str, addrs: Vec<String>, relay_urls: Vec<String>) -> Result<()> {
         let addr = address(node_id, &addrs, &relay_urls)?;
-        if let Some(gossip) = self.core.gossip() {
-            gossip.learn(self.core.translate(addr));
+        if let Some(gossip) = self.state.gossip() {
+            gossip.learn(self.state.translate(addr));
         }
         Ok(())
     }
@@ -521,7 +492,7 @@ impl Endpoint {
         candidates: Vec<String>,
     ) -> Result<Swarm> {
         self.check_open()?;
-        let gossip = self.core.gossip().ok_or(Error::NoGossip)?;
+        let gossip = self.state.gossip().ok_or(Error::NoGossip)?;
         let join = Join {
             topic,
             id,
@@ -530,16 +501,16 @@ impl Endpoint {
             authors,
             inbox_bytes,
             keep_bytes,
-            events: Telling::parse(events)?,
+            events: parse_event_format(events)?,
             chunks,
             hub_fed,
             candidates,
         };
-        Swarm::join(&self.core, gossip, join)
+        Swarm::join(&self.state, gossip, join)
     }
 
     fn gossip_direct_only(&self, direct_only: bool) {
-        if let Some(gossip) = self.core.gossip() {
+        if let Some(gossip) = self.state.gossip() {
             (gossip.direct_only).store(direct_only, std::sync::atomic::Ordering::Relaxed);
         }
     }
@@ -550,7 +521,7 @@ impl Endpoint {
 
     fn counters(&self) -> HashMap<&'static str, u64> {
         let mut totals: HashMap<_, _> = self.core.counters.read().into_iter().collect();
-        if let Some(gossip) = self.core.gossip() {
+        if let Some(gossip) = self.state.gossip() {
             totals.extend(gossip.traffic.read());
         }
         totals.extend(self.core.sockets.totals());
@@ -565,12 +536,12 @@ impl Endpoint {
     fn close(&self, py: Python<'_>, timeout: f64) -> Result<()> {
         let limit = seconds("timeout", timeout)?;
         if self.core.home.is_here() && self.begin_close() {
-            let core = self.core.clone();
+            let state = self.state.clone();
             py.detach(|| {
-                runtime::block_on(async {
+                executor::block_on(async {
                     // Too late is no matter: dropping the routers ends what is left.
-                    let _ = tokio::time::timeout(limit, bind::close(core.clone())).await;
-                    core.release();
+                    let _ = tokio::time::timeout(limit, lifecycle::close(state.clone())).await;
+                    state.release();
                 })
             })?;
         }
@@ -593,7 +564,7 @@ pub fn arrived<'py>(endpoints: &Bound<'py, PyDict>) -> PyResult<Vec<Bound<'py, E
 
 impl Endpoint {
     fn relays(&self) -> Result<Arc<Relays>> {
-        let relays = self.core.relays.clone().ok_or(Error::NoRelays)?;
+        let relays = self.state.relays.clone().ok_or(Error::NoRelays)?;
         self.check_open()?;
         Ok(relays)
     }
@@ -604,7 +575,7 @@ impl Endpoint {
         work: impl FnOnce(Arc<Relays>, iroh::Endpoint) -> F + Send + 'static,
     ) -> Result<()> {
         let (core, relays) = (self.core.clone(), self.relays()?);
-        runtime::runtime()?.spawn(async move {
+        executor::runtime()?.spawn(async move {
             let _turn = relays.turn().await;
             if let Some(endpoint) = core.endpoint() {
                 work(relays.clone(), endpoint).await;
@@ -641,15 +612,15 @@ impl Endpoint {
 impl Drop for Endpoint {
     fn drop(&mut self) {
         if !self.core.home.is_here() {
-            std::mem::forget(self.core.clone()); // so that no socket of it is ever dropped in this process
+            std::mem::forget(self.state.clone()); // so that no socket of it is ever dropped in this process
             return;
         }
-        if let (true, Ok(runtime)) = (self.begin_close(), runtime::runtime()) {
+        if let (true, Ok(runtime)) = (self.begin_close(), executor::runtime()) {
             self.core.inbox.shut();
             for link in self.core.links() {
                 link.abort(close::going_away());
             }
-            runtime.spawn(bind::close(self.core.clone()));
+            runtime.spawn(lifecycle::close(self.state.clone()));
         }
     }
 }

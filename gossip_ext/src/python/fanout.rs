@@ -9,7 +9,7 @@ use pyo3::types::PyBytes;
 
 use crate::net::connection::{Flown, Link, Sent};
 use crate::net::core::Core;
-use crate::python::endpoint::payloads;
+use crate::python::args::payloads;
 use crate::wire::outbox::{Shared, TOPICS};
 
 /// Members from which the GIL is let go for the loop over them: below, taking it back costs more than the loop.

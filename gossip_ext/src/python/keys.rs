@@ -1,34 +1,11 @@
 //! Ed25519 keys, NodeIds and signatures.
 
-use iroh::{PublicKey, SecretKey, Signature};
+use iroh::{SecretKey, Signature};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::python::error::{Error, Result};
-
-/// Hex digits of a NodeId.
-const NODE_ID_DIGITS: usize = 64;
-
-/// A secret key from its 32 bytes.
-pub fn secret(bytes: &[u8]) -> Result<SecretKey> {
-    bytes
-        .try_into()
-        .map(|array: [u8; 32]| SecretKey::from_bytes(&array))
-        .map_err(|_| Error::Value(format!("a secret key has 32 bytes, not {}", bytes.len())))
-}
-
-/// A NodeId from its hex digits. iroh's own parser takes base32 as well, which would give one peer two names.
-pub fn public(node_id: &str) -> Result<PublicKey> {
-    let malformed = || {
-        Error::Value(format!(
-            "not a NodeId (64 hex digits of a key): {node_id:?}"
-        ))
-    };
-    if node_id.len() != NODE_ID_DIGITS {
-        return Err(malformed());
-    }
-    node_id.parse().map_err(|_| malformed())
-}
+use crate::net::keys::{self, public};
+use crate::runtime::error::Result;
 
 /// Whether these 64 hex digits are somebody's: half of all are no key.
 #[pyfunction]
@@ -47,14 +24,14 @@ pub fn generate_secret(py: Python<'_>) -> Bound<'_, PyBytes> {
 #[pyfunction]
 #[pyo3(signature = (secret))]
 pub fn node_id(secret: &[u8]) -> Result<String> {
-    Ok(self::secret(secret)?.public().to_string())
+    Ok(keys::secret(secret)?.public().to_string())
 }
 
 /// An Ed25519 signature.
 #[pyfunction]
 #[pyo3(signature = (secret, message))]
 pub fn sign<'py>(py: Python<'py>, secret: &[u8], message: &[u8]) -> Result<Bound<'py, PyBytes>> {
-    let signature = self::secret(secret)?.sign(message);
+    let signature = keys::secret(secret)?.sign(message);
     Ok(PyBytes::new(py, &signature.to_bytes()))
 }
 

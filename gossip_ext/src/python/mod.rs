@@ -1,16 +1,18 @@
-//! The border: what Python calls and is given, and the runtime on its event loop.
+//! The FFI boundary: the classes and functions that Python calls, and the conversion of arguments, results and errors.
+//!
+//! No other module uses pyo3. The methods are documented in `broker/_gossip_ext.pyi`.
 
+pub mod args;
 pub mod batch;
 pub mod endpoint;
 pub mod error;
 pub mod fanout;
-pub mod fd;
 pub mod inbox;
 pub mod keys;
 pub mod overview;
 pub mod process;
+pub mod relay;
 pub mod runtime;
 pub mod signal;
-pub mod spin;
 pub mod stats;
 pub mod swarm;

@@ -1,56 +1,22 @@
-//! Signals while `drive` waits. Python's handlers run in Python, so `drive` must return when one arrives; but epoll's EINTR
-//! stays inside tokio, and asyncio gives Python a descriptor to write to only while it has signal handlers of its own.
+//! Directs Python's signal wake-ups to the socket that `drive` waits on.
 
 use std::cell::Cell;
-use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream as StdStream;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::PyDict;
-use tokio::net::UnixStream;
 
-use crate::python::error::{Error, Result};
-use crate::python::process::PerProcess;
-
-/// More than there are signals: what one wait may leave unread.
-const UNREAD: usize = 128;
+use crate::runtime::signal::wakeup_fd;
 
 /// How long an answer of Python's holds: the longest that control-C can wait in the rare case that it no longer does.
 pub const RENEW: Duration = Duration::from_secs(1);
-
-struct Wakeup {
-    /// Where Python's C handler writes a byte for each signal.
-    python: StdStream,
-    ours: UnixStream,
-}
-
-static WAKEUP: PerProcess<OnceLock<std::result::Result<Wakeup, String>>> =
-    PerProcess::new(OnceLock::new);
 
 thread_local! {
     /// Whether this thread may set the wake-up descriptor: only the main thread may, and only it gets signals.
     static MAIN: Cell<bool> = const { Cell::new(true) };
     /// When `listen` last asked.
     static LISTENED: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// The pair of sockets. Inside the runtime only.
-fn wakeup() -> Result<&'static Wakeup> {
-    let made = WAKEUP.get_or_init(|| {
-        let make = || -> std::io::Result<Wakeup> {
-            let (python, ours) = StdStream::pair()?;
-            python.set_nonblocking(true)?;
-            ours.set_nonblocking(true)?;
-            let ours = UnixStream::from_std(ours)?;
-            Ok(Wakeup { python, ours })
-        };
-        make().map_err(|error| error.to_string())
-    });
-    made.as_ref()
-        .map_err(|text| Error::Os(std::io::Error::other(text.clone())))
 }
 
 /// Makes Python write its signals here, unless they go to somebody else, who is then in the caller's descriptor. That can
@@ -63,7 +29,7 @@ pub fn listen(py: Python<'_>) -> PyResult<bool> {
         return Ok(!MAIN.get());
     }
     LISTENED.set(Some(Instant::now()));
-    let fd = wakeup()?.python.as_raw_fd();
+    let fd = wakeup_fd()?;
     let (set, options) = SET.get_or_try_init(py, || {
         let set = py.import("signal")?.getattr("set_wakeup_fd")?.unbind();
         let options = PyDict::new(py);
@@ -93,13 +59,4 @@ pub fn forked(py: Python<'_>) {
     let _ = py
         .import("signal")
         .and_then(|signal| signal.call_method1("set_wakeup_fd", (-1,)));
-}
-
-/// Returns when a signal has arrived.
-pub async fn arrived() -> Result<()> {
-    let ours = &wakeup()?.ours;
-    ours.readable().await?;
-    // An error means that there is nothing to read, which is what this is for.
-    let _ = ours.try_read(&mut [0; UNREAD]);
-    Ok(())
 }

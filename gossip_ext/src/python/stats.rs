@@ -2,9 +2,9 @@
 
 use pyo3::prelude::*;
 
+use crate::net::addresses;
 use crate::net::connection::Link;
-use crate::python::overview::Reading;
-use crate::relay::client;
+use crate::net::stats::Reading;
 
 /// A reading of one connection.
 #[pyclass(frozen, get_all, module = "broker._gossip_ext")]
@@ -34,7 +34,7 @@ impl ConnectionStats {
             remote_addr: reading
                 .remote
                 .as_ref()
-                .map(client::shown)
+                .map(addresses::shown)
                 .unwrap_or_default(),
             rtt: reading.rtt.as_secs_f64(),
             bytes_sent: quic.udp_tx.bytes,

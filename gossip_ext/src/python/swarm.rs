@@ -10,13 +10,18 @@ use iroh_gossip::proto::TopicId;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use crate::endpoint::state::EndpointState;
 use crate::gossip::broadcast;
 use crate::gossip::overlay::Gossip;
-use crate::gossip::swarm::{self, Phase, Shared, Telling};
+use crate::gossip::protocol::Protocol;
+use crate::gossip::swarm::{Phase, Rules, Shared, SwarmOptions};
+use crate::gossip::tasks;
 use crate::net::core::Core;
-use crate::python::error::{Error, Result};
-use crate::python::keys;
-use crate::python::runtime;
+use crate::net::keys;
+use crate::python::args::public_set;
+use crate::runtime::error::{Error, Result};
+use crate::runtime::executor;
+use crate::runtime::inbox::Telling;
 use crate::wire::batch::{self, MAX_SEQ};
 use crate::wire::chunk;
 
@@ -62,8 +67,15 @@ pub struct Join {
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Swarm {
-    core: Arc<Core>,
+    endpoint: Arc<EndpointState>,
     shared: Arc<Shared>,
+}
+
+fn parse_rules(hubs: &[String], authors: Option<&[String]>) -> Result<Rules> {
+    Ok(Rules {
+        hubs: public_set(hubs)?,
+        authors: authors.map(public_set).transpose()?,
+    })
 }
 
 fn peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
@@ -77,7 +89,8 @@ fn peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
 
 impl Swarm {
     /// Joins.
-    pub fn join(core: &Arc<Core>, gossip: Arc<Gossip>, join: Join) -> Result<Self> {
+    pub fn join(endpoint: &Arc<EndpointState>, gossip: Arc<Gossip>, join: Join) -> Result<Self> {
+        let core = &endpoint.core;
         let id: [u8; 32] =
             join.id.as_slice().try_into().map_err(|_| {
                 Error::Value(format!("a swarm id has 32 bytes, not {}", join.id.len()))
@@ -88,15 +101,38 @@ impl Swarm {
                 join.topic.len()
             )));
         }
-        let _inside = runtime::runtime()?.enter();
+        let _inside = executor::runtime()?.enter();
         gossip.update_own_address();
-        let shared = Arc::new(Shared::new(core, &gossip, &join, TopicId::from_bytes(id))?);
+        let rules = parse_rules(&join.hubs, join.authors.as_deref())?;
+        let (is_hub, message_bytes) = (rules.hubs.contains(&core.id), gossip.message_bytes);
+        let protocol = Protocol::new(
+            core.id,
+            gossip.own_address(),
+            message_bytes,
+            is_hub,
+            join.hub_fed,
+        );
+        let options = SwarmOptions {
+            topic: join.topic,
+            topic_id: TopicId::from_bytes(id),
+            rules,
+            inbox_bytes: join.inbox_bytes,
+            keep_bytes: join.keep_bytes,
+            events: join.events,
+            chunks: join.chunks,
+        };
+        let shared = Arc::new(Shared::new(
+            core.next_id(),
+            options,
+            message_bytes,
+            protocol,
+        ));
         let (peers, candidates) = (peers(core, &join.peers)?, peers(core, &join.candidates)?);
         gossip.enter(&shared);
-        shared.node(&gossip).approach(&candidates);
-        runtime::runtime()?.spawn(swarm::run(core.clone(), gossip, shared.clone(), peers));
+        gossip.node(&shared).approach(&candidates);
+        executor::runtime()?.spawn(tasks::run(core.clone(), gossip, shared.clone(), peers));
         Ok(Self {
-            core: core.clone(),
+            endpoint: endpoint.clone(),
             shared,
         })
     }
@@ -149,21 +185,21 @@ impl Swarm {
     }
 
     fn join_peers(&self, peers: Vec<String>) -> Result<()> {
-        let peers = self::peers(&self.core, &peers)?;
+        let peers = self::peers(&self.endpoint.core, &peers)?;
         self.check_in()?;
-        let gossip = self.core.gossip().ok_or(Error::Closed)?;
-        let _inside = runtime::runtime()?.enter();
-        swarm::ask(&gossip, &self.shared, peers);
+        let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
+        let _inside = executor::runtime()?.enter();
+        tasks::ask(&gossip, &self.shared, peers);
         Ok(())
     }
 
     fn relay(&self, py: Python<'_>, message: Vec<u8>) -> Result<()> {
         self.check_in()?;
-        let gossip = self.core.gossip().ok_or(Error::Closed)?;
+        let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
         py.detach(|| {
-            runtime::block_on(async {
+            executor::block_on(async {
                 gossip.room(&self.shared, None).await;
-                self.shared.node(&gossip).broadcast(message.into());
+                gossip.node(&self.shared).broadcast(message.into());
             })
         })?;
         Ok(())
@@ -171,7 +207,8 @@ impl Swarm {
 
     #[pyo3(signature = (*, hubs, authors))]
     fn allow(&self, hubs: Vec<String>, authors: Option<Vec<String>>) -> Result<()> {
-        self.shared.allow(&hubs, authors.as_deref())
+        self.shared.allow(parse_rules(&hubs, authors.as_deref())?);
+        Ok(())
     }
 
     #[pyo3(signature = (author, epoch, a, b, max_bytes=262_144))]
@@ -230,7 +267,7 @@ impl Swarm {
     }
 
     fn leave(&self) {
-        if self.core.home.is_here() {
+        if self.endpoint.core.home.is_here() {
             self.shared.leave();
         }
     }
@@ -238,11 +275,11 @@ impl Swarm {
 
 impl Swarm {
     fn author(&self, author: Option<&str>) -> Result<PublicKey> {
-        author.map_or(Ok(self.core.id), keys::public)
+        author.map_or(Ok(self.endpoint.core.id), keys::public)
     }
 
     fn check_in(&self) -> Result<()> {
-        self.core.home.check()?;
+        self.endpoint.core.home.check()?;
         match self.shared.phase() {
             Phase::In => Ok(()),
             _ => Err(Error::Closed),

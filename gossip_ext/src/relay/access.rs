@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use iroh::PublicKey;
 use iroh_relay::server::{Access, AccessControl, ClientRequest, ConnectionId};
 
-use crate::net::metrics::Counter;
+use crate::runtime::counters::Counter;
 use crate::wire::token;
 
 const NOT_ADMITTED: &str =

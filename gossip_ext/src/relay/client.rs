@@ -1,24 +1,20 @@
 //! How an endpoint uses relays: what it believes of them, and what it asks of them. Not here: being one (server.rs).
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use iroh::dns::DnsResolver;
-use iroh::tls::CaTlsConfig;
 use iroh::{
     EndpointAddr, NetReportConfig, RelayConfig, RelayMap, RelayUrl, SecretKey, TransportAddr,
     Watcher,
 };
 use iroh_relay::RelayQuicConfig;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
-use crate::net::core::Core;
-use crate::python::error::{Error, Result};
-use crate::python::process::PerProcess;
-use crate::relay::probe::{PROBE, Probed, Prober};
+use crate::net::addresses::plain;
+use crate::relay::probe::{Probed, Prober};
+use crate::relay::tls::Authorities;
+use crate::wire::alpn::PROBE;
 
 /// For the one packet that makes iroh connect to a relay.
 const TOUCH: Duration = Duration::from_millis(500);
@@ -29,98 +25,6 @@ pub fn reports() -> NetReportConfig {
     let mut config = NetReportConfig::minimal();
     config.https_probes = true;
     config
-}
-
-/// The system's settings of who answers for names.
-const SETTINGS: &str = "/etc/resolv.conf";
-
-/// Between looks at them.
-const LOOK: Duration = Duration::from_secs(5);
-
-/// One for all who look up names: iroh has it read the system's settings anew when the network has changed.
-static RESOLVER: PerProcess<DnsResolver> = PerProcess::new(|| {
-    DnsResolver::builder()
-        .with_system_defaults()
-        .disable_fallback()
-        .build()
-});
-
-/// Names are looked up as the system says and nowhere else: iroh's own goes on to public resolvers when the system's does
-/// not answer.
-pub fn resolver() -> DnsResolver {
-    RESOLVER.clone()
-}
-
-/// Has them read anew when they alone have changed, for as long as somebody uses this endpoint: at the start of a machine
-/// they may be written late.
-pub async fn follow_settings(core: Weak<Core>) {
-    let written = || std::fs::metadata(SETTINGS).and_then(|file| file.modified());
-    let mut before = written().ok();
-    while core.strong_count() > 0 {
-        tokio::time::sleep(LOOK).await;
-        let now = written().ok();
-        if now != before {
-            resolver().reset();
-            before = now;
-        }
-    }
-}
-
-/// Certificates from a PEM file's content.
-pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-    let found = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>();
-    match found {
-        Ok(found) if found.is_empty() => Err(Error::value("there is no PEM certificate in it")),
-        Ok(found) => Ok(found),
-        Err(error) => Err(Error::Value(format!("not PEM: {error}"))),
-    }
-}
-
-/// Who is believed about the relays' certificates: these and nobody else. `None`: those that browsers believe.
-#[derive(Debug, Clone, Default)]
-pub struct Authorities(Option<Vec<CertificateDer<'static>>>);
-
-impl Authorities {
-    /// From a PEM file's content.
-    pub fn new(pem: Option<&[u8]>) -> Result<Self> {
-        let roots = pem.map(certificates).transpose();
-        roots.map(Self).map_err(|error| match error {
-            Error::Value(text) => Error::Value(format!("relay_ca: {text}")),
-            other => other,
-        })
-    }
-
-    /// For iroh.
-    pub fn config(&self) -> CaTlsConfig {
-        let default = CaTlsConfig::default;
-        self.0
-            .clone()
-            .map_or_else(default, CaTlsConfig::custom_roots)
-    }
-
-    /// The same for the lookup service, which may be anybody's: who signs for it is believed as well.
-    pub fn config_of_lookup(&self) -> CaTlsConfig {
-        CaTlsConfig::default().with_extra_roots(self.0.clone().unwrap_or_default())
-    }
-}
-
-/// A relay's URL without what [`Relays::renew`] adds to tell connections apart.
-pub fn plain(url: &RelayUrl) -> RelayUrl {
-    if url.fragment().is_none() {
-        return url.clone();
-    }
-    let mut plain = (**url).clone();
-    plain.set_fragment(None);
-    plain.into()
-}
-
-/// An address as it is shown.
-pub fn shown(addr: &TransportAddr) -> String {
-    match addr {
-        TransportAddr::Ip(addr) => addr.to_string(),
-        TransportAddr::Relay(url) => plain(url).to_string(),
-        other => format!("{other:?}"),
-    }
 }
 
 /// The relays of one endpoint. iroh keeps a connection a URL, and has no way to say that one is to be made anew: so each is

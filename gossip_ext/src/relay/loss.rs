@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use iroh::{TransportAddr, Watcher};
 
-use crate::net::close;
+use crate::net::addresses;
 use crate::net::connection::Link;
 use crate::net::core::Core;
-use crate::relay::client;
+use crate::relay::client::Relays;
+use crate::wire::close;
 
 /// How often it looks whether iroh has lost any connection to a relay. It is told of the home relay's at once.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Runs until the endpoint closes.
-pub async fn run(core: Weak<Core>) {
+pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
     let (mut number, mut home) = {
         let Some(socket) = core.upgrade().and_then(|core| core.sockets.current()) else {
             return;
@@ -40,18 +41,18 @@ pub async fn run(core: Weak<Core>) {
         if std::mem::replace(&mut seen, lost) == lost {
             continue;
         }
-        let Some(known) = core.relays.clone().filter(|known| known.urls().len() > 1) else {
+        let urls = relays.urls();
+        if urls.len() < 2 {
             continue;
-        };
-        let urls = known.urls();
-        known.touch(&socket.iroh, urls.clone());
+        }
+        relays.touch(&socket.iroh, urls.clone());
         drop(socket); // it stays open for as long as anybody has it
         let links = core.links();
-        let asked = urls.iter().map(|url| known.prober().why(url));
+        let asked = urls.iter().map(|url| relays.prober().why(url));
         let answers = n0_future::join_all(asked).await;
         for (url, why) in urls.iter().zip(answers) {
             let Some(why) = why else { continue };
-            known.lose(url.clone());
+            relays.lose(url.clone());
             for link in &links {
                 if relay_of(link).as_ref() == Some(url) {
                     core.counters.relay_cut.inc();
@@ -67,7 +68,7 @@ pub fn relay_of(link: &Arc<Link>) -> Option<iroh::RelayUrl> {
     let paths = link.quic.paths();
     let selected = paths.iter().find(iroh::endpoint::Path::is_selected)?;
     match selected.remote_addr() {
-        TransportAddr::Relay(url) => Some(client::plain(url)),
+        TransportAddr::Relay(url) => Some(addresses::plain(url)),
         _ => None,
     }
 }

@@ -19,12 +19,11 @@ use iroh_relay::protos::handshake;
 use rustls::crypto::ring;
 use tokio::time::{Instant, timeout};
 
-use crate::python::error::{Error, Result};
-use crate::relay::client::{self, Authorities};
+use crate::relay::dns;
+use crate::relay::tls::Authorities;
+use crate::runtime::error::{Error, Result};
+use crate::wire::alpn::PROBE;
 use crate::wire::token;
-
-/// What a prober asks for. A peer that asks for it is closed with what any stranger gets.
-pub const PROBE: &[u8] = b"broker/probe/1";
 
 /// To find out of a relay that did not bring the prober through what is wrong with it.
 const DIAGNOSIS: Duration = Duration::from_secs(2);
@@ -132,7 +131,7 @@ impl Prober {
             .relay_mode(RelayMode::Custom(RelayMap::empty()))
             .net_report_config(NetReportConfig::minimal())
             .portmapper_config(iroh::endpoint::PortmapperConfig::Disabled)
-            .dns_resolver(client::resolver())
+            .dns_resolver(dns::resolver())
             .ca_tls_config(self.authorities.config())
             .bind()
             .await
@@ -164,7 +163,7 @@ impl Prober {
             Ok(tls) => tls,
             Err(error) => return ("unreachable", error.to_string()),
         };
-        let client = ClientBuilder::new(url.clone(), self.secret.clone(), client::resolver())
+        let client = ClientBuilder::new(url.clone(), self.secret.clone(), dns::resolver())
             .tls_client_config(tls)
             .auth_token(self.token.clone());
         match timeout(DIAGNOSIS, client.connect()).await {

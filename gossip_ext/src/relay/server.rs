@@ -2,7 +2,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -12,20 +11,17 @@ use iroh_relay::server::clients::Clients;
 use iroh_relay::server::{
     CertConfig, QuicConfig, RelayConfig, Server, ServerConfig, SpawnError, TlsConfig,
 };
-use pyo3::prelude::*;
 use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::python::endpoint::seconds;
-use crate::python::error::{Error, Result};
-use crate::python::keys;
-use crate::python::process::Home;
-use crate::python::runtime;
 use crate::relay::access::Admitted;
-use crate::relay::client;
+use crate::relay::tls::certificates;
+use crate::runtime::error::{Error, Result};
+use crate::runtime::executor;
+use crate::runtime::process::Home;
 
 /// A free port has to be free for TCP and for UDP: so often another one is tried.
 const FREE_PORT_TRIES: usize = 16;
@@ -49,7 +45,7 @@ impl ResolvesServerCert for Certificate {
 }
 
 fn certified(cert: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>> {
-    let chain = client::certificates(cert).map_err(|error| prefixed("tls_cert", error))?;
+    let chain = certificates(cert).map_err(|error| prefixed("tls_cert", error))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         Error::Value(format!(
             "tls_key: there is no PEM private key in it ({error})"
@@ -172,42 +168,33 @@ struct Running {
 }
 
 /// A relay server.
-#[pyclass(frozen, module = "broker._gossip_ext")]
-pub struct Relay {
+pub struct RelayServer {
     home: Home,
     running: Mutex<Option<Running>>,
     access: Arc<Admitted>,
     certificate: Option<Arc<Certificate>>,
-    address: SocketAddr,
-    quic_address: Option<SocketAddr>,
+    /// The TCP address that serves HTTPS, or HTTP without a certificate.
+    pub address: SocketAddr,
+    /// The UDP address of QUIC address discovery; `None` without TLS.
+    pub quic_address: Option<SocketAddr>,
     metrics: Arc<iroh_relay::server::Metrics>,
 }
 
-#[pymethods]
-impl Relay {
-    #[staticmethod]
-    #[pyo3(signature = (*, bind="127.0.0.1:0", tls_cert=None, tls_key=None, open=false, allow=Vec::new()))]
-    fn start(
-        py: Python<'_>,
-        bind: &str,
-        tls_cert: Option<&[u8]>,
-        tls_key: Option<&[u8]>,
+impl RelayServer {
+    /// Binds and starts the server. `tls` is a PEM certificate chain and its PEM key. Blocks the calling thread.
+    pub fn start(
+        bind: SocketAddr,
+        tls: Option<(&[u8], &[u8])>,
         open: bool,
-        allow: Vec<String>,
+        allow: HashSet<PublicKey>,
     ) -> Result<Self> {
-        let bind = SocketAddr::from_str(bind)
-            .map_err(|error| Error::Value(format!("bind: not ip:port: {bind:?} ({error})")))?;
-        let certificate = match (tls_cert, tls_key) {
-            (Some(cert), Some(key)) => {
-                Some(Arc::new(Certificate(RwLock::new(certified(cert, key)?))))
-            }
-            (None, None) => None,
-            _ => return Err(Error::value("tls_cert and tls_key go together")),
+        let certificate = match tls {
+            Some((cert, key)) => Some(Arc::new(Certificate(RwLock::new(certified(cert, key)?)))),
+            None => None,
         };
         let access = Arc::new(Admitted::default());
-        access.replace(open, ids(&allow)?);
-        let server =
-            py.detach(|| runtime::block_on(spawn(bind, &access, certificate.as_ref())))??;
+        access.replace(open, allow);
+        let server = executor::block_on(spawn(bind, &access, certificate.as_ref()))??;
         Ok(Self {
             home: Home::here(),
             access,
@@ -224,27 +211,20 @@ impl Relay {
         })
     }
 
-    fn address(&self) -> String {
-        self.address.to_string()
-    }
-
-    fn quic_address(&self) -> Option<String> {
-        self.quic_address.map(|address| address.to_string())
-    }
-
-    #[pyo3(signature = (*, open, allow))]
-    fn admit(&self, open: bool, allow: Vec<String>) -> Result<usize> {
-        self.access.replace(open, ids(&allow)?);
+    /// Replaces the allow list and disconnects the NodeIds that it no longer admits. Returns their number.
+    pub fn admit(&self, open: bool, allow: HashSet<PublicKey>) -> Result<usize> {
+        self.access.replace(open, allow);
         let unwanted = self.access.unwanted();
         self.access.cut.add(unwanted.len() as u64);
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(clients) = running.as_ref().and_then(|running| running.clients.clone()) {
-            runtime::runtime()?.spawn(cut(self.access.clone(), clients));
+            executor::runtime()?.spawn(cut(self.access.clone(), clients));
         }
         Ok(unwanted.len())
     }
 
-    fn certify(&self, tls_cert: &[u8], tls_key: &[u8]) -> Result<()> {
+    /// Replaces the certificate for new connections.
+    pub fn certify(&self, tls_cert: &[u8], tls_key: &[u8]) -> Result<()> {
         let fresh = certified(tls_cert, tls_key)?;
         let Some(certificate) = &self.certificate else {
             return Err(Error::value("this relay runs without TLS"));
@@ -256,7 +236,8 @@ impl Relay {
         Ok(())
     }
 
-    fn counters(&self) -> HashMap<&'static str, u64> {
+    /// Returns the relay's counters and gauges by name.
+    pub fn counters(&self) -> HashMap<&'static str, u64> {
         let (metrics, (clients, connections)) = (&self.metrics, self.access.live());
         HashMap::from([
             ("clients", clients as u64),
@@ -272,9 +253,8 @@ impl Relay {
         ])
     }
 
-    #[pyo3(signature = (timeout=2.0))]
-    fn close(&self, py: Python<'_>, timeout: f64) -> Result<()> {
-        let limit = seconds("timeout", timeout)?;
+    /// Stops the server, blocking for at most `limit`. A second call does nothing.
+    pub fn close(&self, limit: Duration) -> Result<()> {
         self.home.check()?;
         let running = self
             .running
@@ -282,18 +262,16 @@ impl Relay {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         if let Some(running) = running {
-            py.detach(|| {
-                runtime::block_on(async {
-                    // Too late is no matter: what is left ends when it is dropped.
-                    let _ = tokio::time::timeout(limit, running.server.shutdown()).await;
-                })
+            executor::block_on(async {
+                // Too late is no matter: what is left ends when it is dropped.
+                let _ = tokio::time::timeout(limit, running.server.shutdown()).await;
             })?;
         }
         Ok(())
     }
 }
 
-impl Drop for Relay {
+impl Drop for RelayServer {
     fn drop(&mut self) {
         let running = self.running.get_mut();
         let running = running.unwrap_or_else(PoisonError::into_inner).take();
@@ -301,10 +279,6 @@ impl Drop for Relay {
             std::mem::forget(running); // its sockets are the parent's
         }
     }
-}
-
-fn ids(texts: &[String]) -> Result<HashSet<PublicKey>> {
-    texts.iter().map(|text| keys::public(text)).collect()
 }
 
 /// Ends the connections of all who are admitted no longer.

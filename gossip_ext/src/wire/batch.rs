@@ -16,8 +16,6 @@ use iroh::{PublicKey, SecretKey};
 
 use crate::wire::event::Template;
 
-pub use crate::wire::verify::{Fault, Item, Memory, Opened, open, open_vouched};
-
 pub(crate) const VERSION: u8 = 1;
 pub(crate) const CONTEXT: &[u8] = b"iroh-broker batch v1\0";
 /// JSON readers keep integers exact up to here.

@@ -15,7 +15,8 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use iroh::{PublicKey, SecretKey, Signature};
 
-use crate::wire::batch::{Fault, HASH, SIGNATURE, VERSION, hash};
+use crate::wire::batch::{HASH, SIGNATURE, VERSION, hash};
+use crate::wire::verify::Fault;
 
 const KIND: u8 = 2;
 const CONTEXT: &[u8] = b"iroh-broker chunk v1\0";

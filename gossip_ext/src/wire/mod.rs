@@ -1,8 +1,12 @@
-//! Bytes, and when they go: frames, lanes, signed batches, tokens. Pure: tests and fuzzers take these files by path.
+//! Wire formats and the rules for sending them: frames, lanes, signed batches, close codes and relay tokens.
+//!
+//! Nothing here does I/O, reads a clock, or uses tokio or pyo3, so tests and fuzzers include these files by path.
 
+pub mod alpn;
 pub mod batch;
 pub mod chain;
 pub mod chunk;
+pub mod close;
 pub mod event;
 pub mod frame;
 pub mod outbox;

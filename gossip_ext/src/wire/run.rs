@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use iroh::PublicKey;
 
-use crate::wire::batch::{HASH, Memory, hash, open_vouched};
-use crate::wire::verify::{Fault, Opened};
+use crate::wire::batch::{HASH, hash};
+use crate::wire::verify::{Fault, Memory, Opened, open_vouched};
 
 /// A message, opened, and its hash.
 #[derive(Debug)]

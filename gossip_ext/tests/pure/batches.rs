@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 
-use crate::wire::batch::{self, Builder, Fault, Item, Opened, Push, epoch_text};
-use crate::wire::verify::template;
+use crate::wire::batch::{self, Builder, Push, epoch_text};
+use crate::wire::verify::{Fault, Item, Opened, template};
 
 pub const TOPIC: &str = "plant.line-3.temperature";
 pub const EPOCH: u64 = 0x0123_4567_89ab_cdef;

@@ -8,6 +8,7 @@ use crate::wire::chain::Verdict::{BadChain, New, OverRate, Stale};
 use crate::wire::chain::{
     BURST, CHAINS, Chains, EPOCHS, FORGET, HEADS, OutChains, RATE, SPANS, Verdict,
 };
+use crate::wire::verify;
 use iroh::{PublicKey, SecretKey};
 
 const NONE: [u8; 32] = [0; 32];
@@ -435,7 +436,7 @@ fn what_a_swarm_sends_hangs_together() {
             seen.insert(batch::hash(bytes)),
             "iroh-gossip would send it once"
         );
-        let opened = batch::open("t", bytes).unwrap();
+        let opened = verify::open("t", bytes).unwrap();
         let hash = batch::hash(bytes);
         chains.check(&opened.header, opened.items.len() as u64, hash, START)
     };
@@ -487,7 +488,7 @@ fn runs_of_one_author_that_take_turns_are_all_heard_and_their_recordings_are_not
             assert_eq!(builder.push(b"goes by reference"), Push::Added);
             let bytes = builder.finish(&secret, out.previous(&author, epoch));
             out.sent(&author, epoch, &bytes);
-            let opened = batch::open("t", &bytes).unwrap();
+            let opened = verify::open("t", &bytes).unwrap();
             let told =
                 |chains: &mut Chains| chains.check(&opened.header, 1, batch::hash(&bytes), START);
             assert_eq!(told(&mut early), New);
@@ -499,7 +500,7 @@ fn runs_of_one_author_that_take_turns_are_all_heard_and_their_recordings_are_not
         }
     }
     for bytes in recorded {
-        let opened = batch::open("t", &bytes).unwrap();
+        let opened = verify::open("t", &bytes).unwrap();
         if opened.header.epoch < 3 {
             let told = late.check(&opened.header, 1, batch::hash(&bytes), START);
             assert_eq!(told, Stale, "of those whose epoch is not remembered");

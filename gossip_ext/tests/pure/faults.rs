@@ -1,8 +1,9 @@
 //! Signed batches, what is refused: wire/verify.rs and wire/event.rs.
 
 use crate::batches::*;
-use crate::wire::batch::{self, Builder, Fault, Item, MAX_SEQ, Push, epoch_text, open};
+use crate::wire::batch::{self, Builder, MAX_SEQ, Push, epoch_text};
 use crate::wire::event::{Template, added, left_out, parts};
+use crate::wire::verify::{Fault, Item, open};
 
 /// What would have a reader take an event for another: another topic's, author's, epoch's, number's.
 #[test]

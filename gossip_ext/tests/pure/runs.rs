@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use crate::batches::*;
-use crate::wire::batch::{self, Builder, Fault, Memory, Push, hash};
+use crate::wire::batch::{self, Builder, Push, hash};
 use crate::wire::run;
+use crate::wire::verify::{Fault, Memory};
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 

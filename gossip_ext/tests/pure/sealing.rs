@@ -1,9 +1,8 @@
 //! Signed batches, what is sent and comes back: wire/batch.rs, wire/verify.rs, wire/event.rs.
 
 use crate::batches::*;
-use crate::wire::batch::{
-    self, Builder, Fault, Header, Item, Kind, MAX_SEQ, Push, epoch_of, epoch_text, open,
-};
+use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push, epoch_of, epoch_text};
+use crate::wire::verify::{Fault, Item, open};
 
 #[test]
 fn a_batch_comes_back_as_it_was() {

@@ -10,8 +10,8 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, WeakConnectionHandle};
 use tokio::time::Instant;
 
-use crate::net::close::{self, Close};
-use crate::python::overview::{Quic, Reading};
+use crate::net::stats::{Quic, Reading};
+use crate::wire::close::{self, Close};
 
 /// Live gossip connections with one peer. Two are usual when both dial at once, and iroh-gossip leaves the older one
 /// behind when it dials again; a peer that opens more than this loses its oldest.

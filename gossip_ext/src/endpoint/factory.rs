@@ -12,25 +12,19 @@ use iroh::endpoint::{
     BindError, BindOpts, IdleTimeout, NetReportConfig, PortmapperConfig, QuicTransportConfig,
     presets,
 };
-use iroh::protocol::{IncomingFilterOutcome, Router};
 use iroh::{RelayMode, RelayUrl, SecretKey};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 
-use crate::gossip::overlay::{GOSSIP, Gossip, Handler};
-use crate::gossip::watchdog;
 use crate::net::addresses::Whereabouts;
-use crate::net::admission::{Admission, Hook, Sets};
-use crate::net::close;
-use crate::net::core::{ALPN, Core, Framed, Options};
-use crate::net::metrics::Counters;
-use crate::net::sockets::{FIRST, Socket, Sockets};
-use crate::python::error::{Error, Result};
-use crate::python::inbox::Inbox;
-use crate::relay::client::{self, Authorities, Relays};
-use crate::relay::loss;
-use crate::relay::probe::{Answers, PROBE};
-use crate::relay::replacement::{self, Published};
+use crate::net::admission::{Admission, Hook};
+use crate::net::core::Options;
+use crate::net::sockets::Socket;
+use crate::relay::client::{self, Relays};
+use crate::relay::dns;
+use crate::relay::retired::{self, Published};
+use crate::relay::tls::Authorities;
+use crate::runtime::error::{Error, Result};
 
 /// What a peer may have sent on a stream that this side has not read. With SEND_WINDOW it is what lies beyond the lanes
 /// when a reader is slow; at 1 MiB a path of 50 ms still carries 20 MB/s.
@@ -68,9 +62,6 @@ const FALLS_BACK: u32 = 3;
 /// Keep-alives in such a silence. Fewer than above, since QUIC asks for one that is lost again within some round trips,
 /// and each goes over the idle relay's path too.
 const PATH_KEEP_ALIVES: u32 = 2;
-
-/// For the port to be free after close, on a machine that is busy.
-const FREED: Duration = Duration::from_secs(2);
 
 /// What `Endpoint.bind` was given.
 #[derive(Debug)]
@@ -139,7 +130,7 @@ pub struct Recipe {
     admission: Arc<Admission>,
     relays: Option<Arc<Relays>>,
     /// Where gossip's peers are.
-    places: MemoryLookup,
+    pub places: MemoryLookup,
     /// Where this endpoint is.
     pub whereabouts: Arc<Whereabouts>,
     /// Says where it is, until close.
@@ -147,7 +138,7 @@ pub struct Recipe {
 }
 
 impl Recipe {
-    fn new(
+    pub fn new(
         settings: Settings,
         admission: Arc<Admission>,
         relays: Option<Arc<Relays>>,
@@ -167,7 +158,7 @@ impl Recipe {
                 .addr_filter(AddrFilter::new(move |places| {
                     Cow::Owned(whereabouts.published(places))
                 }))
-                .dns_resolver(client::resolver())
+                .dns_resolver(dns::resolver())
                 .build(recipe.settings.secret.clone(), recipe.lookup_tls()?);
             *recipe.publisher() = Some(publisher);
         }
@@ -208,7 +199,7 @@ impl Recipe {
             .transport_config(transport(settings.idle_timeout, self.relays.is_some())?)
             .hooks(Hook(self.admission.clone()))
             .portmapper_config(PortmapperConfig::Disabled)
-            .dns_resolver(client::resolver())
+            .dns_resolver(dns::resolver())
             .clear_ip_transports();
         for (place, addr) in bind.iter().enumerate() {
             let options = BindOpts::default().set_is_required(place == 0); // a machine may have one family only
@@ -226,16 +217,13 @@ impl Recipe {
             Some(relays) => builder
                 .relay_mode(RelayMode::Custom(relays.map()))
                 .net_report_config(client::reports())
-                .ca_tls_config(replacement::until(
-                    retired.clone(),
-                    settings.relay_ca.config(),
-                )),
+                .ca_tls_config(retired::until(retired.clone(), settings.relay_ca.config())),
         };
         if settings.gossip_message_bytes.is_some() {
             builder = builder.address_lookup(self.places.clone());
         }
         if let Some(url) = self.lookup()? {
-            let resolver = PkarrResolver::builder(url.into()).dns_resolver(client::resolver());
+            let resolver = PkarrResolver::builder(url.into()).dns_resolver(dns::resolver());
             builder = builder.address_lookup(resolver.build(self.lookup_tls()?));
         }
         if let Some(publisher) = self.publisher().clone() {
@@ -252,74 +240,6 @@ impl Recipe {
             retired,
         })
     }
-}
-
-/// Serves what comes to a socket.
-pub fn router(core: &Arc<Core>, socket: &Socket) -> Router {
-    let mut router = Router::builder(socket.iroh.clone());
-    if let Some(gossip) = core.gossip() {
-        router = router.accept(GOSSIP, Handler(Arc::downgrade(&gossip)));
-    }
-    if core.relays.is_some() {
-        router = router.accept(PROBE, Answers);
-    }
-    let framed = Framed {
-        core: core.clone(),
-        socket: socket.number,
-    };
-    match core.recipe.settings.accept {
-        true => router.accept(ALPN, framed),
-        false => router.incoming_filter(Arc::new(|_| IncomingFilterOutcome::Reject)),
-    }
-    .spawn()
-}
-
-/// Binds, and starts to accept if asked to.
-pub async fn bind(settings: Settings) -> Result<Arc<Core>> {
-    let counters = Arc::new(Counters::default());
-    let inbox = Inbox::new(counters.clone())?;
-    let sets = Sets {
-        open: settings.open,
-        ..Sets::default()
-    };
-    let relays = (!settings.relay_urls.is_empty()).then(|| {
-        Arc::new(Relays::new(
-            &settings.secret,
-            settings.relay_ca.clone(),
-            &settings.relay_urls,
-            settings.relay_quic_port,
-        ))
-    });
-    let prober = relays.as_ref().map(|relays| relays.prober().id());
-    let admission = Arc::new(Admission::new(sets, counters.clone(), prober));
-    let recipe = Recipe::new(settings, admission.clone(), relays.clone())?;
-    let first = recipe.socket(FIRST, &recipe.settings.bind).await?;
-    let sockets = Arc::new(Sockets::new(first.clone()));
-    let gossip = recipe.settings.gossip_message_bytes.map(|message_bytes| {
-        Arc::new(Gossip::new(
-            sockets.clone(),
-            message_bytes,
-            recipe.settings.secret.clone(),
-            recipe.places.clone(),
-            admission.clone(),
-            counters.clone(),
-        ))
-    });
-    let gossips = gossip.is_some();
-    let core = Arc::new(Core::new(
-        sockets, recipe, inbox, counters, admission, gossip, relays,
-    ));
-    core.sockets.serve(router(&core, &first));
-    if gossips {
-        tokio::spawn(watchdog::run(Arc::downgrade(&core)));
-    }
-    if core.relays.is_some() {
-        tokio::spawn(loss::run(Arc::downgrade(&core)));
-    }
-    if core.relays.is_some() || core.recipe.settings.lookup.is_some() {
-        tokio::spawn(client::follow_settings(Arc::downgrade(&core)));
-    }
-    Ok(core)
 }
 
 fn bind_error(address: SocketAddr, error: &BindError) -> Error {
@@ -339,60 +259,4 @@ fn bind_error(address: SocketAddr, error: &BindError) -> Error {
             .trim_end()
             .to_owned(),
     )
-}
-
-/// Leaves every swarm, ends every connection with code 1 and closes the sockets.
-pub async fn close(core: Arc<Core>) {
-    let _turn = match &core.relays {
-        // A stand-in that is being made is waited for, and none is made after it.
-        Some(relays) => Some(relays.turn().await),
-        None => None,
-    };
-    let gossip = core.gossip();
-    if let Some(relays) = &core.relays {
-        relays.prober().forget().await;
-    }
-    let leaving = tokio::spawn(async move {
-        if let Some(gossip) = gossip {
-            gossip.close().await;
-        }
-    });
-    let ends: Vec<_> = core
-        .links()
-        .into_iter()
-        .map(|link| tokio::spawn(link.finish(close::going_away())))
-        .collect();
-    for end in ends {
-        // A task of ours that panicked has nothing left to end.
-        let _ = end.await;
-    }
-    let _ = leaving.await;
-    core.release_gossip();
-    // Each by itself: a stand-in that was just made waits for dials that nobody answered, and the first one's port is what
-    // a hub that restarts asks for.
-    let ends = core.sockets.served().into_iter();
-    let ends = ends.map(async |(number, bound, router)| {
-        if let Some(router) = router {
-            // It fails only when the router's task panicked, and then there is nothing left to shut down.
-            let _ = router.shutdown().await;
-        }
-        core.sockets.closed(number);
-        for address in bound {
-            freed(address).await;
-        }
-    });
-    n0_future::join_all(ends).await;
-    core.release();
-}
-
-/// Returns when the port is free. iroh's last tasks drop the socket a moment after close has returned (about 1 ms), and a
-/// hub that restarts in the same process would find its own port in use.
-async fn freed(address: SocketAddr) {
-    let freed = async {
-        while std::net::UdpSocket::bind(address).is_err() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    // Too late is no matter: a forked child holds the port for as long as it lives.
-    let _ = tokio::time::timeout(FREED, freed).await;
 }

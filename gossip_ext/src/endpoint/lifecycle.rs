@@ -1,0 +1,154 @@
+//! Binds an endpoint, starts its background tasks, and closes it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use iroh::protocol::{IncomingFilterOutcome, Router};
+
+use crate::endpoint::factory::{Recipe, Settings};
+use crate::endpoint::state::EndpointState;
+use crate::gossip::overlay::{Gossip, Handler};
+use crate::gossip::watchdog;
+use crate::net::admission::{Admission, Sets};
+use crate::net::core::Core;
+use crate::net::open::Framed;
+use crate::net::sockets::{FIRST, Socket, Sockets};
+use crate::relay::client::Relays;
+use crate::relay::dns;
+use crate::relay::loss;
+use crate::relay::probe::Answers;
+use crate::runtime::counters::Counters;
+use crate::runtime::error::Result;
+use crate::runtime::inbox::Inbox;
+use crate::wire::alpn::{ALPN, GOSSIP, PROBE};
+use crate::wire::close;
+
+/// For the port to be free after close, on a machine that is busy.
+const FREED: Duration = Duration::from_secs(2);
+
+/// Serves what comes to a socket.
+pub fn router(state: &EndpointState, socket: &Socket) -> Router {
+    let mut router = Router::builder(socket.iroh.clone());
+    if let Some(gossip) = state.gossip() {
+        router = router.accept(GOSSIP, Handler(Arc::downgrade(&gossip)));
+    }
+    if state.relays.is_some() {
+        router = router.accept(PROBE, Answers);
+    }
+    let framed = Framed {
+        core: state.core.clone(),
+        socket: socket.number,
+    };
+    match state.recipe.settings.accept {
+        true => router.accept(ALPN, framed),
+        false => router.incoming_filter(Arc::new(|_| IncomingFilterOutcome::Reject)),
+    }
+    .spawn()
+}
+
+/// Binds, and starts to accept if asked to.
+pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
+    let counters = Arc::new(Counters::default());
+    let inbox = Inbox::new(counters.clone())?;
+    let sets = Sets {
+        open: settings.open,
+        ..Sets::default()
+    };
+    let relays = (!settings.relay_urls.is_empty()).then(|| {
+        Arc::new(Relays::new(
+            &settings.secret,
+            settings.relay_ca.clone(),
+            &settings.relay_urls,
+            settings.relay_quic_port,
+        ))
+    });
+    let prober = relays.as_ref().map(|relays| relays.prober().id());
+    let admission = Arc::new(Admission::new(sets, counters.clone(), prober));
+    let recipe = Recipe::new(settings, admission.clone(), relays.clone())?;
+    let first = recipe.socket(FIRST, &recipe.settings.bind).await?;
+    let sockets = Arc::new(Sockets::new(first.clone()));
+    let gossip = recipe.settings.gossip_message_bytes.map(|message_bytes| {
+        Arc::new(Gossip::new(
+            sockets.clone(),
+            message_bytes,
+            recipe.settings.secret.clone(),
+            recipe.places.clone(),
+            admission.clone(),
+            counters.clone(),
+        ))
+    });
+    let gossips = gossip.is_some();
+    let (id, options) = (recipe.settings.secret.public(), recipe.settings.options);
+    let core = Arc::new(Core::new(id, options, sockets, inbox, counters, admission));
+    let state = Arc::new(EndpointState::new(core.clone(), recipe, relays, gossip));
+    core.sockets.serve(router(&state, &first));
+    if gossips {
+        let state = Arc::downgrade(&state);
+        tokio::spawn(watchdog::run(move || state.upgrade()?.gossip()));
+    }
+    if let Some(relays) = &state.relays {
+        tokio::spawn(loss::run(Arc::downgrade(&core), relays.clone()));
+    }
+    if state.relays.is_some() || state.recipe.settings.lookup.is_some() {
+        tokio::spawn(dns::follow_settings(Arc::downgrade(&core)));
+    }
+    Ok(state)
+}
+
+/// Leaves every swarm, ends every connection with code 1 and closes the sockets.
+pub async fn close(state: Arc<EndpointState>) {
+    let core = &state.core;
+    let _turn = match &state.relays {
+        // A stand-in that is being made is waited for, and none is made after it.
+        Some(relays) => Some(relays.turn().await),
+        None => None,
+    };
+    let gossip = state.gossip();
+    if let Some(relays) = &state.relays {
+        relays.prober().forget().await;
+    }
+    let leaving = tokio::spawn(async move {
+        if let Some(gossip) = gossip {
+            gossip.close().await;
+        }
+    });
+    let ends: Vec<_> = core
+        .links()
+        .into_iter()
+        .map(|link| tokio::spawn(link.finish(close::going_away())))
+        .collect();
+    for end in ends {
+        // A task of ours that panicked has nothing left to end.
+        let _ = end.await;
+    }
+    let _ = leaving.await;
+    state.release_gossip();
+    // Each by itself: a stand-in that was just made waits for dials that nobody answered, and the first one's port is what
+    // a hub that restarts asks for.
+    let ends = core.sockets.served().into_iter();
+    let ends = ends.map(async |(number, bound, router)| {
+        if let Some(router) = router {
+            // It fails only when the router's task panicked, and then there is nothing left to shut down.
+            let _ = router.shutdown().await;
+        }
+        core.sockets.closed(number);
+        for address in bound {
+            freed(address).await;
+        }
+    });
+    n0_future::join_all(ends).await;
+    state.release();
+}
+
+/// Returns when the port is free. iroh's last tasks drop the socket a moment after close has returned (about 1 ms), and a
+/// hub that restarts in the same process would find its own port in use.
+async fn freed(address: SocketAddr) {
+    let freed = async {
+        while std::net::UdpSocket::bind(address).is_err() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    // Too late is no matter: a forked child holds the port for as long as it lives.
+    let _ = tokio::time::timeout(FREED, freed).await;
+}

@@ -1,0 +1,7 @@
+//! Assembles `net`, `relay` and `gossip` into one endpoint: binding, dialling, socket replacement and closing.
+
+pub mod dial;
+pub mod factory;
+pub mod lifecycle;
+pub mod rebuild;
+pub mod state;

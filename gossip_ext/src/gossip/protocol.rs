@@ -1,0 +1,141 @@
+//! The configuration and state of iroh-gossip's protocol for one swarm. `node.rs` advances the state.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use iroh::PublicKey;
+use iroh_gossip::proto::topic::{State, Timer};
+use iroh_gossip::proto::util::TimerMap;
+use iroh_gossip::proto::{Config, HyparviewConfig, PeerData, PlumtreeConfig};
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use crate::wire::tree::Tree;
+
+/// How long a payload is held to answer grafts, 30 s by default: at 50,000 events/s of 256 B that would be 170 MB a swarm.
+/// Older gaps are repaired by stream.
+const KEEP_PAYLOADS: Duration = Duration::from_secs(5);
+
+/// How long the id of a payload is remembered, 90 s by default. It must outlive caches and the queues of slow members:
+/// with 15 s and a machine five times overloaded, messages came round again. At the rate above it is 10 MB.
+const KEEP_IDS: Duration = Duration::from_secs(60);
+
+/// How often payloads and ids are cleaned.
+const EVICT: Duration = Duration::from_millis(500);
+
+/// How long announcements are gathered into one packet, 5 ms by default. With that a member of 50 sent four packets a
+/// delivery.
+const ANNOUNCE: Duration = Duration::from_millis(50);
+
+/// The delays of the timers for a first and a further graft. They only identify those timers, whose types are private:
+/// [`Tree`] decides when they are due.
+pub const FIRST_GRAFT: Duration = Duration::from_nanos(1);
+pub const NEXT_GRAFT: Duration = Duration::from_nanos(2);
+
+/// How often members exchange lists of peers. It costs a new connection, so an idle swarm leaves it out.
+pub const SHUFFLE: Duration = Duration::from_secs(60);
+
+/// A peer that does not answer within 500 ms (the default) is taken for dead; a first dial needs longer.
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
+const PEER_BYTES: usize = 480;
+
+/// Neighbours of a hub that feeds a swarm; any other member has five. Each costs the hub's uplink a copy of everything.
+const HUB_NEIGHBOURS: usize = 3;
+
+/// Hops that another parent must save for a member to change to it, where all messages start at the hub. With the default
+/// of 7 a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long. With several
+/// origins a low value would change the tree for each of them in turn.
+const SHORTCUT_HOPS: u16 = 2;
+
+fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
+    // This node, 3 of the active view and 4 of the passive, when they fit.
+    let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
+    let defaults = HyparviewConfig::default();
+    let active = defaults.shuffle_active_view_count.min(listed);
+    Config {
+        membership: HyparviewConfig {
+            active_view_capacity: match is_hub && hub_fed {
+                true => HUB_NEIGHBOURS,
+                false => defaults.active_view_capacity,
+            },
+            neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
+            shuffle_interval: SHUFFLE,
+            shuffle_active_view_count: active,
+            shuffle_passive_view_count: defaults.shuffle_passive_view_count.min(listed - active),
+            ..defaults
+        },
+        broadcast: PlumtreeConfig {
+            message_cache_retention: KEEP_PAYLOADS,
+            message_id_retention: KEEP_IDS,
+            cache_evict_interval: EVICT,
+            dispatch_timeout: ANNOUNCE,
+            optimization_threshold: match hub_fed {
+                true => SHORTCUT_HOPS.into(),
+                false => PlumtreeConfig::default().optimization_threshold,
+            },
+            graft_timeout_1: FIRST_GRAFT,
+            graft_timeout_2: NEXT_GRAFT,
+        },
+        max_message_size: message_bytes,
+    }
+}
+
+/// A payload that arrived for the first time.
+#[derive(Debug)]
+pub struct Payload {
+    /// A batch, a head or a chunk, unchecked.
+    pub content: Bytes,
+    /// The neighbour that sent it, if that neighbour is its origin.
+    pub origin: Option<PublicKey>,
+}
+
+/// The protocol state of one swarm.
+#[derive(Debug)]
+pub struct Protocol {
+    /// `None` after the swarm was left.
+    pub state: Option<State<PublicKey, StdRng>>,
+    pub timers: TimerMap<Timer<PublicKey>>,
+    pub tree: Tree<PublicKey, Timer<PublicKey>>,
+    /// When [`run_timers`] wakes next.
+    pub alarm: Option<Instant>,
+    /// The timer that starts a shuffle.
+    pub shuffle: Option<Timer<PublicKey>>,
+    /// Whether a payload has passed since the last shuffle.
+    pub busy: bool,
+    /// The most neighbours that there have been.
+    pub most_neighbours: usize,
+    /// The neighbours.
+    pub neighbours: BTreeSet<PublicKey>,
+    /// Payloads that receive.rs has not taken yet.
+    pub received: VecDeque<Payload>,
+    /// Whether payloads were dropped from `received`.
+    pub overrun: bool,
+}
+
+impl Protocol {
+    /// The state before any peer is known.
+    pub fn new(
+        me: PublicKey,
+        address: PeerData,
+        message_bytes: usize,
+        is_hub: bool,
+        hub_fed: bool,
+    ) -> Self {
+        let config = config(message_bytes, is_hub, hub_fed);
+        Self {
+            state: Some(State::with_rng(me, Some(address), config, rand::make_rng())),
+            timers: TimerMap::new(),
+            tree: Tree::default(),
+            alarm: None,
+            shuffle: None,
+            busy: false,
+            most_neighbours: 0,
+            neighbours: BTreeSet::new(),
+            received: VecDeque::new(),
+            overrun: false,
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The tasks of one swarm: joining through peers, then sending, receiving and timers until the swarm is left.
+
+use std::sync::Arc;
+
+use iroh::PublicKey;
+
+use crate::gossip::broadcast;
+use crate::gossip::node;
+use crate::gossip::overlay::Gossip;
+use crate::gossip::receive;
+use crate::gossip::swarm::{Phase, Shared};
+use crate::net::core::Core;
+
+/// Joins by way of `peers`, runs both directions until the swarm is left, and forgets it.
+pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peers: Vec<PublicKey>) {
+    ask(&gossip, &shared, peers);
+    let sending = async {
+        tokio::select! {
+            () = broadcast::run(&core, &gossip, &shared) => {}
+            () = node::run_timers(&gossip, &shared) => {}
+        }
+        gossip.node(&shared).quit();
+        shared.set_left();
+    };
+    tokio::join!(sending, receive::run(&core, &shared));
+    gossip.forget(&shared);
+}
+
+/// Asks each peer to let us join, once there is a connection with it.
+pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
+    for peer in peers {
+        let (gossip, shared) = (gossip.clone(), shared.clone());
+        tokio::spawn(async move {
+            let joining = async {
+                if gossip.connect(peer).await {
+                    gossip.node(&shared).join(peer);
+                }
+            };
+            tokio::select! {
+                () = joining => {}
+                () = shared.reached(Phase::Leaving) => {}
+            }
+        });
+    }
+}

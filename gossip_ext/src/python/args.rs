@@ -1,0 +1,69 @@
+//! Validates and converts arguments that several Python classes take.
+
+use std::collections::HashSet;
+use std::str::FromStr;
+use std::time::Duration;
+
+use iroh::PublicKey;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::net::core::Options;
+use crate::net::keys;
+use crate::runtime::error::{Error, Result};
+
+/// Seconds from Python as a duration.
+pub fn seconds(name: &str, value: f64) -> Result<Duration> {
+    Duration::try_from_secs_f64(value)
+        .ok()
+        .filter(|duration| !duration.is_zero())
+        .ok_or_else(|| {
+            Error::Value(format!(
+                "{name} must be a positive number of seconds, not {value}"
+            ))
+        })
+}
+
+pub fn parse_all<T: FromStr<Err: std::fmt::Display>>(
+    what: &str,
+    texts: &[String],
+) -> Result<Vec<T>> {
+    let parse = |text: &String| {
+        text.parse()
+            .map_err(|error| Error::Value(format!("not {what}: {text:?} ({error})")))
+    };
+    texts.iter().map(parse).collect()
+}
+
+pub fn public_set(ids: &[String]) -> Result<HashSet<PublicKey>> {
+    ids.iter().map(|id| keys::public(id)).collect()
+}
+
+pub fn check_payload(payload: &[u8], options: &Options) -> Result<()> {
+    match payload.len() {
+        0 => Err(Error::value("an empty payload cannot be sent")),
+        size if size > options.max_frame_bytes => Err(Error::Value(format!(
+            "a payload of {size} bytes is above max_frame_bytes ({})",
+            options.max_frame_bytes
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// One payload or several, checked.
+pub fn payloads<'py>(
+    frames: &Bound<'py, PyAny>,
+    options: &Options,
+) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+    let payloads = match frames.cast::<PyBytes>() {
+        Ok(single) => vec![single.clone()],
+        Err(_) => frames
+            .try_iter()?
+            .map(|payload| Ok(payload?.cast_into::<PyBytes>()?))
+            .collect::<PyResult<Vec<_>>>()?,
+    };
+    for payload in &payloads {
+        check_payload(payload.as_bytes(), options)?;
+    }
+    Ok(payloads)
+}

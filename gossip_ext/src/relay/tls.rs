@@ -1,0 +1,45 @@
+//! Loads PEM certificates and configures which certificate authorities are trusted.
+
+use iroh::tls::CaTlsConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::runtime::error::{Error, Result};
+
+/// Certificates from a PEM file's content.
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
+    let found = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>();
+    match found {
+        Ok(found) if found.is_empty() => Err(Error::value("there is no PEM certificate in it")),
+        Ok(found) => Ok(found),
+        Err(error) => Err(Error::Value(format!("not PEM: {error}"))),
+    }
+}
+
+/// Who is believed about the relays' certificates: these and nobody else. `None`: those that browsers believe.
+#[derive(Debug, Clone, Default)]
+pub struct Authorities(Option<Vec<CertificateDer<'static>>>);
+
+impl Authorities {
+    /// From a PEM file's content.
+    pub fn new(pem: Option<&[u8]>) -> Result<Self> {
+        let roots = pem.map(certificates).transpose();
+        roots.map(Self).map_err(|error| match error {
+            Error::Value(text) => Error::Value(format!("relay_ca: {text}")),
+            other => other,
+        })
+    }
+
+    /// For iroh.
+    pub fn config(&self) -> CaTlsConfig {
+        let default = CaTlsConfig::default;
+        self.0
+            .clone()
+            .map_or_else(default, CaTlsConfig::custom_roots)
+    }
+
+    /// The same for the lookup service, which may be anybody's: who signs for it is believed as well.
+    pub fn config_of_lookup(&self) -> CaTlsConfig {
+        CaTlsConfig::default().with_extra_roots(self.0.clone().unwrap_or_default())
+    }
+}

@@ -1,0 +1,10 @@
+//! Infrastructure for all network code: the tokio runtime, the inbox, counters, errors and fork safety.
+
+pub mod counters;
+pub mod error;
+pub mod executor;
+pub mod fd;
+pub mod inbox;
+pub mod process;
+pub mod signal;
+pub mod spin;
