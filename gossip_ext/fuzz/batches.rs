@@ -1,11 +1,13 @@
-//! libFuzzer's entry for signed batches: what the decoder of gossip gives out for any bytes, also for bytes that a member
-//! of a swarm has signed. The files are taken by path; of iroh they need its keys alone, so Cargo.toml renames iroh-base.
+//! The libFuzzer target for signed batches. It checks the decoder on arbitrary bytes, including bytes that a swarm
+//! member has signed. The sources are included by path. They need only iroh's keys, so Cargo.toml renames `iroh-base`
+//! to `iroh`.
 //!
-//! An input: a byte of flags, a byte for the first number, then what stands in the batch behind its topic, or, with the
-//! first flag, all of the batch. tests/fuzz has the same layout and replays the corpus through the built extension.
+//! An input is a byte of flags, a byte for the first sequence number, and then the part of the batch after its topic
+//! or, with the first flag, the whole batch. `tests/fuzz` uses the same layout to replay the corpus through the built
+//! extension.
 
 #![no_main]
-#![allow(dead_code, unused_imports)] // what of these files only the library uses
+#![allow(dead_code, unused_imports)] // some items are used only by the library
 
 #[path = "../src/wire"]
 mod wire {
@@ -36,7 +38,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         return;
     };
     if flags & RAW != 0 {
-        // Nobody signs it: not one of these opens.
+        // These bytes are unsigned, so they must be rejected.
         assert!(open(TOPIC, rest).is_err());
         return;
     }
@@ -84,7 +86,7 @@ fn signed(head: bool, first: u64, rest: &[u8]) -> Vec<u8> {
     out.split_off(CONTEXT.len())
 }
 
-/// Between others in a list that is JSON as a whole, the two are one value and one object each.
+/// Asserts that, within a valid JSON list, the detail is exactly one value and the tail exactly one object.
 fn alone(detail: &[u8], tail: &[u8]) {
     let list = [b"[1,", detail, b",{", event::added(tail), b"},2]"].concat();
     if let Ok(list) = serde_json::from_slice::<Vec<Value>>(&list) {
@@ -98,7 +100,7 @@ fn alone(detail: &[u8], tail: &[u8]) {
     }
 }
 
-/// A message that is JSON at all says what its batch says, to a reader that knows nothing of batches.
+/// Asserts that an independent JSON decoder finds the batch's fields in the message, if the message is valid JSON.
 fn says(message: &[u8], seq: u64) {
     let Ok(value) = serde_json::from_slice::<Value>(message) else {
         return;

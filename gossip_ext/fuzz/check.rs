@@ -1,12 +1,12 @@
-//! What must hold of the decoder for any input. Shared by the fuzzer (frames.rs) and by tests/pure, which replays the
-//! corpora under `cargo test`; whoever takes this file has `frame` beside it.
+//! The properties of the frame decoder that must hold for any input. The fuzzer (`frames.rs`) and `tests/pure`, which
+//! replays the corpus, both include this file and must provide `crate::wire::frame`.
 //!
-//! An input: a byte for the limit, a count of cuts, a byte for each cut, then the stream. tests/fuzz has the same layout for
-//! the reader in Python, so one corpus serves both.
+//! An input is a byte for the limit, a count of cuts, a byte for each cut, and then the stream. `tests/fuzz` uses the
+//! same layout for the reader in Python, so one corpus serves both.
 
 use crate::wire::frame::{Decoder, Fault, HEADER};
 
-/// What a stream holds: its frames, then the fault that ended it or the bytes of the frame that is not whole.
+/// The result of decoding a stream: its frames, and either the fault that ended it or the bytes of an incomplete frame.
 #[derive(Debug, PartialEq)]
 struct Read {
     frames: Vec<Vec<u8>>,
@@ -14,7 +14,7 @@ struct Read {
     held: usize,
 }
 
-/// Panics unless any split of the stream into chunks gives what the rules say, within the limits.
+/// Panics unless the decoder agrees with the reference implementation, however the stream is split into chunks.
 pub fn frames(data: &[u8]) {
     let (limit, cuts, stream) = layout(data);
     let expected = by_the_rules(stream, limit);
@@ -24,7 +24,7 @@ pub fn frames(data: &[u8]) {
     assert_eq!(in_chunks(stream, &everywhere, limit), expected);
 }
 
-/// The input's parts. A byte that is not there is zero.
+/// Splits an input into the limit, the cuts and the stream. Missing bytes count as zero.
 fn layout(data: &[u8]) -> (usize, Vec<usize>, &[u8]) {
     let byte = |at: usize| usize::from(data.get(at).copied().unwrap_or(0));
     let (limit, count) = (1 + byte(0) % 64, byte(1) % 16);
@@ -76,7 +76,7 @@ fn in_chunks(stream: &[u8], cuts: &[usize], limit: usize) -> Read {
     }
 }
 
-/// The rules once more, all at once.
+/// Decodes a whole stream with an independent reference implementation.
 fn by_the_rules(mut stream: &[u8], limit: usize) -> Read {
     let mut frames = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! libFuzzer's entry. wire/frame.rs is taken by path: the fuzzer builds neither iroh nor pyo3.
+//! The libFuzzer target for frames. `wire/frame.rs` is included by path, so the fuzzer does not build the extension.
 
 #![no_main]
 

@@ -1,4 +1,10 @@
-//! `broker._gossip_ext`: what Python sees of it. The manual is `broker/_gossip_ext.pyi`.
+//! The extension module `broker._gossip_ext`. Its Python interface is documented in `broker/_gossip_ext.pyi`.
+//!
+//! The modules are layers. Each imports only those to its left:
+//!
+//! ```text
+//! wire <- runtime <- net <- relay, gossip <- endpoint <- python
+//! ```
 
 #![deny(missing_docs)]
 #![deny(unsafe_code)]
@@ -11,7 +17,7 @@ mod relay;
 mod runtime;
 mod wire;
 
-/// The module.
+/// The Rust extension of `broker`: iroh endpoints, framed streams, gossip swarms and relays.
 #[pyo3::pymodule]
 mod _gossip_ext {
     #[pymodule_export]

@@ -17,7 +17,7 @@ use crate::wire::alpn::ALPN;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
 
-/// If a dial takes longer than this, what is wrong with its relays.
+/// Starts a task that, after a delay, finds out what is wrong with the relays of an address that is being dialled.
 fn doubt(
     state: &EndpointState,
     addr: &EndpointAddr,
@@ -34,14 +34,14 @@ fn doubt(
     })))
 }
 
-/// Connects and reports OPENED or DIAL_FAILED.
+/// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
 pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, limit: Duration) {
     let core = &state.core;
     let whereto = describe(&addr);
     let doubt = doubt(&state, &addr, limit / 2);
     let addr = state.translate(addr);
     let Some(socket) = core.sockets.current() else {
-        return; // Nobody waits: close() came between the call and this.
+        return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
         let quic = socket.iroh.connect(addr, ALPN).await?;
@@ -121,7 +121,7 @@ fn dial_error(error: &ConnectError, whereto: &str) -> (&'static str, Option<u64>
     match quic {
         Some(ConnectionError::ApplicationClosed(close)) => {
             let code = close.error_code.into_inner();
-            // It stops, or has too much to do: neither is about who asks.
+            // The peer is stopping or overloaded. Neither is a refusal of this NodeId.
             let passes = [close::GOING_AWAY, close::NO_STREAM].map(u64::from);
             let kind = match passes.contains(&code) {
                 true => "unreachable",
@@ -130,7 +130,7 @@ fn dial_error(error: &ConnectError, whereto: &str) -> (&'static str, Option<u64>
             let reason = String::from_utf8_lossy(&close.reason).into_owned();
             (kind, Some(code), reason)
         }
-        // What QUIC says of itself while an endpoint closes, or when it takes no connections.
+        // QUIC sends this itself while an endpoint closes, or if it accepts no connections.
         Some(ConnectionError::ConnectionClosed(close))
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
         {

@@ -1,4 +1,4 @@
-//! Binding and closing an endpoint: every transport setting is here.
+//! Creates the iroh sockets of an endpoint. All QUIC transport settings are defined here.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -26,69 +26,72 @@ use crate::relay::retired::{self, Published};
 use crate::relay::tls::Authorities;
 use crate::runtime::error::{Error, Result};
 
-/// What a peer may have sent on a stream that this side has not read. With SEND_WINDOW it is what lies beyond the lanes
-/// when a reader is slow; at 1 MiB a path of 50 ms still carries 20 MB/s.
+/// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_WINDOW`, this is the
+/// buffering beyond the lanes when a reader is slow. At 1 MiB, a path with a 50 ms round trip still carries 20 MB/s.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 
-/// The same for all streams of a connection: gossip has one a topic, alkhub/1 has one.
+/// The receive window for all streams of a connection together. Gossip uses one stream per topic, `alkhub/1` one in
+/// all.
 const RECEIVE_WINDOW: u32 = 2 * 1024 * 1024;
 
-/// What QUIC holds of this side's bytes until they are acknowledged.
+/// Bytes that QUIC buffers on the sending side until they are acknowledged.
 const SEND_WINDOW: u64 = 1024 * 1024;
 
-/// One stream is the protocol; a second must be seen to be refused with a reason, and not just blocked.
+/// The protocol uses one bidirectional stream. A second is allowed so that it can be refused with a reason and does not
+/// just block.
 const BIDI_STREAMS: u32 = 2;
 
-/// iroh-gossip opens a unidirectional stream a topic and peer, and one that cannot be opened holds up all its topics: so
-/// many topics may two peers have in common, and some that are being left. It costs nothing until streams are opened; on
-/// `alkhub/1` the first one ends the connection.
+/// Gossip opens one unidirectional stream per topic and peer, and a stream that cannot be opened blocks all topics of
+/// that peer. This therefore limits the topics that two peers have in common, including those being left. Unopened
+/// streams cost nothing. On `alkhub/1`, the first unidirectional stream ends the connection.
 const UNI_STREAMS: u32 = 1024;
 
-/// Unreliable events that QUIC holds in each direction: about 200 of the size that fits.
+/// Bytes of datagrams that QUIC buffers in each direction: about 200 of the largest size.
 const DATAGRAM_BUFFER: usize = 256 * 1024;
 
-/// iroh's own upper bounds for a path; larger values are refused with a log line.
+/// iroh's upper limits for a path's idle timeout and keep-alive interval. It ignores larger values and logs that.
 const PATH_IDLE_MOST: Duration = Duration::from_secs(15);
 const KEEP_ALIVE_MOST: Duration = Duration::from_secs(5);
 
-/// Keep-alives in an idle timeout: two may be lost.
+/// Keep-alives per idle timeout, so that two may be lost.
 const KEEP_ALIVES: u32 = 3;
 
-/// With relays: a path that is silent for the idle timeout divided by this is left for another one (QUIC keeps the last),
-/// and what was on its way over it is sent again: at once, or after 3.4 times as long again, where noq-proto takes the
-/// silence for that path's round trip (docs/decisions/0011). At 2 that was more than a caller may have calls waiting.
+/// With relays, a path that is silent for the idle timeout divided by this is abandoned for another (QUIC keeps the
+/// last path). Data in flight on it is resent either immediately or after a further 3.4 times that silence, when
+/// noq-proto mistakes the silence for the path's round trip (docs/decisions/0011). With a divisor of 2, more calls
+/// piled up than a caller may have waiting.
 const FALLS_BACK: u32 = 3;
 
-/// Keep-alives in such a silence. Fewer than above, since QUIC asks for one that is lost again within some round trips,
-/// and each goes over the idle relay's path too.
+/// Keep-alives per path idle timeout when relays are used. Fewer suffice, because QUIC retransmits a lost one within a
+/// few round trips, and each also travels over the idle relay path.
 const PATH_KEEP_ALIVES: u32 = 2;
 
-/// What `Endpoint.bind` was given.
+/// The arguments of `Endpoint.bind`.
 #[derive(Debug)]
 pub struct Settings {
-    /// Identity.
+    /// The secret key, which is the endpoint's identity.
     pub secret: SecretKey,
-    /// Local addresses, one of each family at most. The first has to be there.
+    /// The local addresses, at most one per IP family. Binding the first must succeed.
     pub bind: Vec<SocketAddr>,
-    /// Where others are to dial this endpoint, besides what it finds out itself.
+    /// Addresses at which others should dial this endpoint, in addition to those it discovers.
     pub advertise: Vec<SocketAddr>,
-    /// Relays to use; none means that nobody is contacted.
+    /// The relays to use. With none, no relay is contacted.
     pub relay_urls: Vec<RelayUrl>,
-    /// Where they tell public addresses, if not where `Relays` would ask.
+    /// The UDP port of the relays' address discovery; `None` derives it from each URL.
     pub relay_quic_port: Option<u16>,
-    /// Who signs their certificates.
+    /// The certificate authorities that are trusted for relays.
     pub relay_ca: Authorities,
-    /// URL of a pkarr service where peers are looked up, and where who accepts says where it is; none: nowhere.
+    /// The URL of a pkarr service where peers are looked up, and where an accepting endpoint publishes its addresses.
     pub lookup: Option<String>,
-    /// Whether to take incoming connections.
+    /// Whether to accept incoming connections.
     pub accept: bool,
-    /// Whether to admit everybody who is not denied.
+    /// Whether to admit every peer that is not denied.
     pub open: bool,
-    /// After which a silent connection is dead.
+    /// The silence after which a connection counts as dead.
     pub idle_timeout: Duration,
-    /// For the connections.
+    /// The limits and timeouts of framed connections.
     pub options: Options,
-    /// Of a gossip message; `None`: no gossip.
+    /// The size limit of a gossip message; `None` disables gossip.
     pub gossip_message_bytes: Option<usize>,
 }
 
@@ -105,8 +108,9 @@ fn transport(idle_timeout: Duration, relays: bool) -> Result<QuicTransportConfig
         false => path_idle / KEEP_ALIVES,
     }
     .min(KEEP_ALIVE_MOST);
-    // No ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short for it, and a
-    // peer that falls silent after its handshake ends the process (docs/decisions/0005, tests/faults/test_silent_peers.py).
+    // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short for
+    // it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
+    // tests/faults/test_silent_peers.py).
     Ok(QuicTransportConfig::builder()
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(keep_alive)
@@ -122,22 +126,23 @@ fn transport(idle_timeout: Duration, relays: bool) -> Result<QuicTransportConfig
         .build())
 }
 
-/// What each of an endpoint's sockets is made with.
+/// Creates an endpoint's first socket and its replacements, all with the same settings.
 #[derive(Debug)]
 pub struct Recipe {
-    /// As given.
+    /// The settings that the endpoint was bound with.
     pub settings: Settings,
     admission: Arc<Admission>,
     relays: Option<Arc<Relays>>,
-    /// Where gossip's peers are.
+    /// The addresses of gossip peers.
     pub places: MemoryLookup,
-    /// Where this endpoint is.
+    /// The addresses that this endpoint shares.
     pub whereabouts: Arc<Whereabouts>,
-    /// Says where it is, until close.
+    /// Publishes those addresses to the lookup service until the endpoint closes.
     publisher: Mutex<Option<PkarrPublisher>>,
 }
 
 impl Recipe {
+    /// Creates the factory, and starts publishing to the lookup service if that is configured.
     pub fn new(
         settings: Settings,
         admission: Arc<Admission>,
@@ -153,7 +158,8 @@ impl Recipe {
             publisher: Mutex::default(),
         };
         if let Some(url) = recipe.lookup()?.filter(|_| recipe.settings.accept) {
-            // Addresses too: there may be no relay, and whoever configures this means to be found.
+            // Direct addresses are published too: there may be no relay, and a lookup is configured in order to be
+            // found.
             let publisher = PkarrPublisher::builder(url.into())
                 .addr_filter(AddrFilter::new(move |places| {
                     Cow::Owned(whereabouts.published(places))
@@ -170,12 +176,12 @@ impl Recipe {
         publisher.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says no more where it is.
+    /// Stops publishing to the lookup service.
     pub fn release(&self) {
         *self.publisher() = None;
     }
 
-    /// Through iroh's type for a URL; it gives the general one.
+    /// Parses the lookup URL. `RelayUrl` is used only because it converts to the general URL type.
     fn lookup(&self) -> Result<Option<RelayUrl>> {
         let parse = |url: &String| {
             url.parse()
@@ -190,7 +196,7 @@ impl Recipe {
         Ok(config.client_config(provider)?)
     }
 
-    /// Binds one, and accepts nobody yet.
+    /// Binds one socket. It accepts no connections until a router serves it.
     pub async fn socket(&self, number: u64, bind: &[SocketAddr]) -> Result<Socket> {
         let settings = &self.settings;
         let retired = Arc::new(AtomicBool::new(false));
@@ -202,7 +208,7 @@ impl Recipe {
             .dns_resolver(dns::resolver())
             .clear_ip_transports();
         for (place, addr) in bind.iter().enumerate() {
-            let options = BindOpts::default().set_is_required(place == 0); // a machine may have one family only
+            let options = BindOpts::default().set_is_required(place == 0); // the machine may support only one IP family
             builder = builder
                 .bind_addr_with_opts(*addr, options)
                 .map_err(|error| Error::Bind(format!("{addr}: {error:#}")))?;

@@ -24,10 +24,10 @@ use crate::runtime::inbox::Inbox;
 use crate::wire::alpn::{ALPN, GOSSIP, PROBE};
 use crate::wire::close;
 
-/// For the port to be free after close, on a machine that is busy.
+/// How long closing waits for the port to become free, allowing for a busy machine.
 const FREED: Duration = Duration::from_secs(2);
 
-/// Serves what comes to a socket.
+/// Starts the router that dispatches a socket's incoming connections by ALPN.
 pub fn router(state: &EndpointState, socket: &Socket) -> Router {
     let mut router = Router::builder(socket.iroh.clone());
     if let Some(gossip) = state.gossip() {
@@ -47,7 +47,7 @@ pub fn router(state: &EndpointState, socket: &Socket) -> Router {
     .spawn()
 }
 
-/// Binds, and starts to accept if asked to.
+/// Binds an endpoint, and starts accepting connections if the settings ask for that.
 pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     let counters = Arc::new(Counters::default());
     let inbox = Inbox::new(counters.clone())?;
@@ -96,11 +96,11 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     Ok(state)
 }
 
-/// Leaves every swarm, ends every connection with code 1 and closes the sockets.
+/// Leaves every swarm, closes every connection with code 1, and closes the sockets.
 pub async fn close(state: Arc<EndpointState>) {
     let core = &state.core;
     let _turn = match &state.relays {
-        // A stand-in that is being made is waited for, and none is made after it.
+        // The lock waits for a socket replacement in progress, and holds off later ones.
         Some(relays) => Some(relays.turn().await),
         None => None,
     };
@@ -119,17 +119,17 @@ pub async fn close(state: Arc<EndpointState>) {
         .map(|link| tokio::spawn(link.finish(close::going_away())))
         .collect();
     for end in ends {
-        // A task of ours that panicked has nothing left to end.
+        // A task that panicked has nothing left to close.
         let _ = end.await;
     }
     let _ = leaving.await;
     state.release_gossip();
-    // Each by itself: a stand-in that was just made waits for dials that nobody answered, and the first one's port is what
-    // a hub that restarts asks for.
+    // The sockets are closed concurrently: a new replacement socket waits for unanswered dials, and must not delay
+    // freeing the first socket's port, which a restarting hub needs.
     let ends = core.sockets.served().into_iter();
     let ends = ends.map(async |(number, bound, router)| {
         if let Some(router) = router {
-            // It fails only when the router's task panicked, and then there is nothing left to shut down.
+            // This fails only if the router's task panicked, and then there is nothing left to shut down.
             let _ = router.shutdown().await;
         }
         core.sockets.closed(number);
@@ -141,14 +141,14 @@ pub async fn close(state: Arc<EndpointState>) {
     state.release();
 }
 
-/// Returns when the port is free. iroh's last tasks drop the socket a moment after close has returned (about 1 ms), and a
-/// hub that restarts in the same process would find its own port in use.
+/// Waits until the port is free. iroh's last tasks drop the socket about 1 ms after its close has returned, so a hub
+/// that restarts in the same process would find its own port in use.
 async fn freed(address: SocketAddr) {
     let freed = async {
         while std::net::UdpSocket::bind(address).is_err() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    // Too late is no matter: a forked child holds the port for as long as it lives.
+    // A timeout is not an error: a forked child holds the port for as long as it lives.
     let _ = tokio::time::timeout(FREED, freed).await;
 }

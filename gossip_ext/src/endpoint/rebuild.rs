@@ -1,7 +1,8 @@
-//! Another iroh endpoint in place of the one that talks to relays, where nothing less helps: the one task of iroh's that
-//! fills the queues of all relays can wait for one that is dead, for a minute and more (docs/decisions/0008). It has the
-//! same key and serves the same protocols, at a free port. What is direct stays where it is. Not here: whether one is
-//! needed (broker/protocol/reachability.py).
+//! Replaces the socket that talks to relays, as a last resort.
+//!
+//! The one iroh task that fills the queues of all relays can block on a dead relay for a minute or more
+//! (docs/decisions/0008). The replacement has the same key and serves the same protocols on a free port. Direct
+//! connections stay on the first socket. `broker/protocol/reachability.py` decides when a replacement is needed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use crate::relay::loss;
 use crate::runtime::error::Result;
 use crate::wire::close;
 
-/// For the stand-in to be connected to a relay, before whoever comes by relay is sent to it.
+/// How long the new socket may take to connect to a relay before relayed peers are made to reconnect.
 const CONNECTS: Duration = Duration::from_secs(2);
 
-/// Makes one, and says how that went: [`Relays::rebuilt`].
+/// Replaces the socket, and stores the result for [`Relays::take_rebuild_result`].
 pub async fn make(state: Arc<EndpointState>, relays: Arc<Relays>) {
     let _turn = relays.turn().await;
     let made = replace(&state, &relays).await;
@@ -39,7 +40,7 @@ async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
     let bound = recipe.settings.bind.iter();
     let anywhere: Vec<_> = bound.map(|addr| SocketAddr::new(addr.ip(), 0)).collect();
     let socket = recipe.socket(core.next_id(), &anywhere).await?;
-    // Without waiting for a report on which relay is near.
+    // Connect to the relays without waiting for iroh's report on which is nearest.
     relays.touch(&socket.iroh, relays.chosen());
     let router = lifecycle::router(state, &socket);
     tokio::spawn(bring_over(core.clone(), socket.clone()));
@@ -53,20 +54,20 @@ async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
     Ok(())
 }
 
-/// What comes by relay comes to the stand-in from now on, so connections that go by one are dead on the others. Their
-/// peers come back when they hear of it.
+/// Closes the relayed connections of the old sockets. They are dead, because relays now deliver to the new socket.
+/// Their peers reconnect when they notice.
 async fn bring_over(core: Arc<Core>, to: Socket) {
     let mut home = to.iroh.home_relay_status();
     let number = to.number;
-    drop(to); // its socket stays open for as long as anybody has it
+    drop(to); // holding it would keep the socket open
     let connected = async {
         while !home.get().iter().any(|relay| relay.is_connected()) {
             if home.updated().await.is_err() {
-                return; // closed
+                return; // the socket has closed
             }
         }
     };
-    // Too late is no matter: they have no other way.
+    // Continue after a timeout: those connections are dead either way.
     let _ = tokio::time::timeout(CONNECTS, connected).await;
     let links = core.links();
     for link in links.iter().filter(|link| link.socket != number) {
@@ -79,13 +80,13 @@ async fn bring_over(core: Arc<Core>, to: Socket) {
     }
 }
 
-/// Closes a stand-in that was replaced.
+/// Closes an earlier replacement socket that has itself been replaced.
 async fn end(core: Arc<Core>, number: u64, router: Router) {
     let links = core.links().into_iter();
     let links = links.filter(|link| link.socket == number);
     let ends = links.map(|link| link.finish(close::going_away()));
     n0_future::join_all(ends).await;
-    // It fails only when the router's task panicked, and then there is nothing left to shut down.
+    // This fails only if the router's task panicked, and then there is nothing left to shut down.
     let _ = router.shutdown().await;
     core.sockets.closed(number);
 }

@@ -14,11 +14,11 @@ use crate::relay::client::Relays;
 pub struct EndpointState {
     /// The connection layer.
     pub core: Arc<Core>,
-    /// How they are made.
+    /// Creates the sockets.
     pub recipe: Recipe,
-    /// Those that it uses; `None`: bound without.
+    /// The relay client; `None` if the endpoint was bound without relays.
     pub relays: Option<Arc<Relays>>,
-    /// Until close, since it holds a socket; `None` also when it does not gossip.
+    /// `None` if gossip is disabled, and after close, because it holds a socket.
     gossip: Mutex<Option<Arc<Gossip>>>,
 }
 
@@ -38,26 +38,26 @@ impl EndpointState {
         }
     }
 
-    /// Gossip; `None` after close, and without gossip_message_bytes.
+    /// Returns the gossip state; `None` after close, or if gossip is disabled.
     pub fn gossip(&self) -> Option<Arc<Gossip>> {
         let gossip = self.gossip.lock();
         gossip.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Lets go of gossip.
+    /// Drops the reference to the gossip state.
     pub fn release_gossip(&self) {
         let gossip = self.gossip.lock();
         *gossip.unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Lets go of all that holds a socket.
+    /// Drops everything that keeps a socket open.
     pub fn release(&self) {
         self.release_gossip();
         self.core.sockets.release();
         self.recipe.release();
     }
 
-    /// An address as iroh is to be told.
+    /// Rewrites the relay URLs of an address to those under which iroh currently knows the relays.
     pub fn translate(&self, addr: EndpointAddr) -> EndpointAddr {
         match &self.relays {
             Some(relays) => relays.translate(addr),

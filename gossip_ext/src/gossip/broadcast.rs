@@ -1,4 +1,4 @@
-//! What a swarm sends: events become batches, batches and heads are signed and handed to iroh-gossip, in order.
+//! The sending side of a swarm: collects events into batches, signs batches and heads, and broadcasts them in order.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,19 +16,19 @@ use crate::wire::chain::OutChains;
 use crate::wire::chunk;
 use crate::wire::pace::{HOLD, Pace};
 
-/// How long leaving goes on sending what is queued.
+/// How long a swarm that is being left continues to send its queue.
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
-/// Milliseconds of this machine's clock.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 fn clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    // Before 1970 the clock is wrong anyway.
+    // A clock that is before 1970 is wrong anyway.
     since.map_or(0, |since| {
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     })
 }
 
-/// Sends until the swarm is to be left, and what is queued then.
+/// Broadcasts the swarm's queue until the swarm is being left and the queue is empty or [`FLUSH_TIMEOUT`] has passed.
 pub async fn run(core: &Core, gossip: &Arc<Gossip>, shared: &Arc<Shared>) {
     let mut sending = Sending {
         core,
@@ -50,15 +50,15 @@ pub async fn run(core: &Core, gossip: &Arc<Gossip>, shared: &Arc<Shared>) {
     }
 }
 
-/// A batch that is not full yet.
+/// A batch that is still being filled.
 struct Open {
     builder: Builder,
     author: PublicKey,
     epoch: u64,
     since: Instant,
-    /// Whether it waits for more.
+    /// Whether the batch is delayed to wait for more events.
     holds: bool,
-    /// Of the events, as publish counted them.
+    /// The size of the events, as the publish queue counted it.
     bytes: usize,
 }
 
@@ -73,8 +73,8 @@ struct Sending<'a> {
     turn: u32,
 }
 
-/// Messages that are handed over before other tasks get their turn. Without it a flood would keep this node from hearing
-/// that a neighbour wants to join, or to be spared duplicates.
+/// Messages that are broadcast before yielding to other tasks. Without yielding, a flood would keep this node from
+/// reading its neighbours' join and prune requests.
 const TURN: u32 = 8;
 
 impl Sending<'_> {
@@ -82,7 +82,7 @@ impl Sending<'_> {
         while self.step().await {}
     }
 
-    /// False when the swarm is being left and nothing is queued.
+    /// Processes one queue entry, or waits for one. Returns false when the swarm is being left and nothing is queued.
     async fn step(&mut self) -> bool {
         if let Some(outgoing) = self.shared.take() {
             self.send(outgoing).await;
@@ -147,7 +147,7 @@ impl Sending<'_> {
                 self.send_chunks((author, epoch, seq), frame).await;
             }
         }
-        // An empty one takes everything.
+        // Two attempts suffice, because an empty batch accepts any event.
         for _ in 0..2 {
             if self.open.is_none() {
                 self.open = self.begin(author, epoch, seq);
@@ -160,7 +160,7 @@ impl Sending<'_> {
             }
             self.close().await;
         }
-        // No batch can be made of it (join has checked the topic, publish the number): it is as if it had been lost.
+        // No batch can hold the event, although `join` validated the topic and `publish` the number. Treat it as lost.
         self.taken(1, frame.len());
     }
 
@@ -189,9 +189,9 @@ impl Sending<'_> {
         })
     }
 
-    /// Signs and broadcasts the open batch.
+    /// Signs and broadcasts the pending batch.
     async fn close(&mut self) {
-        // An empty one would be a batch that nobody opens.
+        // Receivers would reject an empty batch.
         let Some(open) = self.open.take().filter(|open| open.builder.len() > 0) else {
             return;
         };
@@ -234,7 +234,7 @@ impl Sending<'_> {
 
     /// Counts a message that is about to be sent, and waits while the neighbours' queues are full.
     async fn make_room(&mut self, bytes: usize) {
-        // One that is too long would never be sent.
+        // An oversized message would never be sent.
         debug_assert!(bytes <= self.shared.payload_bytes);
         self.turn = (self.turn + 1) % TURN;
         if self.turn == 0 {
@@ -251,7 +251,7 @@ impl Sending<'_> {
     }
 }
 
-/// What one batch may hold of an event.
+/// Returns the size in bytes of the largest event that is certain to fit into one batch.
 pub fn event_bytes(shared: &Shared) -> usize {
     let fixed = 2 + 2 * 32 + 3 * 8 + 32 + 1 + shared.topic.len() + 2 + 64;
     shared.payload_bytes.saturating_sub(fixed + 5)

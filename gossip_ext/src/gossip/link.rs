@@ -1,7 +1,7 @@
-//! The way to one gossip peer, shared by all swarms: a queue that is bounded in bytes, its writer, and the readers.
+//! The sending side towards one gossip peer, shared by all swarms: a queue that is limited in bytes, and its writer.
 //!
-//! The wire is iroh-gossip's: one unidirectional stream for each swarm, which begins with the swarm's id. A slow peer holds
-//! up its swarms for [`MAX_BLOCK`] at most. After that it misses payloads until its queue is half empty.
+//! The wire format is iroh-gossip's: one unidirectional stream for each swarm, which begins with the swarm's id. A slow
+//! peer blocks its swarms for [`MAX_BLOCK`] at most. After that it misses payloads until its queue is half empty.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -20,7 +20,8 @@ use crate::gossip::message::{self, Framed, Kind};
 use crate::runtime::counters::Counters;
 use crate::wire::close;
 
-/// Bytes that wait for one peer, beside the megabyte that QUIC holds. A hub keeps less than that under way in a swarm.
+/// The queue size at which senders wait, in addition to the megabyte that QUIC buffers. A hub keeps less than that in
+/// flight in a swarm.
 const QUEUE_BYTES: usize = 2 * 1024 * 1024;
 
 /// Payloads are dropped beyond this, and other messages beyond twice as much. Senders wait at [`QUEUE_BYTES`], so only
@@ -40,14 +41,14 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 struct Queue {
     messages: VecDeque<(TopicId, Framed)>,
     bytes: usize,
-    /// The peer has used up [`MAX_BLOCK`], and gets no payloads now.
+    /// Whether the peer has exceeded [`MAX_BLOCK`] and currently gets no payloads.
     slow: bool,
 }
 
 /// The sending side towards one peer.
 #[derive(Debug)]
 pub struct Link {
-    /// The peer.
+    /// The peer's NodeId.
     pub peer: PublicKey,
     queue: Mutex<Queue>,
     queued: Notify,
@@ -57,7 +58,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link without a connection. [`run`] dials unless one is adopted first.
+    /// Creates a link without a connection. Its task dials the peer unless a connection is adopted first.
     pub fn new(peer: PublicKey) -> Self {
         Self {
             peer,
@@ -73,7 +74,7 @@ impl Link {
         self.connection.send_replace(Some(connection));
     }
 
-    /// Whether a connection was adopted.
+    /// Returns whether a connection was adopted.
     pub fn is_connected(&self) -> bool {
         self.connection.borrow().is_some()
     }
@@ -83,7 +84,7 @@ impl Link {
         self.connection.subscribe()
     }
 
-    /// Queues a message. False if it was dropped for lack of room.
+    /// Queues a message. Returns false if it was dropped because the queue is full.
     pub fn send(&self, topic: TopicId, message: Framed) -> bool {
         let mut queue = lock(&self.queue);
         let full = match message.kind {
@@ -98,13 +99,13 @@ impl Link {
         !full
     }
 
-    /// Whether a sender should wait for [`Self::room`].
+    /// Returns whether a sender should call [`Self::wait_for_capacity`] first.
     pub fn is_full(&self) -> bool {
         let queue = lock(&self.queue);
         queue.bytes > QUEUE_BYTES && !queue.slow
     }
 
-    /// Waits until the queue has room, or marks the peer as slow.
+    /// Waits until the queue has capacity. After [`MAX_BLOCK`] it marks the peer as slow and returns.
     pub async fn room(&self) {
         if timeout(MAX_BLOCK, self.until(|| !self.is_full()))
             .await
@@ -146,13 +147,14 @@ impl Link {
         self.written.notify_waiters();
     }
 
+    /// Drops all queued messages and wakes the senders that wait.
     pub fn clear(&self) {
         *lock(&self.queue) = Queue::default();
         self.written.notify_waiters();
     }
 }
 
-/// Returns when the connection has ended, or another one has taken its place.
+/// Writes queued messages until the connection ends or a newer one replaces it.
 pub async fn write(
     counters: &Counters,
     link: &Link,
@@ -202,7 +204,7 @@ async fn write_one(
     };
     stream.write_chunk(message.bytes).await.ok()?;
     if message.kind == Kind::Disconnect {
-        // A stream that is dropped is finished.
+        // Dropping a stream finishes it.
         streams.remove(&topic);
     }
     Some(())

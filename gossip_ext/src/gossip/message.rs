@@ -1,5 +1,6 @@
-//! iroh-gossip's messages as bytes. Its types are private below the top level, so the kind of a message is read from
-//! its encoding, which is the wire format and so does not change: postcard, one byte for the layer and one for the kind.
+//! Encodes and decodes iroh-gossip's messages. Its types are private below the top level, so a message's kind is read
+//! from its encoding. That is the wire format and therefore stable: postcard, with one byte for the layer and one for
+//! the kind.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,13 +23,13 @@ const BROADCAST: u8 = 1;
 pub enum Kind {
     /// A request to enter the swarm, or to become a neighbour.
     Join,
-    /// The end of a neighbourhood, and so the last message of a stream.
+    /// The end of a neighbour relationship, and so the last message of a stream.
     Disconnect,
     /// Any other message about membership.
     Membership,
     /// A batch, a head or a chunk.
     Payload,
-    /// A request to send announcements only.
+    /// A request to send only announcements from now on.
     Prune,
     /// A request for a payload, and for those that follow.
     Graft,
@@ -37,7 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind of an encoded message.
+    /// Returns the kind of an encoded message.
     pub fn of(encoded: &[u8]) -> Self {
         match encoded {
             [MEMBERSHIP, 0 | 4, ..] => Self::Join,
@@ -50,13 +51,13 @@ impl Kind {
         }
     }
 
-    /// Whether such messages pass between neighbours only.
+    /// Returns whether the kind belongs to the broadcast layer, whose messages pass only between neighbours.
     pub fn is_broadcast(self) -> bool {
         !matches!(self, Self::Join | Self::Disconnect | Self::Membership)
     }
 }
 
-/// A message with its length in front, ready to be written.
+/// An encoded message with its length prefix, ready to be written.
 #[derive(Debug, Clone)]
 pub struct Framed {
     /// The kind of the message.
@@ -74,19 +75,20 @@ pub fn encode(message: &Message, limit: usize) -> Option<Framed> {
     })
 }
 
-/// Puts the length in front.
+/// Prepends the length prefix to a payload.
 pub fn framed(payload: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(frame::HEADER + payload.len());
     frame::encode(&mut out, payload);
     out.freeze()
 }
 
-/// Reads a message without its length.
+/// Decodes a message whose length prefix has been removed.
 pub fn decode(encoded: &[u8]) -> Option<Message> {
     postcard::from_bytes(encoded).ok()
 }
 
-/// A payload as its origin sends it. Whoever is handed this forwards it as the second hop.
+/// Builds a payload message as its origin would send it. A state machine that receives it forwards it as the second
+/// hop.
 pub fn from_origin(content: &Bytes) -> Option<Message> {
     let (kind, whole_swarm, hops) = (0u8, 0u8, 0u8);
     let id = batch::hash(content);
@@ -94,13 +96,14 @@ pub fn from_origin(content: &Bytes) -> Option<Message> {
     decode(&postcard::to_allocvec(&fields).ok()?)
 }
 
-/// A request for the payloads that follow, and for none in particular.
+/// Builds a graft that requests future payloads, but no particular one.
 pub fn graft() -> Option<Message> {
     let (kind, id, hops) = (2, 0, 0);
     decode(&[BROADCAST, kind, id, hops])
 }
 
-/// A list of peers as a member sends it. Whoever is handed this remembers them, and asks one to be its neighbour.
+/// Builds a peer list as a member would send it. A state machine that receives it remembers the peers and asks one to
+/// become a neighbour.
 pub fn peer_list(peers: &[PublicKey]) -> Option<Message> {
     let kind = 3u8;
     let without_addresses: Vec<_> = peers.iter().map(|peer| (peer, None::<()>)).collect();
@@ -109,7 +112,7 @@ pub fn peer_list(peers: &[PublicKey]) -> Option<Message> {
 
 type Addresses = (Option<RelayUrl>, BTreeSet<SocketAddr>);
 
-/// Encodes where an endpoint can be dialled, as members tell each other.
+/// Encodes an endpoint's address in the form that members exchange.
 pub fn encode_address(address: &EndpointAddr) -> PeerData {
     let addresses: Addresses = (
         address.relay_urls().next().cloned(),
@@ -118,7 +121,7 @@ pub fn encode_address(address: &EndpointAddr) -> PeerData {
     PeerData::new(postcard::to_allocvec(&addresses).unwrap_or_default())
 }
 
-/// Reads where a peer says that it can be dialled.
+/// Decodes a peer's address from the form that members exchange.
 pub fn decode_address(peer: PublicKey, data: &PeerData) -> Option<EndpointAddr> {
     const MAX_ADDRESSES: usize = 32;
     let (relay, sockets): Addresses = postcard::from_bytes(data.as_bytes()).ok()?;

@@ -1,6 +1,6 @@
-//! Runs iroh-gossip's protocol (HyParView and Plumtree) for one swarm: feeds its state machine, and carries out what that
-//! asks for. Nothing here waits, so no peer can hold up another. Connections are in link.rs; wire/tree.rs decides when
-//! the broadcast tree changes.
+//! Runs iroh-gossip's protocol (HyParView and Plumtree) for one swarm: feeds events to its state machine and applies
+//! the resulting effects. Nothing here waits, so one peer cannot block another. `link.rs` sends the messages, and
+//! `wire/tree.rs` decides when the broadcast tree changes.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use crate::gossip::protocol::{FIRST_GRAFT, NEXT_GRAFT, Payload, Protocol, SHUFFL
 use crate::gossip::swarm::Shared;
 use crate::runtime::counters::Traffic;
 
-/// Neighbours that a newcomer asks for. They make room for it. Further ones, up to the second number, do not.
+/// The neighbours that a new member requests with high priority, so that they evict another neighbour if necessary.
 const FIRST_NEIGHBOURS: usize = 2;
+/// A member requests further neighbours up to this number, but only from peers that have a free slot.
 const ENOUGH_NEIGHBOURS: usize = 4;
 
-/// Which changes of the tree the state machine has asked for in one step.
+/// The changes to the broadcast tree that the state machine requested in one step.
 #[derive(Debug, Default)]
 pub struct Asked {
     graft: bool,
@@ -43,7 +44,7 @@ pub trait Host {
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData);
 }
 
-/// The protocol of one swarm, locked for one step.
+/// The protocol of one swarm, locked so that it can be advanced by one step.
 pub struct Node<'a, H> {
     host: &'a H,
     swarm: &'a Shared,
@@ -60,7 +61,7 @@ impl<'a, H: Host> Node<'a, H> {
         }
     }
 
-    /// Handles a message of a peer.
+    /// Handles a message from a peer.
     pub fn receive(&mut self, peer: PublicKey, kind: Kind, message: Message) {
         // Plumtree would treat the sender of a late prune or graft as a neighbour from then on.
         let stranger = !self.protocol.neighbours.contains(&peer);
@@ -84,8 +85,8 @@ impl<'a, H: Host> Node<'a, H> {
         }
     }
 
-    /// Asks one more known peer to be a neighbour if there are few, and if it has room. A member with two neighbours is
-    /// too often cut off by slow ones.
+    /// Asks one more known peer with a free slot to become a neighbour, if there are few. A member with only two
+    /// neighbours is too often cut off by slow ones.
     fn add_neighbour(&mut self) {
         let count = self.protocol.neighbours.len();
         if count > self.protocol.most_neighbours {
@@ -96,7 +97,7 @@ impl<'a, H: Host> Node<'a, H> {
         }
     }
 
-    /// Remembers some peers, and asks one of all that are known to be a neighbour.
+    /// Remembers these peers, and asks one of all known peers to become a neighbour.
     fn ask_one_of(&mut self, peers: &[PublicKey]) {
         if let Some(list) = message::peer_list(peers) {
             self.handle(InEvent::RecvMessage(self.host.node_id(), list));
@@ -108,16 +109,17 @@ impl<'a, H: Host> Node<'a, H> {
         self.handle(InEvent::Command(Command::Join(vec![peer])));
     }
 
-    /// Enters the swarm by asking some of these peers to be neighbours; the others replace those that fail. A join would
-    /// bring five neighbours, each of which drops another: when 100 spokes joined at once, each made ten connections.
+    /// Enters the swarm by asking some of these peers to become neighbours; the others replace those that fail. A
+    /// regular join would bring five neighbours, each of which drops another: when 100 spokes joined at once, each made
+    /// ten connections.
     pub fn approach(&mut self, candidates: &[PublicKey]) {
         for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
             self.ask_one_of(candidates);
         }
     }
 
-    /// Handles the end of the last connection to a peer, or a dial that failed. HyParView replaces a neighbour and a peer
-    /// that does not answer in time, but not one that refuses at once.
+    /// Handles the end of the last connection to a peer, or a failed dial. HyParView replaces a lost neighbour and a
+    /// peer that times out, but not one that refuses immediately.
     pub fn disconnected(&mut self, peer: PublicKey) {
         let alone = self.protocol.neighbours.is_empty();
         self.handle(InEvent::PeerDisconnected(peer));
@@ -139,14 +141,14 @@ impl<'a, H: Host> Node<'a, H> {
         }
     }
 
-    /// Tells the neighbours that this node leaves, and drops the state.
+    /// Notifies the neighbours that this node is leaving, and drops the state machine.
     pub fn quit(&mut self) {
         self.handle(InEvent::Command(Command::Quit));
         self.protocol.state = None;
         self.protocol.neighbours.clear();
     }
 
-    /// Feeds the state machine, and carries out what it asks for.
+    /// Feeds an event to the state machine and applies the resulting effects.
     pub fn handle(&mut self, event: InEvent<PublicKey>) -> Asked {
         let now = Instant::now();
         let Some(state) = &mut self.protocol.state else {
@@ -255,7 +257,7 @@ impl<'a, H: Host> Node<'a, H> {
         graft.into_iter().chain(timer).min()
     }
 
-    /// Fires the timers that are due. Returns when the next one is.
+    /// Fires the timers that are due. Returns when the next one is due.
     fn fire(&mut self) -> Option<Instant> {
         let now = Instant::now();
         while let Some((_, timer)) = self.protocol.timers.pop_before(now) {
@@ -279,7 +281,7 @@ impl<'a, H: Host> Node<'a, H> {
     }
 }
 
-/// Fires the timers of a swarm, for ever.
+/// Fires the timers of a swarm until the future is dropped.
 pub async fn run_timers(host: &impl Host, swarm: &Shared) {
     loop {
         let due = Node::lock(host, swarm).fire();

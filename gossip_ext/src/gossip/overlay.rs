@@ -1,5 +1,5 @@
-//! Gossip on one endpoint: its swarms, its links to peers, and how those are dialled and accepted. Who may gossip is in
-//! peers.rs, one swarm in swarm.rs.
+//! Gossip on one endpoint: its swarms, its links to peers, and the dialling, accepting and reading of their
+//! connections. `net/gossip_peers.rs` decides which peers may gossip, and `swarm.rs` holds the state of one swarm.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::pin;
@@ -34,10 +34,11 @@ use crate::wire::alpn::GOSSIP;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
 
-/// Below it iroh-gossip panics; above it one message is a second of a slow uplink.
+/// The allowed size limits of a gossip message. Below the range iroh-gossip panics; above it, one message occupies a
+/// slow uplink for a second.
 pub const MESSAGE_BYTES: std::ops::RangeInclusive<usize> = 512..=65_536;
 
-/// Peers whose addresses are remembered: a large cluster, some MB.
+/// The most peers whose addresses are remembered. This covers a large cluster and takes a few MB.
 const LEARNT: usize = 10_000;
 
 /// How long a peer may take to answer a dial. A relay path needs a second or two.
@@ -46,43 +47,43 @@ const DIAL_LIMIT: Duration = Duration::from_secs(5);
 /// How long a connection that began on a relay may take to find a direct path.
 pub const DIRECT_LIMIT: Duration = Duration::from_secs(4);
 
-/// A connection that has carried something from here within this time is used to join another swarm too. The peer of an
-/// older one may have restarted elsewhere, so a new one is dialled beside it.
+/// A connection on which this side has written within this time is reused to join another swarm. The peer of an older
+/// one may have restarted elsewhere, so a new connection is dialled in addition.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// How long each step of closing may take, before everything is dropped.
+/// How long each step of closing may take before it is abandoned.
 const CLOSE_LIMIT: Duration = Duration::from_millis(500);
 
-/// How long a request to join waits for this endpoint to enter that swarm: the hub invites both at the same time.
+/// How long an incoming join request waits for this endpoint to join that swarm too. The hub invites both at once.
 const JOIN_WAIT: Duration = Duration::from_secs(2);
 
-/// Messages that one stream hands over before other tasks get their turn.
+/// Messages that are read from one stream before yielding to other tasks.
 const TURN: u32 = 8;
 
-/// Where peers can be dialled.
+/// The known addresses of gossip peers.
 #[derive(Debug, Default)]
 struct Places {
-    /// The peers that a hub has told of, newest last. Their addresses are in the lookup.
+    /// The peers whose addresses a hub reported, newest last. The addresses themselves are in the lookup.
     order: VecDeque<PublicKey>,
     known: HashSet<PublicKey>,
-    /// What other members have told.
+    /// The addresses that other members reported.
     from_swarms: HashMap<PublicKey, EndpointAddr>,
 }
 
 type Dial = Arc<OnceCell<bool>>;
 
-/// Gossip on one endpoint.
+/// The gossip state of one endpoint, shared by all its swarms.
 #[derive(Debug)]
 pub struct Gossip {
-    /// Of a message, as agreed in the cluster.
+    /// The size limit of a gossip message, which is the same in the whole cluster.
     pub message_bytes: usize,
-    /// Signs our batches.
+    /// The key that signs this endpoint's batches.
     pub secret: SecretKey,
     /// The endpoint's counters.
     pub counters: Arc<Counters>,
-    /// Messages and neighbours, over all swarms.
+    /// The message and neighbour counters over all swarms.
     pub traffic: Traffic,
-    /// Whether a connection to a peer that is no hub needs a direct path.
+    /// Whether connections to peers other than hubs need a direct path.
     pub direct_only: AtomicBool,
     sockets: Arc<Sockets>,
     /// The endpoint's admission control, which also tracks the gossip connections.
@@ -98,7 +99,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Gossip without any swarm. `lookup` is what the sockets were built with.
+    /// Creates the state with no swarms. `lookup` must be the address lookup that the sockets were built with.
     pub fn new(
         sockets: Arc<Sockets>,
         message_bytes: usize,
@@ -128,7 +129,7 @@ impl Gossip {
 
     // Addresses.
 
-    /// Where a peer can be dialled; what was known is replaced.
+    /// Records a peer's address as a hub reported it, replacing the previous one.
     pub fn learn(&self, addr: EndpointAddr) {
         let mut places = lock(&self.places);
         if !places.known.insert(addr.id) {
@@ -144,7 +145,8 @@ impl Gossip {
         self.lookup.set_endpoint_info(addr);
     }
 
-    /// All known addresses of a peer. iroh itself asks a lookup only while it has no path, and a dead one counts for a while.
+    /// Returns all known addresses of a peer. iroh itself consults the lookup only while it has no path, and it keeps a
+    /// dead path for a while.
     pub fn address(&self, peer: PublicKey) -> EndpointAddr {
         let known = self.lookup.get_endpoint_info(peer);
         let address = known.map_or_else(|| peer.into(), EndpointInfo::into_endpoint_addr);
@@ -152,12 +154,12 @@ impl Gossip {
         address.with_addrs(told.into_iter().flat_map(|told| told.addrs))
     }
 
-    /// Where other members are told to dial this endpoint.
+    /// Returns this endpoint's address as it is announced to other members.
     pub fn own_address(&self) -> PeerData {
         lock(&self.own_address).clone()
     }
 
-    /// Reads this endpoint's addresses, and tells the swarms if they have changed.
+    /// Reads this endpoint's addresses, and notifies the swarms if they have changed.
     pub fn update_own_address(self: &Arc<Self>) {
         let Some(socket) = self.sockets.current() else {
             return;
@@ -170,19 +172,19 @@ impl Gossip {
 
     // Connections.
 
-    /// Records a new measurement of it.
+    /// Records the median round-trip time to the gossip peers.
     pub fn set_round_trip(&self, round_trip: Duration) {
         *lock(&self.round_trip) = round_trip;
     }
 
-    /// Makes sure of a connection with the peer that is known to work. False if there can be none.
+    /// Ensures a working connection to the peer, dialling if necessary. Returns false if that fails.
     pub async fn connect(self: &Arc<Self>, peer: PublicKey) -> bool {
         let fresh = |live: &Live| live.written.at.elapsed() < FRESH;
         let linked = lock(&self.links).contains_key(&peer);
         (linked && self.admission.peers.connected(&peer, fresh)) || self.dial(peer).await
     }
 
-    /// Dials a peer. Many swarms want the same peer at once, and share one dial.
+    /// Dials a peer. Concurrent dials of the same peer, by different swarms, share one attempt.
     pub async fn dial(self: &Arc<Self>, peer: PublicKey) -> bool {
         let dial = lock(&self.dials).entry(peer).or_default().clone();
         let connected = *dial.get_or_init(|| self.dial_once(peer)).await;
@@ -227,8 +229,8 @@ impl Gossip {
         true
     }
 
-    /// Whether a connection goes through a relay and must not. A relay usually shares the hub's uplink, so forwarding
-    /// through it costs more than the hub's own stream.
+    /// Returns whether a connection goes through a relay although it must be direct. A relay usually shares the hub's
+    /// uplink, so forwarding through it costs more than the hub's own stream.
     pub fn is_forbidden_relay(&self, connection: &Connection) -> bool {
         let peer = connection.remote_id();
         let is_hub = |swarm: &Arc<Shared>| swarm.rules().hubs.contains(&peer);
@@ -237,7 +239,7 @@ impl Gossip {
             && !self.swarms().iter().any(is_hub)
     }
 
-    /// Closes a connection for that reason.
+    /// Closes a connection because it has no direct path.
     pub fn close_relayed(&self, connection: &Connection) {
         self.counters.gossip_relayed.inc();
         let close = close::relayed();
@@ -253,7 +255,7 @@ impl Gossip {
         lock(&self.links).entry(peer).or_insert_with(start).clone()
     }
 
-    /// Forgets a link that has no connection any more, and tells the swarms.
+    /// Removes a link that has no connection left, and notifies the swarms.
     pub fn disconnected(self: &Arc<Self>, peer: &PublicKey) {
         lock(&self.links).remove(peer);
         for swarm in self.swarms() {
@@ -274,7 +276,7 @@ impl Gossip {
         }
     }
 
-    /// Waits a moment for the neighbours of a swarm whose queues are full, except the one that a payload came `from`.
+    /// Waits, for a limited time, for the swarm's neighbours whose queues are full, except the payload's sender `from`.
     pub async fn room(&self, swarm: &Shared, from: Option<&PublicKey>) {
         let full: Vec<_> = {
             let protocol = swarm.protocol();
@@ -298,7 +300,7 @@ impl Gossip {
         Node::lock(self, swarm)
     }
 
-    /// Adds a swarm. One with the same id that is still being left ends now.
+    /// Adds a swarm. A previous swarm with the same id that is still being left ends immediately.
     pub fn enter(self: &Arc<Self>, swarm: &Arc<Shared>) {
         let before = lock(&self.swarms).insert(swarm.topic_id, Arc::downgrade(swarm));
         if let Some(before) = before.as_ref().and_then(Weak::upgrade) {
@@ -317,7 +319,7 @@ impl Gossip {
         self.admission.peers.forgive(swarm.id);
     }
 
-    /// The swarm with this id, if it is joined.
+    /// Returns the swarm with this id, if it is joined.
     pub fn swarm(&self, id: &TopicId) -> Option<Arc<Shared>> {
         lock(&self.swarms).get(id)?.upgrade()
     }
@@ -334,7 +336,7 @@ impl Gossip {
         }
     }
 
-    /// Every swarm that is joined.
+    /// Returns all joined swarms.
     pub fn swarms(&self) -> Vec<Arc<Shared>> {
         lock(&self.swarms)
             .values()
@@ -348,7 +350,7 @@ impl Gossip {
         }
     }
 
-    /// Leaves every swarm and hands what is queued to QUIC, within bounds.
+    /// Leaves every swarm and hands the queued messages to QUIC, waiting at most [`CLOSE_TIMEOUT`] for each step.
     pub async fn close(&self) {
         let swarms = self.swarms();
         swarms.iter().for_each(|swarm| swarm.leave());
@@ -357,7 +359,7 @@ impl Gossip {
                 swarm.left().await;
             }
         };
-        // Too late is no matter: the endpoint ends every connection.
+        // A timeout is harmless: the endpoint closes every connection afterwards.
         let _ = timeout(CLOSE_LIMIT, left).await;
         let links: Vec<_> = lock(&self.links).values().cloned().collect();
         let flushed = async {
@@ -412,7 +414,7 @@ impl Host for Arc<Gossip> {
     }
 }
 
-/// Writes to a peer until no connection to it is left, and then tells the swarms.
+/// Writes to a peer until no connection to it is left, and then notifies the swarms.
 async fn run_link(gossip: Arc<Gossip>, link: Arc<Link>) {
     let mut newest = link.watch_connection();
     if newest.borrow().is_none() {
@@ -448,7 +450,7 @@ async fn read_connection(gossip: Arc<Gossip>, connection: Connection) {
             Some(_) = streams.join_next() => {}
         }
     }
-    // What arrived before the end can still be read.
+    // Data that arrived before the connection ended can still be read.
     streams.detach_all();
 }
 
@@ -486,7 +488,8 @@ async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStrea
     }
 }
 
-/// `/iroh-gossip/1` for iroh's routers. None of them ends it: one may be replaced.
+/// The handler of `/iroh-gossip/1` for iroh's routers. Shutting a router down does not end gossip, because the router
+/// may only be replaced.
 #[derive(Debug)]
 pub struct Handler(pub Weak<Gossip>);
 

@@ -13,45 +13,46 @@ use tokio::time::Instant;
 
 use crate::wire::tree::Tree;
 
-/// How long a payload is held to answer grafts, 30 s by default: at 50,000 events/s of 256 B that would be 170 MB a swarm.
-/// Older gaps are repaired by stream.
+/// How long a payload is cached to answer grafts. The default of 30 s would take 170 MB per swarm at 50,000 events/s of
+/// 256 B. Older gaps are repaired by stream.
 const KEEP_PAYLOADS: Duration = Duration::from_secs(5);
 
-/// How long the id of a payload is remembered, 90 s by default. It must outlive caches and the queues of slow members:
-/// with 15 s and a machine five times overloaded, messages came round again. At the rate above it is 10 MB.
+/// How long a payload's id is remembered (the default is 90 s). It must outlast the caches and queues of slow members:
+/// with 15 s, on a machine overloaded fivefold, messages circulated again. At the rate above it takes 10 MB.
 const KEEP_IDS: Duration = Duration::from_secs(60);
 
-/// How often payloads and ids are cleaned.
+/// How often expired payloads and ids are evicted.
 const EVICT: Duration = Duration::from_millis(500);
 
-/// How long announcements are gathered into one packet, 5 ms by default. With that a member of 50 sent four packets a
-/// delivery.
+/// How long announcements are collected into one packet. With the default of 5 ms, a member of a swarm of 50 sent four
+/// packets per delivery.
 const ANNOUNCE: Duration = Duration::from_millis(50);
 
-/// The delays of the timers for a first and a further graft. They only identify those timers, whose types are private:
-/// [`Tree`] decides when they are due.
+/// Sentinel delays for the timers of a first and of a further graft. They only identify those timers, whose types are
+/// private. [`Tree`] decides when they are due.
 pub const FIRST_GRAFT: Duration = Duration::from_nanos(1);
 pub const NEXT_GRAFT: Duration = Duration::from_nanos(2);
 
-/// How often members exchange lists of peers. It costs a new connection, so an idle swarm leaves it out.
+/// How often members exchange peer lists. An exchange costs a new connection, so an idle swarm skips it.
 pub const SHUFFLE: Duration = Duration::from_secs(60);
 
-/// A peer that does not answer within 500 ms (the default) is taken for dead; a first dial needs longer.
+/// How long a peer may take to answer a neighbour request. The default of 500 ms is too short for a first dial.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A peer's NodeId and about 20 addresses in a list of peers. Small messages take short lists.
+/// The size of one peer list entry: a NodeId and about 20 addresses. A small message limit forces shorter lists.
 const PEER_BYTES: usize = 480;
 
-/// Neighbours of a hub that feeds a swarm; any other member has five. Each costs the hub's uplink a copy of everything.
+/// The neighbours of a hub that feeds a swarm (other members have five). Each costs the hub's uplink a copy of all
+/// data.
 const HUB_NEIGHBOURS: usize = 3;
 
-/// Hops that another parent must save for a member to change to it, where all messages start at the hub. With the default
-/// of 7 a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long. With several
-/// origins a low value would change the tree for each of them in turn.
+/// The hops that another parent must save before a member switches to it, when all messages start at the hub. With the
+/// default of 7, a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long.
+/// With several origins, a low value would reshape the tree for each of them in turn.
 const SHORTCUT_HOPS: u16 = 2;
 
 fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
-    // This node, 3 of the active view and 4 of the passive, when they fit.
+    // A list holds this node, 3 peers of the active view and 4 of the passive view, if they fit.
     let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
     let defaults = HyparviewConfig::default();
     let active = defaults.shuffle_active_view_count.min(listed);
@@ -86,7 +87,7 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
 /// A payload that arrived for the first time.
 #[derive(Debug)]
 pub struct Payload {
-    /// A batch, a head or a chunk, unchecked.
+    /// A batch, a head or a chunk that has not been verified yet.
     pub content: Bytes,
     /// The neighbour that sent it, if that neighbour is its origin.
     pub origin: Option<PublicKey>,
@@ -95,28 +96,30 @@ pub struct Payload {
 /// The protocol state of one swarm.
 #[derive(Debug)]
 pub struct Protocol {
-    /// `None` after the swarm was left.
+    /// iroh-gossip's state machine; `None` after the swarm was left.
     pub state: Option<State<PublicKey, StdRng>>,
+    /// The pending timers, except those of grafts.
     pub timers: TimerMap<Timer<PublicKey>>,
+    /// Decides when to graft and prune.
     pub tree: Tree<PublicKey, Timer<PublicKey>>,
-    /// When [`run_timers`] wakes next.
+    /// When the timer task wakes next.
     pub alarm: Option<Instant>,
     /// The timer that starts a shuffle.
     pub shuffle: Option<Timer<PublicKey>>,
     /// Whether a payload has passed since the last shuffle.
     pub busy: bool,
-    /// The most neighbours that there have been.
+    /// The highest number of neighbours so far.
     pub most_neighbours: usize,
-    /// The neighbours.
+    /// The current neighbours.
     pub neighbours: BTreeSet<PublicKey>,
-    /// Payloads that receive.rs has not taken yet.
+    /// Payloads that `receive.rs` has not taken yet.
     pub received: VecDeque<Payload>,
     /// Whether payloads were dropped from `received`.
     pub overrun: bool,
 }
 
 impl Protocol {
-    /// The state before any peer is known.
+    /// Creates the state of a node that knows no peers yet.
     pub fn new(
         me: PublicKey,
         address: PeerData,

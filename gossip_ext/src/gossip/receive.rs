@@ -1,4 +1,5 @@
-//! What a swarm hears: neighbours, batches, heads and chunks, each checked before Python sees it, and that gossip overran us.
+//! The receiving side of a swarm: verifies batches, heads and chunks and puts them into the inbox, along with neighbour
+//! changes and notices of dropped messages.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,26 +21,26 @@ use crate::wire::event::Template;
 use crate::wire::run::{self, Checked};
 use crate::wire::verify::{Fault, Item, Memory, Opened};
 
-/// Messages that are opened in one go, before other tasks get their turn. A signature costs 50 us, more than all the rest;
-/// in a flood one answers for the batches that its own names, and that the one before names, and so on.
+/// Messages that are verified together before yielding to other tasks. A signature check takes 50 us, more than all
+/// other work. In a flood, one check also covers the preceding batches of the same hash chain.
 const TURN: usize = 16;
 
-/// Bytes that a message may become in the inbox, as a multiple: what a batch leaves out comes back.
+/// The factor by which a message may grow in the inbox, when the fields that a batch omits are restored.
 const GROWTH: usize = 4;
 
-/// Messages that do not hold, first hand from one neighbour, within FORGET: more, and it is shunned.
+/// A neighbour that originates more invalid messages than this within [`FAULT_WINDOW`] is blocked.
 const FAULTS: usize = 10;
 
-/// After which faults are forgotten.
+/// The time after which a neighbour's count of invalid messages is reset.
 const FORGET: Duration = Duration::from_secs(10);
 
-/// Neighbours whose faults are counted: more than a swarm has.
+/// With this many tracked neighbours, expired counts are purged. A swarm has fewer neighbours than this.
 const SUSPECTS: usize = 64;
 
-/// Of all swarms of the process. The one thread of the runtime is who asks it.
+/// The batch cache of all swarms in the process. Only the runtime's thread uses it.
 static MEMORY: PerProcess<Mutex<Memory>> = PerProcess::new(Mutex::default);
 
-/// Hears until the swarm is left.
+/// Processes received payloads until the swarm is left.
 pub async fn run(core: &Core, shared: &Arc<Shared>) {
     let mut hearing = Hearing {
         core,
@@ -55,7 +56,7 @@ pub async fn run(core: &Core, shared: &Arc<Shared>) {
     hearing.tell_neighbours();
 }
 
-/// Opens the batches among the payloads together; `None` for a chunk.
+/// Verifies the batches among the payloads together. The result has `None` for each chunk.
 fn open_all(topic: &str, turn: &[Payload]) -> Vec<Option<Checked>> {
     let data: Vec<Option<&[u8]>> = turn
         .iter()
@@ -69,9 +70,9 @@ struct Hearing<'a> {
     core: &'a Core,
     shared: &'a Arc<Shared>,
     chains: Chains,
-    /// When a neighbour's faults began, and how many there are.
+    /// For each neighbour that originated invalid messages: when its window began, and their count.
     suspects: HashMap<PublicKey, (Instant, usize)>,
-    /// The neighbours that Python knows of.
+    /// The neighbours that have been reported to Python.
     neighbours: BTreeSet<PublicKey>,
 }
 
@@ -95,7 +96,7 @@ impl Hearing<'_> {
         }
     }
 
-    /// Takes the payloads that are waiting, as far as the inbox has room for them.
+    /// Takes the next waiting payloads, as far as the inbox has capacity for them.
     fn take_turn(&self) -> Vec<Payload> {
         let mut room = (self.shared.inbox.share.left() / GROWTH).max(1);
         let mut protocol = self.shared.protocol();
@@ -113,7 +114,7 @@ impl Hearing<'_> {
         turn
     }
 
-    /// Tells Python how the neighbours have changed.
+    /// Reports the changes of the neighbours to Python.
     fn tell_neighbours(&mut self) {
         let protocol = self.shared.protocol();
         if protocol.neighbours == self.neighbours {
@@ -146,7 +147,8 @@ impl Hearing<'_> {
             Fault::WrongTopic => totals.wrong_topic.inc(),
             Fault::BadSignature => totals.bad_signature.inc(),
         }
-        // Honest neighbours pass on what others made up, since a payload is forwarded before it is checked.
+        // Only the origin is blamed: a payload is forwarded before it is verified, so honest neighbours pass on
+        // forgeries.
         if let Some(origin) = payload.origin {
             self.suspect(origin);
         }
@@ -162,7 +164,7 @@ impl Hearing<'_> {
         }
         shared.totals.chunks_in.inc();
         let whole = shared.reassembly().add(chunk, shared.began.elapsed());
-        // Its batch has overtaken this chunk, and has left a gap.
+        // The batch overtook this chunk and was delivered with a gap, so the event is delivered separately.
         if let Some(item) = whole.and_then(|event| self.large_event(&id, event)) {
             let header = Header {
                 signer: id.signer,
@@ -179,7 +181,7 @@ impl Hearing<'_> {
         Ok(())
     }
 
-    /// An event that was put together, unless it contradicts its batch about topic, author, epoch or number.
+    /// Returns a reassembled event, unless its topic, publisher, epoch or sequence number contradicts its batch.
     fn large_event(&self, id: &EventId, event: Bytes) -> Option<Item> {
         let (author, epoch) = (id.author.to_string(), epoch_text(id.epoch));
         if Template::new(&self.shared.topic, author, epoch).fits(&event, id.seq) {

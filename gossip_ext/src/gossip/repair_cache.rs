@@ -1,11 +1,12 @@
-//! The newest signed batches of one swarm, up to a bound of bytes, for whoever asks for a range of them. Pure.
+//! The repair cache: the newest signed batches of one swarm, up to a size limit, for peers that request a range.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use iroh::PublicKey;
 
-/// What a kept batch costs beside its bytes. Without it heads and lone events would hold several times the bound.
+/// Memory charged for a cached batch in addition to its bytes. Without it, tiny batches would use several times the
+/// limit.
 const BATCH_COST: usize = 128;
 
 #[derive(Debug)]
@@ -17,7 +18,7 @@ struct Batch {
     bytes: Bytes,
 }
 
-/// The ring.
+/// A first-in, first-out cache of signed batches.
 #[derive(Debug)]
 pub struct Kept {
     batches: VecDeque<Batch>,
@@ -26,7 +27,7 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// Keeps `limit` bytes.
+    /// Creates a cache that holds at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self {
             batches: VecDeque::new(),
@@ -35,12 +36,12 @@ impl Kept {
         }
     }
 
-    /// Bytes of batches that are kept.
+    /// Returns the bytes of the cached batches, without overhead.
     pub fn bytes(&self) -> usize {
         self.bytes - self.batches.len() * BATCH_COST
     }
 
-    /// Keeps the batch of `first..=last`, and lets the oldest go.
+    /// Adds the batch that holds the events `first..=last`, and evicts the oldest batches if necessary.
     pub fn push(&mut self, author: PublicKey, epoch: u64, first: u64, last: u64, bytes: Bytes) {
         self.bytes += bytes.len() + BATCH_COST;
         self.batches.push_back(Batch {
@@ -57,8 +58,8 @@ impl Kept {
         }
     }
 
-    /// The batches that hold any of `first..=last`, in order, without those that add nothing (an event may be in a batch of
-    /// its author's and in a hub's), `max_bytes` of them at most, but at least one.
+    /// Returns, in order, the batches that hold any of the events `first..=last`: at most `max_bytes`, but at least one
+    /// batch. Batches that add nothing are skipped, since an event may be both in its publisher's batch and in a hub's.
     pub fn range(
         &self,
         author: &PublicKey,

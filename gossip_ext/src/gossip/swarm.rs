@@ -1,5 +1,5 @@
-//! One topic's swarm: what its tasks and Python share. What Python asks of it is in python/swarm.rs, what is sent in broadcast.rs,
-//! what comes in receive.rs; it decides nothing about order, holes or who should be in it.
+//! The state of one topic's swarm, shared by its tasks and its Python object. Ordering, gap repair and the choice of
+//! members are left to Python.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,28 +23,28 @@ use crate::wire::chunk::Reassembly;
 use crate::wire::event;
 use crate::wire::verify;
 
-/// What publish may have queued beyond what is queued for the neighbours: some ms of a flood. A queue with
-/// nothing in it takes any single publish.
+/// The capacity of the publish queue in bytes, in addition to the neighbours' queues: a few milliseconds of a flood. An
+/// empty queue accepts a publish of any size.
 const QUEUE_BYTES: usize = 1024 * 1024;
 
-/// The same in events.
+/// The capacity of the publish queue in events.
 const QUEUE_EVENTS: usize = 4096;
 
-/// Payloads that wait to be checked, fewer when they are so large that they would hold more than inbox_bytes. Beyond it the
-/// oldest are dropped, and Python is told.
+/// The range of the limit on payloads that wait to be verified. Within it, the limit is the number of messages that fit
+/// `inbox_bytes`. Beyond the limit, the oldest are dropped and Python receives `LAGGED`.
 const RECEIVED: std::ops::RangeInclusive<usize> = 384..=1280;
 
-/// Who may say what in a swarm.
+/// The NodeIds that may sign and publish in a swarm.
 #[derive(Debug)]
 pub struct Rules {
-    /// Who may sign for others.
+    /// The hubs, which may sign on behalf of other publishers.
     pub hubs: HashSet<PublicKey>,
-    /// Who may publish beside the hubs; `None`: every member.
+    /// The NodeIds that may publish in addition to the hubs; `None` allows every member.
     pub authors: Option<HashSet<PublicKey>>,
 }
 
 impl Rules {
-    /// Whether this signer may speak for this author.
+    /// Returns whether this signer may sign events of this publisher, and the publisher may publish.
     pub fn allow(&self, signer: &PublicKey, author: &PublicKey) -> bool {
         let signs = signer == author || self.hubs.contains(signer);
         let publishes = self
@@ -55,27 +55,27 @@ impl Rules {
     }
 }
 
-/// Something to broadcast.
+/// An entry of the publish queue.
 #[derive(Debug)]
 pub enum Outgoing {
     /// Consecutive events.
     Events {
-        /// Whose.
+        /// The publisher's NodeId.
         author: PublicKey,
-        /// Of the sequence.
+        /// The publisher's epoch.
         epoch: u64,
-        /// Of the first.
+        /// The sequence number of the first event.
         first: u64,
-        /// Whole messages.
+        /// The events as whole JSON messages.
         frames: VecDeque<Bytes>,
     },
-    /// The newest number.
+    /// A publisher's latest sequence number.
     Head {
-        /// Whose.
+        /// The publisher's NodeId.
         author: PublicKey,
-        /// Of the sequence.
+        /// The publisher's epoch.
         epoch: u64,
-        /// The number.
+        /// The latest sequence number.
         seq: u64,
     },
 }
@@ -86,18 +86,18 @@ struct Queue {
     /// Events that were queued and not yet broadcast, and their bytes.
     events: usize,
     bytes: usize,
-    /// A publish was refused.
+    /// Whether a publish was refused since capacity was last reported.
     refused: bool,
 }
 
-/// How far leaving has come.
+/// The state of this endpoint's membership of a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
 pub enum Phase {
-    /// Joined.
+    /// The swarm is joined.
     In,
-    /// What is queued is being sent.
+    /// The swarm is being left, and its queue is still being sent.
     Leaving,
-    /// Out.
+    /// The swarm has been left.
     Left,
 }
 
@@ -110,28 +110,28 @@ pub struct SwarmOptions {
     pub topic_id: TopicId,
     /// The signers and publishers that are allowed.
     pub rules: Rules,
-    /// Bound of what is not drained.
+    /// The limit on received bytes that Python has not drained.
     pub inbox_bytes: usize,
-    /// Bound of the kept batches.
+    /// The size of the repair cache in bytes.
     pub keep_bytes: usize,
-    /// What is wanted of events.
+    /// The form in which Python receives events.
     pub events: Telling,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
 }
 
-/// The shared part of a swarm.
+/// The state of one swarm.
 #[derive(Debug)]
 pub struct Shared {
-    /// Unique among the connections and swarms of its endpoint.
+    /// The swarm's id in inbox items, unique among the connections and swarms of its endpoint.
     pub id: u64,
-    /// Its topic.
+    /// The topic name.
     pub topic: String,
     /// The topic's id in iroh-gossip.
     pub topic_id: TopicId,
-    /// What a payload may hold.
+    /// The size limit of a gossip payload.
     pub payload_bytes: usize,
-    /// Payloads that may wait to be checked.
+    /// The most payloads that may wait to be verified.
     pub max_received: usize,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
@@ -141,9 +141,9 @@ pub struct Shared {
     pub arrived: Notify,
     /// Signals a timer that is due sooner than all others.
     pub timers_changed: Notify,
-    /// Undrained bytes.
+    /// The swarm's share of the inbox, and what is needed to convert its items.
     pub inbox: Arc<SwarmInbox>,
-    /// Totals.
+    /// The swarm's counters.
     pub totals: Totals,
     phase: watch::Sender<Phase>,
     rules: RwLock<Rules>,
@@ -156,7 +156,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Before anything of it runs.
+    /// Creates the state of a swarm whose tasks have not started yet.
     pub fn new(id: u64, options: SwarmOptions, message_bytes: usize, protocol: Protocol) -> Self {
         let fit = options.inbox_bytes / message_bytes;
         Self {
@@ -188,48 +188,48 @@ impl Shared {
         }
     }
 
-    /// From now on these may say what.
+    /// Replaces the allowed signers and publishers.
     pub fn allow(&self, rules: Rules) {
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
     }
 
-    /// Events that were queued and not yet taken.
+    /// Returns the number of events that are queued and not yet broadcast.
     pub fn queued_events(&self) -> usize {
         lock(&self.queue).events
     }
 
-    /// Who may say what.
+    /// Returns the allowed signers and publishers.
     pub fn rules(&self) -> RwLockReadGuard<'_, Rules> {
         self.rules.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kept batches.
+    /// Locks the repair cache.
     pub fn kept(&self) -> MutexGuard<'_, Kept> {
         lock(&self.kept)
     }
 
-    /// The state of iroh-gossip's protocol.
+    /// Locks the state of iroh-gossip's protocol.
     pub fn protocol(&self) -> MutexGuard<'_, Protocol> {
         lock(&self.protocol)
     }
 
-    /// The large events that are not whole yet.
+    /// Locks the large events that are still incomplete.
     pub fn reassembly(&self) -> MutexGuard<'_, Reassembly> {
         lock(&self.reassembly)
     }
 
-    /// How far leaving has come.
+    /// Returns the state of the membership.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Returns when leaving has come that far.
+    /// Waits until the membership has reached or passed this phase.
     pub async fn reached(&self, phase: Phase) {
-        // It fails only when the sender is gone, and that is in here.
+        // This fails only if the sender was dropped, and `self` owns the sender.
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Returns when it is left.
+    /// Waits until the swarm has been left.
     pub async fn left(&self) {
         self.reached(Phase::Left).await;
     }
@@ -244,37 +244,38 @@ impl Shared {
         })
     }
 
-    /// Begins to leave, the first time.
+    /// Begins leaving the swarm. A second call does nothing.
     pub fn leave(&self) {
         self.advance(Phase::Leaving);
     }
 
-    /// What was queued is sent, or it is too late for it.
+    /// Marks the swarm as left, after its queue was sent or that timed out.
     pub fn set_left(&self) {
         self.advance(Phase::Left);
     }
 
-    /// The next thing to broadcast.
+    /// Removes and returns the next entry of the publish queue.
     pub fn take(&self) -> Option<Outgoing> {
         lock(&self.queue).waiting.pop_front()
     }
 
-    /// Returns when there may be something to broadcast.
+    /// Waits until the publish queue may have entries.
     pub async fn work(&self) {
         self.queued.notified().await;
     }
 
-    /// That much was broadcast. True when a publish that was refused may try again.
+    /// Releases the queue capacity of events that were broadcast. Returns true if a refused publish should now be
+    /// retried.
     pub fn taken(&self, events: usize, bytes: usize) -> bool {
         let mut queue = lock(&self.queue);
         queue.events -= events;
         queue.bytes -= bytes;
-        // Half, so that a program that publishes one by one is not told of every single place.
+        // Wait for half the capacity, so that a program that publishes singly is not notified of every free slot.
         let room = queue.events <= QUEUE_EVENTS / 2 && queue.bytes <= QUEUE_BYTES / 2;
         room && std::mem::take(&mut queue.refused)
     }
 
-    /// Queues events. False when there is no room.
+    /// Queues events for broadcast. Returns false if the queue is full.
     pub fn push(
         self: &Arc<Self>,
         author: PublicKey,
@@ -313,10 +314,10 @@ impl Shared {
         true
     }
 
-    /// Queues the newest number.
+    /// Queues a head with a publisher's latest sequence number.
     pub fn push_head(self: &Arc<Self>, author: PublicKey, epoch: u64, seq: u64) {
         let mut queue = lock(&self.queue);
-        // A head that still waits says less than this one. So heads cannot fill the queue either.
+        // This head supersedes a waiting one of the same sequence. That also keeps heads from filling the queue.
         queue.waiting.retain(|waiting| {
             !matches!(waiting, Outgoing::Head { author: whose, epoch: of, .. } if *whose == author && *of == epoch)
         });
@@ -327,13 +328,13 @@ impl Shared {
         executor::kick(self);
     }
 
-    /// Whether LAGGED must be put in the inbox: it is not there yet.
+    /// Counts an overrun. Returns true if `LAGGED` must be put into the inbox because none is waiting there.
     pub fn lag(&self) -> bool {
         self.totals.lagged.inc();
         !self.inbox.lag_pending.swap(true, Ordering::AcqRel)
     }
 
-    /// Of an event, here and when Python has it.
+    /// Returns the memory to charge for an event, including its expansion when Python receives it.
     fn cost(&self, seq: u64, item: &verify::Item) -> usize {
         let comes_back = match item.parts() {
             Some(_) if self.inbox.events == Telling::Frames => event::left_out(&self.topic, seq),
@@ -342,7 +343,7 @@ impl Shared {
         item.bytes() + comes_back + FRAME_COST
     }
 
-    /// Puts something into the inbox.
+    /// Puts an item into the endpoint's inbox, and charges it to this swarm's share.
     pub fn tell(&self, core: &Core, told: Told) {
         let frames = match &told {
             Told::Batch(opened) => (opened.header.first..)

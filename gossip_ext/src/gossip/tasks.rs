@@ -11,7 +11,7 @@ use crate::gossip::receive;
 use crate::gossip::swarm::{Phase, Shared};
 use crate::net::core::Core;
 
-/// Joins by way of `peers`, runs both directions until the swarm is left, and forgets it.
+/// Joins through `peers`, sends and receives until the swarm is left, and then removes the swarm.
 pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peers: Vec<PublicKey>) {
     ask(&gossip, &shared, peers);
     let sending = async {
@@ -26,7 +26,7 @@ pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peer
     gossip.forget(&shared);
 }
 
-/// Asks each peer to let us join, once there is a connection with it.
+/// Connects to each peer in the background and sends it a join request.
 pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
     for peer in peers {
         let (gossip, shared) = (gossip.clone(), shared.clone());

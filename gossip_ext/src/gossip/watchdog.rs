@@ -1,5 +1,5 @@
-//! Looks after gossip twice a second: closes connections that are dead, relayed or unused, measures the round trip, and
-//! drops large events that stay unfinished.
+//! Periodic maintenance of gossip: closes connections that are dead, relayed or unused, measures the round-trip time,
+//! and drops large events that stay incomplete.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,20 +12,20 @@ use crate::gossip::overlay::{DIRECT_LIMIT, Gossip};
 use crate::net::gossip_peers::Live;
 use crate::wire::close;
 
-/// How often it looks.
+/// The time between two checks.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How long QUIC may ask a peer without an answer before the peer counts as gone. Programs that pause for 2 s are usual.
+/// How long a peer may leave frames unacknowledged before it counts as dead. Programs commonly pause for 2 s.
 const GONE: Duration = Duration::from_secs(3);
 
-/// How long nobody has used a connection that is closed because there is a newer one.
+/// How long a connection that has been superseded by a newer one may stay idle before it is closed.
 const UNUSED: Duration = Duration::from_secs(30);
 
-/// Looks at which a peer was no neighbour in any swarm, after which its connections are closed, used or not: 2 s. To become
-/// one takes a round trip, and who is slower dials again.
+/// A peer that is no neighbour in any swarm for this many consecutive checks (2 s) has its connections closed, even if
+/// they are in use. Becoming a neighbour takes one round trip, and a slower peer dials again.
 const STRANGE: u32 = 4;
 
-/// Runs until the endpoint closes.
+/// Runs the checks until `current` returns `None`, which it does once the endpoint has closed.
 pub async fn run(current: impl Fn() -> Option<Arc<Gossip>>) {
     let mut strangers = Strangers::default();
     let mut last = Instant::now();
@@ -60,7 +60,7 @@ fn measure_round_trip(gossip: &Gossip, live: &[Live]) {
     }
 }
 
-/// Closes a connection if there is a reason to.
+/// Closes a connection if it is dead, relayed without permission, or unused.
 fn check(gossip: &Gossip, one: &Live, live: &[Live], strangers: &Strangers, now: Instant) {
     let Some(connection) = one.connection() else {
         return;
@@ -70,7 +70,7 @@ fn check(gossip: &Gossip, one: &Live, live: &[Live], strangers: &Strangers, now:
         gossip.counters.gossip_stalled.inc();
         one.close(&close::stalled(now - one.heard.at));
     } else if age > DIRECT_LIMIT && idle <= LOOK && gossip.is_forbidden_relay(&connection) {
-        // An idle one costs the relay nothing, and may find its direct path again.
+        // An idle relayed connection is left open: it costs the relay nothing, and may find a direct path again.
         gossip.close_relayed(&connection);
     } else if (idle >= UNUSED && superseded(one, live))
         || (age >= STRANGE * LOOK && strangers.contains(&one.peer))
@@ -80,13 +80,13 @@ fn check(gossip: &Gossip, one: &Live, live: &[Live], strangers: &Strangers, now:
     }
 }
 
-/// Peers with a connection that are no neighbours, and at how many looks in a row.
+/// The connected peers that are not neighbours, with the number of consecutive checks at which that was so.
 #[derive(Default)]
 struct Strangers(HashMap<PublicKey, u32>);
 
 impl Strangers {
     fn update(&mut self, neighbours: &HashSet<PublicKey>, live: &[Live]) {
-        // A connection that waits for a direct path has had no chance yet.
+        // A connection that still waits for a direct path has had no chance to become a neighbour.
         let waits = |live: &Live| live.relayed && live.opened.elapsed() < DIRECT_LIMIT;
         let tried = |live: &&Live| !neighbours.contains(&live.peer) && !waits(live);
         let looks = |peer| (peer, self.0.get(&peer).map_or(1, |looks| looks + 1));
@@ -100,8 +100,8 @@ impl Strangers {
     }
 }
 
-/// Whether both directions have moved on to other connections with the same peer. When both ends dialled at once, each
-/// may go on sending on a connection of its own.
+/// Returns whether both directions have moved to other connections with the same peer. When both ends dialled at once,
+/// each may keep sending on its own connection.
 fn superseded(one: &Live, live: &[Live]) -> bool {
     let others = || live.iter().filter(|other| other.peer == one.peer);
     others().any(|other| other.read.at > one.read.at)

@@ -1,5 +1,5 @@
-//! Where others are told that this endpoint is: which of a machine's addresses, in what order and how many. It is cut here,
-//! for tickets, registrations and the lookup service alike. Not here: which addresses there are (sockets.rs).
+//! Chooses, orders and limits the addresses that this endpoint shares in tickets, registrations and the lookup service.
+//! `sockets.rs` finds the candidates.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,19 +8,20 @@ use std::sync::{Mutex, PoisonError};
 
 use iroh::{RelayUrl, TransportAddr};
 
-/// What every program takes that reads a registration.
+/// The most addresses that every reader of a registration accepts.
 const MOST: usize = 16;
 
-/// A record of the lookup service has 1,000 bytes: so many IPv6 addresses, and a relay.
+/// A lookup record holds 1,000 bytes: this many IPv6 addresses and one relay.
 const MOST_PUBLISHED: usize = 12;
 
-/// How likely it is that somebody elsewhere reaches an address, the likeliest first.
+/// How likely an address is to be reachable from other machines. The most likely sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
-    /// On the way to everywhere, or on none of the machine's interfaces: then a relay has seen it.
+    /// On an interface with a default route or gateway, or on no local interface, in which case a relay observed it.
     Outside,
+    /// On any other interface, except a bridge.
     Inside,
-    /// Of the machine's own containers and guests: one a network of Docker's, up to hundreds.
+    /// On a bridge for local containers or virtual machines. Docker creates one per network, so there can be hundreds.
     Bridge,
 }
 
@@ -30,16 +31,16 @@ struct Known {
     told: Vec<SocketAddr>,
 }
 
-/// Of one endpoint.
+/// The addresses at which one endpoint tells others to dial it.
 #[derive(Debug, Default)]
 pub struct Whereabouts {
-    /// What others are to dial before all else.
+    /// The configured addresses, which are listed before all discovered ones.
     pub advertised: Vec<SocketAddr>,
     known: Mutex<Known>,
 }
 
 impl Whereabouts {
-    /// With the addresses to advertise.
+    /// Creates the list with the addresses to advertise.
     pub fn new(advertised: Vec<SocketAddr>) -> Self {
         Self {
             advertised,
@@ -47,10 +48,10 @@ impl Whereabouts {
         }
     }
 
-    /// What others are told, out of what was found. The system is asked only when something else was found than before.
+    /// Returns the addresses to share, given the discovered ones. Interfaces are queried only when those have changed.
     pub fn told(&self, found: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if found.is_empty() {
-            return found; // closed
+            return found; // the endpoint is closed
         }
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.found != found {
@@ -60,7 +61,7 @@ impl Whereabouts {
         known.told.clone()
     }
 
-    /// The same for a record of the lookup service, with its relay as others know it.
+    /// Returns the addresses for a lookup record, including the relay under its configured URL.
     pub fn published(&self, places: &[TransportAddr]) -> Vec<TransportAddr> {
         let (mut relays, mut found) = (Vec::new(), Vec::new());
         for place in places {
@@ -87,7 +88,7 @@ impl Whereabouts {
     }
 }
 
-/// Of the addresses of this machine's interfaces.
+/// Classifies the addresses of this machine's interfaces.
 fn standings() -> HashMap<IpAddr, Standing> {
     let mut found = HashMap::new();
     for interface in netdev::get_interfaces() {
@@ -103,13 +104,13 @@ fn standings() -> HashMap<IpAddr, Standing> {
     found
 }
 
-/// As Linux says it; elsewhere there are none.
+/// Returns whether Linux lists the interface as a bridge. On other systems it returns false.
 fn is_bridge(interface: &str) -> bool {
     let interface = Path::new("/sys/class/net").join(interface);
     interface.join("bridge").exists()
 }
 
-/// A relay's URL without what [`Relays::renew`] adds to tell connections apart.
+/// Returns a relay's URL without the fragment that the relay client adds when it renews a connection.
 pub fn plain(url: &RelayUrl) -> RelayUrl {
     if url.fragment().is_none() {
         return url.clone();
@@ -119,7 +120,7 @@ pub fn plain(url: &RelayUrl) -> RelayUrl {
     plain.into()
 }
 
-/// An address as it is shown.
+/// Formats a direct address or relay URL for display.
 pub fn shown(addr: &TransportAddr) -> String {
     match addr {
         TransportAddr::Ip(addr) => addr.to_string(),

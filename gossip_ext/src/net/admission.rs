@@ -1,4 +1,4 @@
-//! Who may connect: three sets given by Python, asked by iroh after each handshake, for every ALPN.
+//! Admission control. Python supplies the access lists, and iroh consults them after each handshake, for every ALPN.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -16,29 +16,29 @@ use crate::wire::alpn::{GOSSIP, PROBE};
 use crate::wire::close;
 use crate::wire::token::unhex;
 
-/// Refused peers that are remembered until Python takes them. Further ones are only counted.
+/// The most refused peers that are remembered until Python takes them. Further ones are only counted.
 const MAX_REFUSED: usize = 64;
 
-/// The sets. Deny beats allow beats open.
+/// The rules for who may connect. `deny` takes precedence over `allow` and `open`.
 #[derive(Debug, Default)]
 pub struct Sets {
-    /// Everybody who is not denied may connect.
+    /// Whether every peer that is not denied may connect.
     pub open: bool,
-    /// Those who may connect.
+    /// The peers that may connect.
     pub allow: HashSet<PublicKey>,
-    /// Those who may not, in either direction.
+    /// The peers that may neither connect nor be dialled.
     pub deny: HashSet<PublicKey>,
-    /// Whoever else comes is told that this node stops.
+    /// Whether the node is shutting down. Peers that are not admitted are then closed with "going away".
     pub draining: bool,
 }
 
-/// The live sets of one endpoint.
+/// The admission state of one endpoint.
 #[derive(Debug)]
 pub struct Admission {
     sets: RwLock<Sets>,
-    /// Who may gossip, out of those who are not denied.
+    /// The peers that may gossip, unless they are denied.
     pub peers: Peers,
-    /// This endpoint's own prober; `None`: nobody may probe.
+    /// The NodeId of this endpoint's own relay prober; `None` refuses all probes.
     prober: Option<PublicKey>,
     counters: Arc<Counters>,
     /// The peers refused on `alkhub/1` and their close codes, oldest first, each pair once.
@@ -46,7 +46,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// With these sets.
+    /// Creates the admission state with its initial lists.
     pub fn new(sets: Sets, counters: Arc<Counters>, prober: Option<PublicKey>) -> Self {
         Self {
             sets: RwLock::new(sets),
@@ -57,12 +57,13 @@ impl Admission {
         }
     }
 
-    /// From now on these sets.
+    /// Replaces the access lists.
     pub fn replace(&self, sets: Sets) {
         *self.sets.write().unwrap_or_else(PoisonError::into_inner) = sets;
     }
 
-    /// The keys of these NodeIds. Those in the sets are not checked anew, which takes most of the time of a long list.
+    /// Parses NodeIds. Keys that are already listed are not validated again, which would dominate the time for a long
+    /// list.
     pub fn keys(&self, ids: &[String]) -> Result<HashSet<PublicKey>> {
         let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
         let known = |id: &String| {
@@ -74,13 +75,13 @@ impl Admission {
             .collect()
     }
 
-    /// The close with which this peer is refused whatever it wants, or `None`.
+    /// Returns the close for a peer that is on the deny list, which applies to every ALPN.
     pub fn denial(&self, peer: &PublicKey) -> Option<close::Close> {
         let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
         sets.deny.contains(peer).then(close::banned)
     }
 
-    /// The close with which this peer is refused on `alkhub/1`, or `None`.
+    /// Returns the close with which this peer is refused on `alkhub/1`, or `None` if it is admitted.
     pub fn refusal(&self, peer: &PublicKey, incoming: bool) -> Option<close::Close> {
         let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
         if sets.deny.contains(peer) {
@@ -94,12 +95,12 @@ impl Admission {
         })
     }
 
-    /// The close with which whoever is not our prober is refused as such, or `None`.
+    /// Returns the close for any peer on the probe ALPN other than this endpoint's own prober.
     fn strange(&self, peer: &PublicKey) -> Option<close::Close> {
         (Some(*peer) != self.prober).then(|| close::not_admitted(peer))
     }
 
-    /// Counts a refusal by its code.
+    /// Counts a refusal according to its close code.
     pub fn count(&self, refusal: &close::Close) {
         match refusal.code {
             close::BANNED => self.counters.refused_banned.inc(),
@@ -123,7 +124,7 @@ impl Admission {
     }
 }
 
-/// Admission as iroh asks for it. It must not hold the endpoint: the endpoint holds it.
+/// The hook through which iroh consults [`Admission`]. The endpoint holds it, so it must not hold the endpoint.
 #[derive(Debug)]
 pub struct Hook(pub Arc<Admission>);
 
@@ -134,7 +135,7 @@ impl EndpointHooks for Hook {
         alpn: &'a [u8],
     ) -> BeforeConnectOutcome {
         let denied = self.0.denial(&remote.id).is_some();
-        // On `alkhub/1` whoever is not denied may be dialled.
+        // On `alkhub/1`, any peer that is not denied may be dialled.
         let may = !denied && (alpn != GOSSIP || self.0.peers.refusal(&remote.id).is_none());
         match may {
             true => BeforeConnectOutcome::Accept,

@@ -1,4 +1,4 @@
-//! The state of one framed connection, shared by its tasks, its endpoint and the groups it is in.
+//! The state of one framed connection, shared by its tasks, its endpoint and the fan-out sets that contain it.
 
 use std::future::Future;
 use std::pin::pin;
@@ -18,14 +18,14 @@ use crate::runtime::inbox::InboxShare;
 use crate::wire::close::Close;
 use crate::wire::outbox::{Outbox, Push, Shared};
 
-/// How long a close waits for the peer's QUIC to acknowledge what CALLS held. A LAN needs 1 ms, a far relay 300 ms; a
-/// peer that does not read must not keep a connection for longer.
+/// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
+/// distant relay 300 ms. A peer that does not read must not keep the connection open for longer.
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
-/// How a send ended.
+/// The result of queueing frames on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sent {
-    /// Queued.
+    /// The frames were queued.
     Queued,
     /// The lane is full.
     Full,
@@ -33,16 +33,16 @@ pub enum Sent {
     Gone,
 }
 
-/// What became of a datagram on this side.
+/// The local result of sending a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flown {
-    /// QUIC has it, and sends it once.
+    /// QUIC accepted the datagram and will send it once.
     Handed,
-    /// QUIC holds as many as it may; another would push out the oldest, and nobody would know.
+    /// QUIC's datagram buffer is full. Sending anyway would silently drop the oldest datagram.
     Full,
-    /// Above the limit of the connection's path.
+    /// The datagram exceeds the size limit of the connection's path.
     TooLarge,
-    /// The peer takes none.
+    /// The peer accepts no datagrams.
     Unsupported,
     /// The connection has ended or is ending.
     Gone,
@@ -51,29 +51,29 @@ pub enum Flown {
 /// One framed connection.
 #[derive(Debug)]
 pub struct Link {
-    /// Unique in its endpoint.
+    /// The connection's id, unique within its endpoint.
     pub id: u64,
-    /// The number of the socket that it goes by.
+    /// The number of the socket that carries the connection.
     pub socket: u64,
-    /// The peer.
+    /// The peer's NodeId.
     pub peer: PublicKey,
     /// Whether the peer dialled.
     pub incoming: bool,
-    /// QUIC.
+    /// The underlying QUIC connection.
     pub quic: Connection,
-    /// Its undrained bytes.
+    /// The connection's share of the inbox.
     pub inbox: Arc<InboxShare>,
-    /// Frames are counted and dropped.
+    /// Whether received frames are only counted and then dropped, for benchmarks.
     pub count_only: AtomicBool,
-    /// The peer takes any number of small writes.
+    /// Whether the peer tolerates any number of small unread writes, so that writes are never delayed.
     pub at_once: AtomicBool,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
-    /// Frames read.
+    /// The number of frames read.
     pub frames_in: Counter,
-    /// Frames handed to QUIC.
+    /// The number of frames handed to QUIC.
     pub frames_out: Counter,
-    /// Congestion events that were seen (python/overview.rs).
+    /// The highest count of congestion events seen so far (see `stats.rs`).
     pub congestion: AtomicU64,
     outbox: Mutex<Outbox>,
     written: Notify,
@@ -83,21 +83,21 @@ pub struct Link {
     flushed: Notify,
 }
 
-/// The bounds of a connection.
+/// The size limits of one connection, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Of the CALLS lane.
+    /// The capacity of the `CALLS` lane.
     pub calls: usize,
-    /// Of the TOPICS lane.
+    /// The capacity of the `TOPICS` lane.
     pub topics: usize,
-    /// Of the undrained bytes.
+    /// The limit on received bytes that Python has not drained.
     pub inbox: usize,
-    /// Of a received payload, until Python sets another for the connection.
+    /// The largest payload that is received, until Python sets another limit for the connection.
     pub frame: usize,
 }
 
 impl Link {
-    /// A live connection with empty queues.
+    /// Creates the state of a new connection, with empty queues.
     pub fn new(
         id: u64,
         socket: u64,
@@ -127,7 +127,7 @@ impl Link {
         })
     }
 
-    /// The lanes.
+    /// Locks the connection's send lanes.
     pub fn outbox(&self) -> MutexGuard<'_, Outbox> {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -163,7 +163,7 @@ impl Link {
         self.queue(|outbox| outbox.push_shared(lane, shared))
     }
 
-    /// Hands a datagram to QUIC, or counts why not.
+    /// Hands a datagram to QUIC, or counts the reason why that failed.
     pub fn send_datagram(&self, counters: &Counters, payload: Bytes) -> Flown {
         if self.is_gone() || self.outbox().closing {
             return Flown::Gone;
@@ -176,8 +176,8 @@ impl Link {
             counters.datagrams_too_large.inc();
             return Flown::TooLarge;
         }
-        // One look at what would wait for room: `send_datagram` makes room by dropping the oldest, and the room that
-        // `datagram_send_buffer_space` tells of leaves out what each queued one costs beside its payload.
+        // Poll the waiting variant once. `send_datagram` would drop the oldest datagram to make space, and
+        // `datagram_send_buffer_space` ignores the overhead of each queued datagram.
         let waiting = pin!(self.quic.send_datagram_wait(payload));
         match waiting.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(())) => {
@@ -189,7 +189,7 @@ impl Link {
                 Flown::Full
             }
             Poll::Ready(Err(SendDatagramError::ConnectionLost(_))) => Flown::Gone,
-            // The path has shrunk just now.
+            // The path's limit has shrunk since the check above.
             Poll::Ready(Err(SendDatagramError::TooLarge)) => {
                 counters.datagrams_too_large.inc();
                 Flown::TooLarge
@@ -201,42 +201,43 @@ impl Link {
         }
     }
 
-    /// Returns when the lanes may hold something.
+    /// Waits until the lanes may have data to write.
     pub async fn writable(&self) {
         self.written.notified().await;
     }
 
-    /// The peer has everything that CALLS held.
+    /// Signals that the peer has acknowledged everything that was in the `CALLS` lane.
     pub fn tell_flushed(&self) {
         self.flushed.notify_one();
     }
 
-    /// Whether it has ended.
+    /// Returns whether the connection has ended.
     pub fn is_gone(&self) -> bool {
         self.gone.load(Ordering::Acquire)
     }
 
-    /// From now on sends are refused.
+    /// Marks the connection as ended, so that further sends are refused.
     pub fn set_gone(&self) {
         self.gone.store(true, Ordering::Release);
     }
 
-    /// Why this side closed it, if it did.
+    /// Returns the close that this side sent, if any.
     pub fn ending(&self) -> Option<&Close> {
         self.ending.get()
     }
 
-    /// Closes at once. Only the first close counts.
+    /// Closes the connection immediately. Only the first close takes effect.
     pub fn abort(&self, close: Close) {
         let close = self.ending.get_or_init(|| close);
         self.quic.close(close.code.into(), close.reason.as_bytes());
     }
 
-    /// Takes nothing more, and closes when the peer has what CALLS holds, or after FLUSH_LIMIT.
+    /// Refuses further sends, and closes once the peer has acknowledged the `CALLS` lane or [`FLUSH_TIMEOUT`] has
+    /// passed.
     pub async fn finish(self: Arc<Self>, close: Close) {
         self.outbox().closing = true;
         self.wake_writer();
-        // Too late is no matter: the close below ends it either way.
+        // A timeout is harmless: the connection is closed either way.
         let _ = tokio::time::timeout(FLUSH_LIMIT, self.flushed.notified()).await;
         self.abort(close);
     }

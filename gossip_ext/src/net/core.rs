@@ -1,4 +1,4 @@
-//! What one endpoint's tasks share, and the two ways in which connections come to be: accepted and dialled.
+//! The state that all network tasks of one endpoint share, including its table of framed connections.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,44 +15,44 @@ use crate::runtime::counters::Counters;
 use crate::runtime::inbox::Inbox;
 use crate::runtime::process::Home;
 
-/// What an endpoint was bound with.
+/// The limits and timeouts of an endpoint's framed connections.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Largest payload to send.
+    /// The largest payload that may be sent.
     pub max_frame_bytes: usize,
-    /// Of each connection.
+    /// The size limits of each connection.
     pub bounds: Bounds,
-    /// For the stream and the first frame's header.
+    /// The time within which an accepted connection must open its stream and send the first frame header.
     pub open_timeout: Duration,
-    /// For a frame once begun.
+    /// How long a partly received frame may stall.
     pub frame_timeout: Duration,
     /// Whether the endpoint uses relays.
     pub has_relays: bool,
 }
 
-/// The shared part of an endpoint.
+/// The connection layer of one endpoint.
 #[derive(Debug)]
 pub struct Core {
-    /// This endpoint's identity.
+    /// This endpoint's NodeId.
     pub id: PublicKey,
-    /// QUIC, until close.
+    /// The iroh sockets; empty after close.
     pub sockets: Arc<Sockets>,
-    /// For Python.
+    /// The items that wait for Python.
     pub inbox: Inbox,
-    /// Totals.
+    /// The endpoint's counters.
     pub counters: Arc<Counters>,
-    /// Who may connect.
+    /// Decides which peers may connect.
     pub admission: Arc<Admission>,
-    /// As bound.
+    /// The limits and timeouts of connections.
     pub options: Options,
-    /// Whose it is.
+    /// The process that bound the endpoint.
     pub home: Home,
-    /// Close was called.
+    /// Whether closing has begun.
     pub closed: AtomicBool,
     links: Mutex<HashMap<u64, Arc<Link>>>,
-    /// What QUIC counted of connections that are no more in `links`. Under its lock.
+    /// The QUIC totals of connections that have left `links`. Only updated while `links` is locked.
     ended: Mutex<Quic>,
-    /// The totals that were last shown, by protocol.
+    /// The totals that were last reported, for framed and for gossip connections.
     pub shown: Mutex<[Quic; 2]>,
     next_id: AtomicU64,
     /// The number of accepted connections that have not sent a frame header yet.
@@ -60,7 +60,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// With no connections.
+    /// Creates the state with no connections.
     pub fn new(
         id: PublicKey,
         options: Options,
@@ -90,27 +90,27 @@ impl Core {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The iroh endpoint that has the relays, and dials; `None` after close.
+    /// Returns the iroh endpoint that currently uses the relays and dials; `None` after close.
     pub fn endpoint(&self) -> Option<iroh::Endpoint> {
         Some(self.sockets.current()?.iroh)
     }
 
-    /// An id for a connection or a swarm.
+    /// Allocates an id for a connection, a swarm or a socket.
     pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A live connection.
+    /// Returns the open connection with this id.
     pub fn link(&self, id: u64) -> Option<Arc<Link>> {
         self.lock().get(&id).cloned()
     }
 
-    /// Every live connection.
+    /// Returns all open connections.
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.lock().values().cloned().collect()
     }
 
-    /// Every live connection, and what QUIC counted of the others.
+    /// Returns all open connections, and the QUIC totals of those that have ended.
     pub fn links_and_ended(&self) -> (Vec<Arc<Link>>, Quic) {
         let links = self.lock();
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
@@ -119,7 +119,7 @@ impl Core {
 
     /// Adds a connection to the table. Returns false if the endpoint has closed.
     pub fn register(&self, link: &Arc<Link>) -> bool {
-        // Under the lock: close() sets the flag first and then takes what is in the map.
+        // Checked under the lock: closing sets the flag first and then reads the table.
         let mut links = self.lock();
         if self.closed.load(Ordering::Acquire) {
             return false;
@@ -128,7 +128,7 @@ impl Core {
         true
     }
 
-    /// It has ended.
+    /// Removes a connection that has ended, and keeps its QUIC totals.
     pub fn forget(&self, link: &Link) {
         let last = Reading::of(&link.quic, &link.congestion).quic;
         let mut links = self.lock();

@@ -1,5 +1,5 @@
-//! Who may gossip with this endpoint, and the connections on which they do, so that whoever is taken off the list is cut
-//! off at once. It knows nothing of swarms.
+//! The peers that may gossip with this endpoint, and their connections, so that a peer can be disconnected as soon as
+//! it is removed from the list. This module does not depend on swarms.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicU64;
@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use crate::net::stats::{Quic, Reading};
 use crate::wire::close::{self, Close};
 
-/// Live gossip connections with one peer. Two are usual when both dial at once, and iroh-gossip leaves the older one
-/// behind when it dials again; a peer that opens more than this loses its oldest.
+/// The most open gossip connections with one peer. Two are common when both sides dial at once, and a new dial leaves
+/// the older connection behind. A peer that opens more loses its oldest.
 const CONNECTIONS_A_PEER: usize = 4;
 
-/// What QUIC had counted of a connection, and since when.
+/// The last observed value of one of a connection's QUIC counters, and when it changed.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen {
     count: u64,
-    /// When it last grew.
+    /// When the counter was last seen to change.
     pub at: Instant,
 }
 
@@ -37,30 +37,31 @@ impl Seen {
     }
 }
 
-/// One gossip connection. Weak, since it must not live for longer than its link wants it.
+/// One gossip connection and its observed activity. The handle is weak so that the connection ends when its link drops
+/// it.
 #[derive(Debug, Clone)]
 pub struct Live {
-    /// Of the connection, while there is one.
+    /// A weak handle to the connection.
     pub handle: WeakConnectionHandle,
-    /// The peer.
+    /// The peer's NodeId.
     pub peer: PublicKey,
-    /// When the handshake was done.
+    /// When the handshake completed.
     pub opened: Instant,
-    /// Frames to the peer that QUIC answers: data and probes.
+    /// Frames sent that the peer's QUIC must acknowledge: stream data and pings.
     pub asked: Seen,
-    /// Since when none of them was answered.
+    /// Since when such frames have gone unacknowledged.
     pub unanswered: Option<Instant>,
-    /// Datagrams from the peer: whether it is there.
+    /// UDP datagrams received, which show that the peer is alive.
     pub heard: Seen,
-    /// Stream frames to the peer: whether it reads.
+    /// Stream frames sent, which show that the peer is reading.
     pub written: Seen,
-    /// Stream frames from the peer.
+    /// Stream frames received.
     pub read: Seen,
-    /// The round trip on its path.
+    /// The round-trip time of the current path.
     pub round_trip: Duration,
-    /// Whether its path is not a direct one.
+    /// Whether the current path is not direct.
     pub relayed: bool,
-    /// What QUIC counted, when it was last read.
+    /// The QUIC totals at the last snapshot.
     quic: Quic,
     congestion: Arc<AtomicU64>,
 }
@@ -84,35 +85,35 @@ impl Live {
         }
     }
 
-    /// The connection, unless it has ended.
+    /// Returns the connection, unless it has ended.
     pub fn connection(&self) -> Option<Connection> {
         self.handle
             .upgrade()
             .filter(|connection| connection.close_reason().is_none())
     }
 
-    /// What it is like now; `None` when nobody holds it any more.
+    /// Takes a snapshot of the connection. Returns `None` if the connection has been dropped.
     fn reading(&mut self) -> Option<Reading> {
         let reading = Reading::of(&self.handle.upgrade()?, &self.congestion);
         self.quic = reading.quic;
         Some(reading)
     }
 
-    /// Adds what QUIC has counted of it to what ended connections have. False: it is to be forgotten.
+    /// Adds the connection's QUIC totals to `ended`. Always returns false, for use in `retain`.
     fn retire(&mut self, ended: &mut Quic) -> bool {
         self.reading();
         ended.add(&self.quic);
         false
     }
 
-    /// Ends it.
+    /// Closes the connection if it is still open.
     pub fn close(&self, close: &Close) {
         if let Some(connection) = self.connection() {
             connection.close(close.code.into(), close.reason.as_bytes());
         }
     }
 
-    /// Reads QUIC's counters. False when the connection has ended.
+    /// Updates the observed activity from QUIC's counters. Returns false if the connection has ended.
     fn look(&mut self, now: Instant, pause: Duration) -> bool {
         let Some(connection) = self.connection() else {
             return false;
@@ -121,7 +122,8 @@ impl Live {
         let reading = Reading::of(&connection, &self.congestion);
         (self.quic, self.round_trip) = (reading.quic, reading.rtt);
         self.relayed = reading.path != "direct";
-        // An acknowledgement alone is never answered. What goes on without an answer is asked again and again.
+        // Pure acknowledgements are never acknowledged, so they are not counted. Other frames are resent until they
+        // are.
         let asked = stats.frame_tx.stream + stats.frame_tx.ping;
         self.asked.look(asked, now);
         self.heard.look(stats.udp_rx.datagrams, now);
@@ -141,12 +143,12 @@ impl Live {
 #[derive(Debug, Default)]
 struct State {
     allowed: HashSet<PublicKey>,
-    /// They may connect on `alkhub/1` too.
+    /// Whether the allowed peers may also connect on `alkhub/1`.
     framed: bool,
-    /// Those that sent too much that does not hold, with the swarms that found it.
+    /// The peers that are blocked for invalid messages, each with the ids of the swarms that blocked it.
     shunned: HashMap<PublicKey, HashSet<u64>>,
     live: HashMap<PublicKey, Vec<Live>>,
-    /// What QUIC counted of connections that are no more in `live`.
+    /// The QUIC totals of connections that have left `live`.
     ended: Quic,
 }
 
@@ -168,7 +170,7 @@ impl State {
     }
 }
 
-/// The peers set of one endpoint.
+/// The gossip peers of one endpoint.
 #[derive(Debug, Default)]
 pub struct Peers(Mutex<State>);
 
@@ -177,24 +179,24 @@ impl Peers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The close with which this peer is refused, or `None`.
+    /// Returns the close with which this peer is refused, or `None` if it may gossip.
     pub fn refusal(&self, peer: &PublicKey) -> Option<Close> {
         self.lock().refusal(peer)
     }
 
-    /// From now on, or no longer, peers may connect on `alkhub/1` too.
+    /// Sets whether gossip peers may also connect on `alkhub/1`.
     pub fn frame(&self, framed: bool) {
         self.lock().framed = framed;
     }
 
-    /// Whether this peer may connect on `alkhub/1`.
+    /// Returns whether this peer may connect on `alkhub/1` because it is a gossip peer.
     pub fn framed(&self, peer: &PublicKey) -> bool {
         let state = self.lock();
         state.framed && state.refusal(peer).is_none()
     }
 
-    /// Lets a connection in, unless its peer is refused here or by `denied`. That is asked under the lock: whoever
-    /// changes a set and then cuts, finds the connection or has been asked.
+    /// Registers a connection, or returns the close with which this list or `denied` refuses it. `denied` is called
+    /// under the lock, so a concurrent change of the lists either refuses the connection here or finds it afterwards.
     pub fn enter(
         &self,
         connection: &Connection,
@@ -217,7 +219,8 @@ impl Peers {
         None
     }
 
-    /// Changes the set; who is removed is cut. Returns how many connections that ended.
+    /// Updates the allowed peers and disconnects the removed ones. With `full`, `add` replaces the whole set. Returns
+    /// the number of connections closed.
     pub fn admit(&self, add: HashSet<PublicKey>, remove: &HashSet<PublicKey>, full: bool) -> usize {
         let mut state = self.lock();
         let mut gone: Vec<_> = remove.iter().copied().collect();
@@ -234,7 +237,7 @@ impl Peers {
             .sum()
     }
 
-    /// Ends every connection for which `denied` has a close.
+    /// Closes the connections of every peer for which `denied` returns a close. Returns their number.
     pub fn cut_denied(&self, denied: impl Fn(&PublicKey) -> Option<Close>) -> usize {
         let mut state = self.lock();
         let peers: Vec<_> = state.live.keys().copied().collect();
@@ -242,14 +245,14 @@ impl Peers {
         peers.iter().map(cut).sum()
     }
 
-    /// From now on this swarm wants nothing to do with the peer.
+    /// Disconnects a peer and refuses it until this swarm is left.
     pub fn shun(&self, peer: PublicKey, swarm: u64) {
         let mut state = self.lock();
         state.shunned.entry(peer).or_default().insert(swarm);
         state.cut(&peer, &close::shunned());
     }
 
-    /// The swarm is left, and what it held against peers is forgotten.
+    /// Lifts the blocks that a swarm has imposed. Call it when the swarm is left.
     pub fn forgive(&self, swarm: u64) {
         self.lock().shunned.retain(|_, swarms| {
             swarms.remove(&swarm);
@@ -257,7 +260,7 @@ impl Peers {
         });
     }
 
-    /// Whether a connection with this peer is there that `fresh` takes for usable.
+    /// Returns whether the peer has an open connection that satisfies `fresh`.
     pub fn connected(&self, peer: &PublicKey, fresh: impl Fn(&Live) -> bool) -> bool {
         let state = self.lock();
         let live = state.live.get(peer);
@@ -267,8 +270,8 @@ impl Peers {
         })
     }
 
-    /// Reads the counters of every connection, forgets those that ended, and returns the others, oldest first for each
-    /// peer. `pause`: for how long nobody ran the runtime, which is not the peers' fault.
+    /// Updates the activity of every connection, removes those that have ended, and returns the others, oldest first
+    /// for each peer. `pause` is the time for which the runtime did not run, which is not counted against the peers.
     pub fn look(&self, now: Instant, pause: Duration) -> Vec<Live> {
         let mut state = self.lock();
         let State { live, ended, .. } = &mut *state;
@@ -279,8 +282,8 @@ impl Peers {
         live.values().flatten().cloned().collect()
     }
 
-    /// A reading of each connection, and what QUIC counted of those that have ended. What one of them did after it was last
-    /// read (half a second at most) is not in it.
+    /// Returns a snapshot of each connection, and the QUIC totals of those that have ended. The totals miss what a
+    /// connection did after its last snapshot, which covers half a second at most.
     pub fn readings(&self) -> (Vec<Reading>, Quic) {
         let mut state = self.lock();
         let mut ended = state.ended;
@@ -294,7 +297,7 @@ impl Peers {
         (readings, ended)
     }
 
-    /// Live connections.
+    /// Returns the number of open gossip connections.
     pub fn count(&self) -> usize {
         let state = self.lock();
         let live = state.live.values().flatten();

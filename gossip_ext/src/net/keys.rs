@@ -4,10 +4,10 @@ use iroh::{PublicKey, SecretKey};
 
 use crate::runtime::error::{Error, Result};
 
-/// Hex digits of a NodeId.
+/// The number of hex digits in a NodeId.
 const NODE_ID_DIGITS: usize = 64;
 
-/// A secret key from its 32 bytes.
+/// Parses a secret key from its 32 bytes.
 pub fn secret(bytes: &[u8]) -> Result<SecretKey> {
     bytes
         .try_into()
@@ -15,7 +15,7 @@ pub fn secret(bytes: &[u8]) -> Result<SecretKey> {
         .map_err(|_| Error::Value(format!("a secret key has 32 bytes, not {}", bytes.len())))
 }
 
-/// A NodeId from its hex digits. iroh's own parser takes base32 as well, which would give one peer two names.
+/// Parses a NodeId from hex digits. iroh's own parser also accepts base32, which would give one peer two ids.
 pub fn public(node_id: &str) -> Result<PublicKey> {
     let malformed = || {
         Error::Value(format!(

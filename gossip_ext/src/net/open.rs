@@ -14,11 +14,13 @@ use crate::runtime::inbox::Item;
 use crate::wire::close::{self, Close};
 use crate::wire::frame::{Decoder, HEADER};
 
-/// Connections that have done the handshake and sent nothing. Each costs 90 KiB and no Python; a hub of 10,000 spokes
-/// that restarts sees them arrive with their first frame one round trip after the handshake, so few are here at a time.
+/// The most connections that may have completed the handshake without sending anything. Each costs 90 KiB and runs no
+/// Python. Spokes send their first frame one round trip after the handshake, so even a restarting hub with 10,000
+/// spokes has few such connections at a time.
 const SILENT_LIMIT: usize = 1024;
 
-/// A connection is usable from here on. None when the endpoint closed meanwhile.
+/// Registers a new connection, reports it to Python and starts its tasks. `token` is that of the dial, or `None`
+/// for an incoming connection. Returns false if the endpoint has closed in the meantime.
 pub fn open(
     core: &Arc<Core>,
     socket: u64,
@@ -50,7 +52,7 @@ pub fn open(
     true
 }
 
-/// Waits for the stream and its first header; only then does the connection exist for Python.
+/// Waits for the peer's stream and first frame header. Python learns of the connection only after that.
 async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), Close> {
     if core.inbox.crowded() {
         return Err(Close::new(
@@ -61,7 +63,7 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
     let limit = core.options.open_timeout;
     let mut what = "stream";
     let first = tokio::time::timeout(limit, async {
-        // Its end needs no close code of ours.
+        // The connection has already ended, so the close code does not matter.
         let gone = || Close::new(close::NORMAL, "");
         let (send, mut recv) = quic.accept_bi().await.map_err(|_| gone())?;
         what = "first frame";
@@ -83,7 +85,7 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
         return Err(close::no_stream(what, limit));
     };
     let (send, recv, decoder) = first?;
-    // The sets may have changed since the handshake.
+    // The access lists may have changed since the handshake.
     if let Some(refusal) = core.admission.refusal(&quic.remote_id(), true) {
         core.admission.count(&refusal);
         core.admission.remember(quic.remote_id(), &refusal);
@@ -96,12 +98,12 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
     }
 }
 
-/// `alkhub/1` for one of iroh's routers.
+/// The handler of `alkhub/1` for an iroh router.
 #[derive(Debug)]
 pub struct Framed {
-    /// Whose connections they are.
+    /// The endpoint that the connections belong to.
     pub core: Arc<Core>,
-    /// Where they arrive.
+    /// The number of the socket on which they arrive.
     pub socket: u64,
 }
 
@@ -125,7 +127,7 @@ impl ProtocolHandler for Framed {
     }
 }
 
-/// One silent connection, counted for as long as this lives: the router may drop the future that holds it.
+/// Counts one connection that has sent nothing yet. It is a guard because the router may drop the future that holds it.
 struct Silent<'a> {
     counter: &'a AtomicUsize,
     count: usize,

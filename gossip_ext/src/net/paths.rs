@@ -1,4 +1,4 @@
-//! Which way a connection's packets take: directly, or by a relay.
+//! Classifies a connection's path as direct or relayed, and counts changes between the two.
 
 use std::sync::Arc;
 
@@ -8,8 +8,9 @@ use n0_future::StreamExt;
 use crate::net::connection::Link;
 use crate::runtime::counters::Counters;
 
-/// `direct` or `relay`: the path in use. While none has been chosen, what the open ones are, `mixed` when they are both; and
-/// `none` without any. A connection that has moved to a direct path keeps the one by relay, to fall back to.
+/// Returns the kind of the path in use: `direct` or `relay`. Before a path is selected, it returns the kind of the open
+/// paths, `mixed` if both kinds are open, or `none`. A connection that has moved to a direct path keeps its relay path
+/// as a fallback.
 pub fn kind(paths: &PathList<'_>) -> &'static str {
     let (mut direct, mut relay) = (false, false);
     for path in paths.iter() {
@@ -27,9 +28,10 @@ pub fn kind(paths: &PathList<'_>) -> &'static str {
     }
 }
 
-/// Counts the changes of one connection, until it ends. Only where there are relays: without, its kind does not change.
+/// Counts the path changes of one connection until it ends. Without relays there are none, and this task is not
+/// started.
 pub async fn count(counters: Arc<Counters>, link: Arc<Link>) {
-    // Made before the first look: no change is missed in between.
+    // Subscribe before the first check, so that no change is missed.
     let mut events = link.quic.path_events();
     let handle = link.quic.weak_handle();
     drop(link);
@@ -42,7 +44,7 @@ pub async fn count(counters: Arc<Counters>, link: Arc<Link>) {
         drop(connection);
         if now != last && matches!(now, "direct" | "relay") {
             match (last, now) {
-                ("none", _) => {} // the first way is no change
+                ("none", _) => {} // the first path is not a change
                 (_, "direct") => counters.paths_to_direct.inc(),
                 _ => counters.paths_to_relay.inc(),
             }

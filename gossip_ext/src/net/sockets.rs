@@ -1,6 +1,7 @@
-//! The iroh endpoints behind one endpoint of ours: the first, whose port is in tickets and address books and which stays
-//! as long as we do; and a stand-in, if there was need of one (relay/replacement.rs), which has the relays then. Not here: how they
-//! are made and served (bind.rs).
+//! The iroh endpoints ("sockets") behind one endpoint of this crate.
+//!
+//! The first socket stays open until close, because its port is in tickets and address books. If it has to be replaced
+//! (`endpoint/rebuild.rs`), a second socket takes over the relays and the dialling.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,17 +10,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use iroh::metrics::SocketMetrics;
 use iroh::protocol::Router;
 
-/// The number of the first.
+/// The number of the first socket.
 pub const FIRST: u64 = 0;
 
 /// One iroh endpoint.
 #[derive(Debug, Clone)]
 pub struct Socket {
-    /// Tells them apart.
+    /// Identifies the socket within its endpoint.
     pub number: u64,
-    /// QUIC.
+    /// The iroh endpoint.
     pub iroh: iroh::Endpoint,
-    /// Another one has the relays.
+    /// Whether another socket has taken over the relays.
     pub retired: Arc<AtomicBool>,
 }
 
@@ -29,7 +30,7 @@ impl Socket {
     }
 }
 
-/// What iroh counts, by the names that Python knows.
+/// iroh's socket counters, under the names that Python uses.
 pub type Totals = [(&'static str, u64); 12];
 
 fn totals(socket: &SocketMetrics) -> Totals {
@@ -64,19 +65,19 @@ fn add(sum: &mut Totals, more: &Totals) {
 #[derive(Debug)]
 struct Served {
     socket: Socket,
-    /// `None`: not yet. Nobody is accepted then.
+    /// `None` until the socket is served. Until then it accepts no connections.
     router: Option<Router>,
 }
 
-/// None of them once they are released: a UDP socket is closed only when the last clone of its endpoint is dropped, and
-/// Python may hold the rest for longer.
+/// The sockets of an endpoint. Closing empties the table, because a UDP socket closes only when the last clone of its
+/// iroh endpoint is dropped, and Python may hold the rest of the endpoint for longer.
 #[derive(Debug)]
 struct Held {
     first: Option<Served>,
     stand_in: Option<Served>,
-    /// Those that were replaced, until they have closed.
+    /// Replaced sockets that have not closed yet.
     leaving: Vec<Served>,
-    /// What those had counted that have closed.
+    /// The totals of the sockets that have closed.
     ended: Totals,
 }
 
@@ -103,12 +104,12 @@ impl Held {
     }
 }
 
-/// All of one endpoint.
+/// All sockets of one endpoint.
 #[derive(Debug)]
 pub struct Sockets(Mutex<Held>);
 
 impl Sockets {
-    /// With the first.
+    /// Creates the table with the endpoint's first socket.
     pub fn new(first: Socket) -> Self {
         Self(Mutex::new(Held {
             ended: first.metrics().map(|(name, _)| (name, 0)),
@@ -125,27 +126,27 @@ impl Sockets {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This router serves the first.
+    /// Stores the router that serves the first socket.
     pub fn serve(&self, router: Router) {
         if let Some(first) = &mut self.lock().first {
             first.router = Some(router);
         }
     }
 
-    /// The one that has the relays, and dials. `None` when released.
+    /// Returns the socket that uses the relays and dials; `None` after [`Self::release`].
     pub fn current(&self) -> Option<Socket> {
         self.lock().current().map(|served| served.socket.clone())
     }
 
-    /// Those that are to stay, the first before the stand-in.
+    /// Returns the sockets that are not being closed: the first, then its replacement.
     pub fn staying(&self) -> Vec<Socket> {
         let held = self.lock();
         let staying = held.first.iter().chain(&held.stand_in);
         staying.map(|served| served.socket.clone()).collect()
     }
 
-    /// From now on this one has the relays. Whom it takes the place of: the first stays all the same, a stand-in is to be
-    /// closed, see [`Self::closed`].
+    /// Makes `socket` the current one, and returns the socket that it retires. The first socket stays open. The caller
+    /// must close a retired replacement, and then call [`Self::remove`].
     pub fn stand_in(&self, socket: Socket, router: Router) -> Option<(Socket, Router)> {
         let mut held = self.lock();
         let before = held.current().map(|served| {
@@ -160,7 +161,7 @@ impl Sockets {
         before.and_then(|(socket, router)| Some((socket, router?)))
     }
 
-    /// It has closed, and is let go of. What it counted is kept.
+    /// Removes a socket that has closed, and keeps its totals.
     pub fn closed(&self, number: u64) {
         let mut held = self.lock();
         if let Some(served) = held.take(number) {
@@ -168,19 +169,19 @@ impl Sockets {
         }
     }
 
-    /// What iroh has counted, since bind.
+    /// Returns iroh's counters since bind, summed over all sockets.
     pub fn totals(&self) -> Totals {
         self.lock().totals()
     }
 
-    /// How often a connection to a relay has ended.
+    /// Returns how many connections to relays have ended.
     pub fn relay_disconnects(&self) -> u64 {
         let totals = self.totals();
         let found = totals.iter().find(|(name, _)| *name == "relay_disconnects");
         found.map_or(0, |(_, count)| *count)
     }
 
-    /// Local addresses.
+    /// Returns the local addresses of all sockets.
     pub fn bound(&self) -> Vec<SocketAddr> {
         let held = self.lock();
         let bound = held
@@ -189,8 +190,9 @@ impl Sockets {
         bound.collect()
     }
 
-    /// Where it can be dialled, by number. With a stand-in it is the first's port all the same. What relays say of a public address is
-    /// of the stand-in's, though: only who asks them is told.
+    /// Returns the sorted addresses at which the endpoint can be dialled. Local ones always have the first socket's
+    /// port. After a replacement, the public addresses that relays observe are those of the replacement, which alone
+    /// asks them.
     pub fn addrs(&self) -> Vec<SocketAddr> {
         let staying = self.staying();
         let Some((first, others)) = staying.split_first() else {
@@ -207,7 +209,7 @@ impl Sockets {
         found
     }
 
-    /// The number of each, its local addresses and its router.
+    /// Returns the number, the local addresses and the router of each socket.
     pub fn served(&self) -> Vec<(u64, Vec<SocketAddr>, Option<Router>)> {
         let held = self.lock();
         let served = held.served().map(|served| {
@@ -221,7 +223,7 @@ impl Sockets {
         served.collect()
     }
 
-    /// Lets go of all of them; what they have counted is kept.
+    /// Drops all sockets, and keeps their totals.
     pub fn release(&self) {
         let mut held = self.lock();
         *held = Held {

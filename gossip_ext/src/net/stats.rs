@@ -11,7 +11,7 @@ use crate::net::paths;
 
 const KINDS: usize = 8;
 
-/// What [`Quic`] counts, in its order.
+/// The names of the values in [`QuicTotals`], in order.
 const NAMES: [&str; KINDS] = [
     "datagrams_in",
     "datagrams_out",
@@ -23,12 +23,12 @@ const NAMES: [&str; KINDS] = [
     "congestion_events",
 ];
 
-/// What QUIC has counted, of one connection or of many.
+/// QUIC's counters for one connection, or their sums over several.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Quic([u64; KINDS]);
 
 impl Quic {
-    /// Adds what `other` counts.
+    /// Adds the counters of `other`.
     pub fn add(&mut self, other: &Self) {
         self.0
             .iter_mut()
@@ -36,7 +36,7 @@ impl Quic {
             .for_each(|(sum, n)| *sum += n);
     }
 
-    /// Whichever of both is more, one by one.
+    /// Raises each counter to the value in `other`, if that is larger.
     pub fn most(&mut self, other: &Self) {
         self.0
             .iter_mut()
@@ -44,26 +44,28 @@ impl Quic {
             .for_each(|(most, n)| *most = n.max(*most));
     }
 
+    /// Returns the counters by name.
     pub fn named(&self) -> HashMap<&'static str, u64> {
         NAMES.into_iter().zip(self.0).collect()
     }
 }
 
-/// What a connection is like now, and what QUIC has counted of it.
+/// A connection's current path and round-trip time, and its QUIC counters.
 #[derive(Debug)]
 pub struct Reading {
     /// `direct`, `relay`, `mixed` or `none`, see [`paths::kind`].
     pub path: &'static str,
-    /// Where the peer is on the path in use; `None` without one.
+    /// The peer's address on the path in use; `None` without a path.
     pub remote: Option<TransportAddr>,
-    /// Of the path in use.
+    /// The round-trip time of the path in use.
     pub rtt: Duration,
-    /// Since it opened.
+    /// The counters since the connection opened.
     pub quic: Quic,
 }
 
 impl Reading {
-    /// Now. `congestion` keeps the events that were seen: QUIC counts them by path, and forgets a path that has closed.
+    /// Takes a snapshot. `congestion` holds the highest count of congestion events seen so far, because QUIC counts
+    /// them per path and forgets a path that has closed.
     pub fn of(connection: &Connection, congestion: &AtomicU64) -> Self {
         let paths = connection.paths();
         let mut events = 0;

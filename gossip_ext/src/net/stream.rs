@@ -1,4 +1,5 @@
-//! The tasks of one connection: a reader that fills the inbox, a writer that empties the lanes, a guard against extra streams.
+//! The tasks of one framed connection: a reader that fills the inbox, a writer that empties the lanes, and a guard that
+//! rejects extra streams and receives datagrams.
 
 use std::future::Future;
 use std::pin::pin;
@@ -17,18 +18,18 @@ use crate::wire::close::{self, Close, Ended};
 use crate::wire::frame::Decoder;
 use crate::wire::pace::Unread;
 
-/// Pieces of the stream taken in one read, a packet's payload each: about 150 KiB, a tenth of the stream's window.
+/// The most chunks, each one packet's payload, that one read takes: about 150 KiB, a tenth of the stream's window.
 const PIECES: usize = 128;
 
-/// After the peer finished its stream, how long its close code may take. Ours finish first, so that nothing is lost, and
-/// close when that is acknowledged: one round trip later.
+/// How long to wait for the peer's close code after it has finished its stream. This implementation finishes the stream
+/// first, so that nothing is lost, and closes when that is acknowledged, one round trip later.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
-/// Bytes a second at which a frame must arrive on average, after a start of one frame_timeout. It bounds how long a peer
-/// that trickles holds a buffer, and is below any link that can carry QUIC's handshake in time.
+/// The minimum average rate of a frame in bytes per second, after an initial `frame_timeout`. It limits how long a
+/// trickling peer can hold a buffer, and is below the rate of any link that can complete QUIC's handshake in time.
 const MIN_FRAME_RATE: u64 = 1_000;
 
-/// Runs a connection to its end and reports it.
+/// Runs a connection until it ends, and then puts `CLOSED` into the inbox.
 pub async fn run(
     core: Arc<Core>,
     link: Arc<Link>,
@@ -50,15 +51,15 @@ pub async fn run(
     });
 }
 
-/// Closes the connection for what the peer did.
+/// Closes the connection because the peer violated the protocol.
 fn refuse(link: &Link, close: Close) -> Ended {
     let ended = Ended::here(&close);
     link.abort(close);
     ended
 }
 
-/// Adds what the stream has to the decoder; `None` at its end. The pieces live on the stack for one poll and not in the
-/// task, which every idle connection has.
+/// Feeds the available stream data to the decoder. Returns the number of bytes, or `None` at the end of the stream. The
+/// chunk array lives on the stack for one poll, so that it does not enlarge the task of every idle connection.
 pub async fn fill(
     recv: &mut RecvStream,
     decoder: &mut Decoder,
@@ -78,7 +79,7 @@ pub async fn fill(
 }
 
 async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: Decoder) -> Ended {
-    // When the unfinished frame began; the time that this side did not read is not the peer's.
+    // When the incomplete frame began. Time during which this side paused reading is not counted against the peer.
     let mut began = None;
     loop {
         decoder.set_limit(link.receive_limit.load(Ordering::Relaxed));
@@ -142,7 +143,7 @@ fn take(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
     }
 }
 
-/// The peer finished at a frame border: its close code follows if it is one of ours.
+/// Handles a stream that finished at a frame boundary. A peer that runs this implementation sends a close code next.
 async fn finished(link: &Link) -> Ended {
     match tokio::time::timeout(CLOSE_GRACE, link.quic.closed()).await {
         Ok(error) => ended(link, &error),
@@ -183,12 +184,12 @@ fn ended(link: &Link, error: &iroh::endpoint::ConnectionError) -> Ended {
     }
 }
 
-/// Returns when the peer opens a stream that it must not. Datagrams are taken here too.
+/// Receives datagrams until the peer opens a forbidden second stream, and returns the close for that.
 async fn guard(core: &Core, link: &Arc<Link>) -> Close {
     let second = tokio::select! {
         Ok(_) = link.quic.accept_bi() => "bidirectional",
         Ok(_) = link.quic.accept_uni() => "unidirectional",
-        // The reader hears the end of the connection and reports it.
+        // The reader notices the end of the connection and reports it.
         () = datagrams(core, link) => return std::future::pending().await,
         else => return std::future::pending().await,
     };
@@ -230,7 +231,7 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
         match batch {
             Some(mut batch) => {
                 if send.write_all_chunks(&mut batch.chunks).await.is_err() {
-                    // The reader hears the same and reports it.
+                    // The reader gets the same error and reports it.
                     link.set_gone();
                     return;
                 }
@@ -243,7 +244,7 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
                 }
             }
             None if closing => {
-                // Acknowledged by the peer's QUIC, or the connection is gone: either way there is nothing left to wait for.
+                // Wait until the peer's QUIC has acknowledged the data or the connection has ended.
                 if send.finish().is_ok() {
                     let _ = send.stopped().await;
                 }

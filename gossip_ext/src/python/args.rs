@@ -12,7 +12,7 @@ use crate::net::core::Options;
 use crate::net::keys;
 use crate::runtime::error::{Error, Result};
 
-/// Seconds from Python as a duration.
+/// Converts a positive number of seconds to a duration. `name` identifies the argument in the error.
 pub fn seconds(name: &str, value: f64) -> Result<Duration> {
     Duration::try_from_secs_f64(value)
         .ok()
@@ -24,6 +24,7 @@ pub fn seconds(name: &str, value: f64) -> Result<Duration> {
         })
 }
 
+/// Parses each string. `what` describes the expected format in the error.
 pub fn parse_all<T: FromStr<Err: std::fmt::Display>>(
     what: &str,
     texts: &[String],
@@ -35,10 +36,12 @@ pub fn parse_all<T: FromStr<Err: std::fmt::Display>>(
     texts.iter().map(parse).collect()
 }
 
+/// Parses NodeIds into a set of public keys.
 pub fn public_set(ids: &[String]) -> Result<HashSet<PublicKey>> {
     ids.iter().map(|id| keys::public(id)).collect()
 }
 
+/// Checks that a payload is neither empty nor larger than `max_frame_bytes`.
 pub fn check_payload(payload: &[u8], options: &Options) -> Result<()> {
     match payload.len() {
         0 => Err(Error::value("an empty payload cannot be sent")),
@@ -50,7 +53,7 @@ pub fn check_payload(payload: &[u8], options: &Options) -> Result<()> {
     }
 }
 
-/// One payload or several, checked.
+/// Validates one payload, or an iterable of payloads, and returns them as a list.
 pub fn payloads<'py>(
     frames: &Bound<'py, PyAny>,
     options: &Options,

@@ -1,4 +1,4 @@
-//! What Python asks about batches and swarm ids without an endpoint, and what it is given of a batch.
+//! Python functions for signed batches and swarm ids that need no endpoint, and the conversion of a batch to Python.
 
 use std::io::Write;
 
@@ -14,8 +14,8 @@ use crate::wire::verify::{self, Item};
 
 const CONTEXT: &[u8] = b"iroh-broker swarm v1\0";
 
-/// The swarm id of a topic: BLAKE3, keyed with the realm's secret, of the context, the topic, a zero byte and the
-/// generation as 8 bytes, big-endian.
+/// Derives the swarm id of a topic: BLAKE3, keyed with the cluster secret, of the context string, the topic, a zero
+/// byte and the generation as 8 big-endian bytes.
 #[pyfunction]
 #[pyo3(signature = (realm_secret, topic, generation))]
 pub fn topic_id<'py>(
@@ -35,14 +35,14 @@ pub fn topic_id<'py>(
     Ok(PyBytes::new(py, hasher.finalize().as_bytes()))
 }
 
-/// BLAKE3 of an event's bytes, as a batch that only names it has it.
+/// Returns the BLAKE3 hash of an encoded event, as it appears in a batch's reference to that event.
 #[pyfunction]
 #[pyo3(signature = (message))]
 pub fn event_hash<'py>(py: Python<'py>, message: &[u8]) -> Bound<'py, PyBytes> {
     PyBytes::new(py, &batch::hash(message))
 }
 
-/// A batch's events: a message as bytes, a reference as (size, hash).
+/// Converts a batch's events to a list: `bytes` for a message, and `(size, hash)` for a reference.
 pub fn frames<'py>(
     py: Python<'py>,
     template: &Template,
@@ -66,8 +66,8 @@ pub fn frames<'py>(
     PyList::new(py, frames.collect::<PyResult<Vec<_>>>()?)
 }
 
-/// A batch's events as one JSON list, of each its detail and an object with what it adds to `meta`, and how many events
-/// these are. `None` when there are some that are not in parts.
+/// Converts a batch's events to their number and one JSON list. For each event, the list holds the detail and then an
+/// object with the extra `meta` members. Returns `None` unless all events are split into parts.
 pub fn parts<'py>(
     py: Python<'py>,
     items: &[Item],
@@ -100,7 +100,7 @@ pub fn parts<'py>(
     Some(text.map(|text| (items.len(), text)))
 }
 
-/// A batch that came another way than by gossip.
+/// Verifies and decodes a signed batch that did not arrive by gossip.
 #[pyfunction]
 #[pyo3(signature = (topic, data, hubs=Vec::new()))]
 pub fn open_batch<'py>(
@@ -129,11 +129,11 @@ pub fn open_batch<'py>(
     Ok((header.author.to_string(), epoch, header.first, frames))
 }
 
-/// Bytes of a frame above which reading it alone costs no more than looking into it here.
+/// Above this frame size in bytes, decoding a frame on its own in Python costs no more than splitting it here.
 const RUN_FRAME_BYTES: usize = 16_384;
 
-/// What [`parts`] gives of a batch, of frames that came by stream: of as many of `frames[start:stop]` as are this
-/// sequence's events from `first` on.
+/// Does for frames that arrived by stream what [`to_parts`] does for a batch. It converts the longest prefix of
+/// `frames[start:stop]` that holds consecutive events of `sequence`, numbered from `first`.
 #[pyfunction]
 #[pyo3(signature = (frames, start, stop, sequence, first))]
 pub fn run_parts<'py>(

@@ -1,4 +1,4 @@
-//! The Python face of one endpoint: arguments in, errors out, and nothing else.
+//! The Python class of an endpoint. It converts arguments, results and errors, and delegates the work.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -42,7 +42,7 @@ fn relay(url: &str) -> Result<RelayUrl> {
         .map_err(|error| Error::Value(format!("not a relay URL: {url:?} ({error})")))
 }
 
-/// Where a peer can be dialled.
+/// Parses a peer's NodeId, direct addresses and relay URLs into an address to dial.
 fn address(node_id: &str, addrs: &[String], relay_urls: &[String]) -> Result<EndpointAddr> {
     let ips = parse_all("ip:port", addrs)?
         .into_iter()
@@ -64,7 +64,7 @@ fn parse_event_format(name: &str) -> Result<Telling> {
     }
 }
 
-/// Local addresses as Python gives them.
+/// The `bind` argument: one local address or several.
 #[derive(FromPyObject)]
 enum Bind {
     One(String),
@@ -90,7 +90,7 @@ impl Bind {
     }
 }
 
-/// One identity, and what it is reached at.
+/// An iroh endpoint with one identity, and its connections.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Endpoint {
@@ -310,7 +310,7 @@ impl Endpoint {
             spin::expect();
         }
         let options = &self.core.options;
-        // The usual case by far: one payload, no list.
+        // Fast path for the most common case: one payload, not in a list.
         let sent = if let Ok(single) = frames.cast::<PyBytes>() {
             check_payload(single.as_bytes(), options)?;
             self.queue(conn, |link| {
@@ -360,7 +360,7 @@ impl Endpoint {
 
     fn close_connection(&self, conn: u64, code: u32, reason: String) -> Result<()> {
         if let Some(link) = self.core.link(conn) {
-            // A second close of the same connection would be a second task.
+            // Only the first close of a connection spawns a task.
             if !std::mem::replace(&mut link.outbox().closing, true) {
                 let runtime = executor::runtime()?;
                 runtime.spawn(link.finish(Close::new(code, reason)));
@@ -539,7 +539,7 @@ impl Endpoint {
             let state = self.state.clone();
             py.detach(|| {
                 executor::block_on(async {
-                    // Too late is no matter: dropping the routers ends what is left.
+                    // A timeout is harmless: dropping the routers ends whatever is left.
                     let _ = tokio::time::timeout(limit, lifecycle::close(state.clone())).await;
                     state.release();
                 })
@@ -549,7 +549,8 @@ impl Endpoint {
     }
 }
 
-/// Those of the dictionary's keys whose inbox has items: one call a turn of the loop, however many endpoints it has.
+/// Returns the dictionary's keys whose inbox has items. The event loop thus needs one call per iteration, however many
+/// endpoints it has.
 #[pyfunction]
 pub fn arrived<'py>(endpoints: &Bound<'py, PyDict>) -> PyResult<Vec<Bound<'py, Endpoint>>> {
     let mut found = Vec::new();
@@ -569,7 +570,7 @@ impl Endpoint {
         Ok(relays)
     }
 
-    /// Spawns a change of what iroh knows of relays.
+    /// Spawns a task that changes iroh's relay configuration while holding the relay update lock.
     fn with_relays<F: Future<Output = ()> + Send + 'static>(
         &self,
         work: impl FnOnce(Arc<Relays>, iroh::Endpoint) -> F + Send + 'static,
@@ -603,7 +604,7 @@ impl Endpoint {
         }
     }
 
-    /// True the first time.
+    /// Marks the endpoint as closed. Returns true on the first call only.
     fn begin_close(&self) -> bool {
         !self.core.closed.swap(true, Ordering::AcqRel)
     }
@@ -612,7 +613,7 @@ impl Endpoint {
 impl Drop for Endpoint {
     fn drop(&mut self) {
         if !self.core.home.is_here() {
-            std::mem::forget(self.state.clone()); // so that no socket of it is ever dropped in this process
+            std::mem::forget(self.state.clone()); // a forked child must never drop the parent's sockets
             return;
         }
         if let (true, Ok(runtime)) = (self.begin_close(), executor::runtime()) {

@@ -1,4 +1,4 @@
-//! One error type inside, one conversion to Python's. The classes are those of `broker.errors`.
+//! Converts this crate's errors to Python exceptions, some of which are defined in `broker.errors`.
 
 use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
@@ -32,7 +32,7 @@ impl From<Error> for PyErr {
     }
 }
 
-/// EventTooLarge takes keyword-only arguments, which `new_err` cannot pass.
+/// Creates an `EventTooLarge` exception. It takes keyword-only arguments, which `new_err` cannot pass.
 fn too_large(size: usize, limit: usize) -> PyErr {
     Python::attach(|py| {
         let text = format!(

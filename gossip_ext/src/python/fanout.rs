@@ -1,4 +1,4 @@
-//! The same bytes to many connections, framed once: to all of a group, or to one after the other.
+//! Fan-out: encodes frames once and sends the same buffer to many connections.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,18 +12,19 @@ use crate::net::core::Core;
 use crate::python::args::payloads;
 use crate::wire::outbox::{Shared, TOPICS};
 
-/// Members from which the GIL is let go for the loop over them: below, taking it back costs more than the loop.
+/// From this many members on, the GIL is released during fan-out. With fewer, reacquiring it costs more than the loop.
 const DETACH_FROM: usize = 64;
 
-/// Payloads that are framed once: all to whom they are sent share the buffer.
+/// Payloads that have been framed once. All connections to which they are sent share the buffer.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Frames(pub Shared);
 
-/// Who gets the same bytes. Weak: a connection keeps its endpoint's port, and Python's objects may outlive both.
+/// The connections of a fan-out set by id. The references are weak because a connection keeps its endpoint's port open,
+/// and Python objects may outlive both.
 type Members = HashMap<u64, Weak<Link>>;
 
-/// Connections that get the same bytes.
+/// A fan-out set: connections that all receive the same frames.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Group {
@@ -32,7 +33,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// An empty group of this endpoint's connections.
+    /// Creates an empty fan-out set for this endpoint's connections.
     pub fn new(core: Arc<Core>) -> Self {
         Self {
             core,
@@ -40,20 +41,20 @@ impl Group {
         }
     }
 
-    /// The members, without those that have ended: a connection that ends leaves by itself.
+    /// Locks the members, after removing the connections that have ended.
     fn live(&self) -> MutexGuard<'_, Members> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members.retain(|_, link| link.upgrade().is_some_and(|link| !link.is_gone()));
         members
     }
 
-    /// Members, those that have ended and not yet left among them.
+    /// Returns the number of members, including ended connections that have not been removed yet.
     fn count(&self) -> usize {
         let members = self.members.lock();
         members.unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// (handed to QUIC, not taken). Whatever becomes of it, a member stays one.
+    /// Sends a datagram to every member. Returns how many QUIC accepted and how many it did not. No member is removed.
     fn fly(&self, payload: &Bytes) -> (usize, usize) {
         let (mut handed, mut left) = (0, 0);
         for link in self.live().values().filter_map(Weak::upgrade) {
@@ -66,6 +67,7 @@ impl Group {
         (handed, left)
     }
 
+    /// Queues frames for every member. Removes and returns the members whose lane was full.
     fn spread(&self, shared: &Shared) -> Vec<u64> {
         let mut full = Vec::new();
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);

@@ -11,30 +11,30 @@ use crate::wire::batch::epoch_text;
 use crate::wire::event::Template;
 use crate::wire::verify;
 
-/// Item kinds, the first member of each tuple.
+/// Item kind: a connection has opened. The kind is the first member of each tuple.
 pub const OPENED: u8 = 0;
-/// Payloads of one connection.
+/// Item kind: payloads that arrived on one connection.
 pub const FRAMES: u8 = 1;
-/// A connection's last item.
+/// Item kind: a connection has ended. This is its last item.
 pub const CLOSED: u8 = 2;
-/// A lane that refused has room.
+/// Item kind: a lane that refused a send has capacity again.
 pub const DRAINED: u8 = 3;
-/// A dial that came to nothing.
+/// Item kind: a dial has failed.
 pub const DIAL_FAILED: u8 = 4;
-/// One datagram.
+/// Item kind: one datagram.
 pub const DATAGRAM: u8 = 5;
-/// A swarm's neighbour came or went.
+/// Item kind: a swarm has gained or lost a neighbour.
 pub const NEIGHBOUR: u8 = 6;
-/// Events of one author, by gossip.
+/// Item kind: one publisher's events, received by gossip.
 pub const BATCH: u8 = 7;
-/// An author's newest number, by gossip.
+/// Item kind: a publisher's latest sequence number, received by gossip.
 pub const HEAD: u8 = 8;
-/// Gossip overran the program.
+/// Item kind: gossip messages were dropped because the program did not keep up.
 pub const LAGGED: u8 = 9;
-/// A swarm that refused has room.
+/// Item kind: a swarm that refused a publish has capacity again.
 pub const SWARM_DRAINED: u8 = 10;
 
-/// Everything that has arrived, as Python objects.
+/// Removes items from the inbox and returns them as a list of tuples.
 pub fn drain<'py>(inbox: &Inbox, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
     let out = PyList::empty(py);
     for item in inbox.take() {

@@ -1,4 +1,4 @@
-//! Ed25519 keys, NodeIds and signatures.
+//! Python functions for Ed25519 keys, NodeIds and signatures.
 
 use iroh::{SecretKey, Signature};
 use pyo3::prelude::*;
@@ -7,27 +7,27 @@ use pyo3::types::PyBytes;
 use crate::net::keys::{self, public};
 use crate::runtime::error::Result;
 
-/// Whether these 64 hex digits are somebody's: half of all are no key.
+/// Returns whether the text is 64 hex digits that encode a public key. About half of all such strings do not.
 #[pyfunction]
 #[pyo3(signature = (text))]
 pub fn is_node_id(text: &str) -> bool {
     public(text).is_ok()
 }
 
-/// A new secret key.
+/// Generates a new secret key.
 #[pyfunction]
 pub fn generate_secret(py: Python<'_>) -> Bound<'_, PyBytes> {
     PyBytes::new(py, &SecretKey::generate().to_bytes())
 }
 
-/// The NodeId of a secret key.
+/// Returns the NodeId that belongs to a secret key.
 #[pyfunction]
 #[pyo3(signature = (secret))]
 pub fn node_id(secret: &[u8]) -> Result<String> {
     Ok(keys::secret(secret)?.public().to_string())
 }
 
-/// An Ed25519 signature.
+/// Signs a message with Ed25519.
 #[pyfunction]
 #[pyo3(signature = (secret, message))]
 pub fn sign<'py>(py: Python<'py>, secret: &[u8], message: &[u8]) -> Result<Bound<'py, PyBytes>> {
@@ -35,7 +35,7 @@ pub fn sign<'py>(py: Python<'py>, secret: &[u8], message: &[u8]) -> Result<Bound
     Ok(PyBytes::new(py, &signature.to_bytes()))
 }
 
-/// Whether the signature is the NodeId's.
+/// Returns whether the signature of the message was made by this NodeId.
 #[pyfunction]
 #[pyo3(signature = (node_id, message, signature))]
 pub fn verify(node_id: &str, message: &[u8], signature: &[u8]) -> bool {

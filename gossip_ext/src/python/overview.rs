@@ -1,5 +1,5 @@
-//! A reading of a whole endpoint, for whoever scrapes it: one walk over its connections, and what QUIC counted over those
-//! that have ended. Nothing is counted here as it happens: QUIC does that anyway.
+//! A snapshot of a whole endpoint for metrics: one pass over its connections, plus the totals of those that have ended.
+//! It uses the counters that QUIC keeps anyway, so the data path does no extra counting.
 
 use std::collections::HashMap;
 use std::sync::PoisonError;
@@ -10,11 +10,11 @@ use crate::net::core::Core;
 use crate::net::stats::{Quic, Reading};
 use crate::wire::alpn::{ALPN, GOSSIP};
 
-/// Round trips of the connections with one kind of path: how many are within each bound and above the one before, those
-/// above all bounds last, and their sum.
+/// A histogram of round-trip times: the count in each bucket (not cumulative, with the overflow bucket last), and the
+/// sum in seconds.
 type Trips = (Vec<u64>, f64);
 
-/// One protocol's connections.
+/// The statistics of all connections that use one ALPN.
 #[derive(Default)]
 struct Protocol {
     quic: Quic,
@@ -34,7 +34,7 @@ impl Protocol {
     }
 }
 
-/// A reading of one endpoint.
+/// A snapshot of one endpoint's statistics.
 #[pyclass(frozen, get_all, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Overview {
@@ -48,7 +48,7 @@ pub struct Overview {
 }
 
 impl Overview {
-    /// Now, with round trips counted by these bounds (seconds, ascending).
+    /// Takes a snapshot. `bounds` are the ascending upper bounds, in seconds, of the round-trip histogram.
     pub fn read(core: &Core, bounds: &[f64]) -> Self {
         let (links, ended) = core.links_and_ended();
         let mut framed = Protocol {
@@ -72,7 +72,7 @@ impl Overview {
         live.iter()
             .for_each(|reading| gossip.count(reading, bounds));
         {
-            // A connection that ends between the two looks at it must not make a total smaller.
+            // Totals must never decrease, even if a connection ends while they are being read.
             let mut shown = core.shown.lock().unwrap_or_else(PoisonError::into_inner);
             for (protocol, shown) in [&mut framed, &mut gossip].into_iter().zip(shown.iter_mut()) {
                 shown.most(&protocol.quic);

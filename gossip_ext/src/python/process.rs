@@ -5,14 +5,14 @@ use pyo3::prelude::*;
 use crate::python::signal;
 use crate::runtime::process;
 
-/// This process has just been forked.
+/// Resets the extension's state in a child that has just been forked.
 #[pyfunction]
 fn forked(py: Python<'_>) {
     process::on_fork();
     signal::forked(py);
 }
 
-/// To be told of forks.
+/// Registers [`on_fork`] with `os.register_at_fork`.
 pub fn listen(py: Python<'_>) -> PyResult<()> {
     let options = pyo3::types::PyDict::new(py);
     options.set_item("after_in_child", wrap_pyfunction!(forked, py)?)?;

@@ -29,7 +29,7 @@ pub fn forget(fd: RawFd) {
     executor::forget(fd);
 }
 
-/// Runs the runtime on this thread until there is something for Python to do.
+/// Runs the runtime on this thread until Python has something to do.
 #[pyfunction]
 #[pyo3(signature = (fd, timeout, keep=false))]
 pub fn drive(py: Python<'_>, fd: RawFd, timeout: Option<f64>, keep: bool) -> PyResult<bool> {
@@ -59,7 +59,8 @@ fn drive_once(
     Ok(readable)
 }
 
-/// asyncio may hand over a negative timeout for a timer that is already late. (Not `max`: it would turn NaN into 0.)
+/// Converts a timeout to a duration. asyncio may pass a negative one for an overdue timer. (`f64::max` is avoided
+/// because it would turn NaN into 0.)
 fn wait_limit(seconds: f64) -> Result<Duration> {
     if seconds <= 0.0 {
         return Ok(Duration::ZERO);

@@ -9,19 +9,22 @@ use pyo3::types::PyDict;
 
 use crate::runtime::signal::wakeup_fd;
 
-/// How long an answer of Python's holds: the longest that control-C can wait in the rare case that it no longer does.
+/// How often the wake-up descriptor is reinstalled. In the rare case that it was displaced, this is the longest delay
+/// of Ctrl-C.
 pub const RENEW: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// Whether this thread may set the wake-up descriptor: only the main thread may, and only it gets signals.
+    /// Whether this thread may set the wake-up descriptor. Only the main thread may, and only it handles signals.
     static MAIN: Cell<bool> = const { Cell::new(true) };
-    /// When `listen` last asked.
+    /// When the wake-up descriptor was last installed.
     static LISTENED: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Makes Python write its signals here, unless they go to somebody else, who is then in the caller's descriptor. That can
-/// change (asyncio takes the place and gives it back as its handlers come and go), so it is asked again, but not before
-/// RENEW has passed: Python makes two system calls for it. False: not asked now, so wait for RENEW at most.
+/// Installs our wake-up descriptor unless another one is installed, which the descriptor passed to `drive` then covers.
+///
+/// asyncio installs and removes its own as handlers come and go, so the check is repeated, but at most once per
+/// [`RECHECK_INTERVAL`], because Python makes two system calls for it. Returns false if the check was skipped; the
+/// caller must then wait no longer than that interval.
 pub fn listen(py: Python<'_>) -> PyResult<bool> {
     static SET: PyOnceLock<(Py<PyAny>, Py<PyDict>)> = PyOnceLock::new();
     let fresh = LISTENED.get().is_some_and(|asked| asked.elapsed() < RENEW);
@@ -33,7 +36,7 @@ pub fn listen(py: Python<'_>) -> PyResult<bool> {
     let (set, options) = SET.get_or_try_init(py, || {
         let set = py.import("signal")?.getattr("set_wakeup_fd")?.unbind();
         let options = PyDict::new(py);
-        // A full socket has already woken us.
+        // A full socket is harmless: it has already woken the runtime.
         options.set_item("warn_on_full_buffer", false)?;
         PyResult::Ok((set, options.unbind()))
     })?;
@@ -50,12 +53,11 @@ pub fn listen(py: Python<'_>) -> PyResult<bool> {
     Ok(true)
 }
 
-/// In a child that was just forked, by the thread that is its main one now: signals are no longer written to where the
-/// parent reads them.
+/// Stops a forked child from writing its signals to the parent's socket. Call it on the child's only thread.
 pub fn forked(py: Python<'_>) {
     MAIN.set(true);
     LISTENED.set(None);
-    // It fails where the child's only thread is not the interpreter's main one: then Python has no handlers either.
+    // This fails if that thread is not the interpreter's main thread, and then Python has no handlers either.
     let _ = py
         .import("signal")
         .and_then(|signal| signal.call_method1("set_wakeup_fd", (-1,)));

@@ -1,4 +1,4 @@
-//! A reading of one connection.
+//! The Python class that holds one connection's statistics.
 
 use pyo3::prelude::*;
 
@@ -6,7 +6,7 @@ use crate::net::addresses;
 use crate::net::connection::Link;
 use crate::net::stats::Reading;
 
-/// A reading of one connection.
+/// A snapshot of one connection's statistics.
 #[pyclass(frozen, get_all, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct ConnectionStats {
@@ -24,7 +24,7 @@ pub struct ConnectionStats {
 }
 
 impl ConnectionStats {
-    /// Now.
+    /// Takes a snapshot of a connection.
     pub fn read(link: &Link) -> Self {
         let quic = link.quic.stats();
         let reading = Reading::of(&link.quic, &link.congestion);

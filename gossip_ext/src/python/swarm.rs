@@ -1,4 +1,4 @@
-//! What Python asks of one topic's swarm.
+//! The Python class of one topic's swarm.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::runtime::inbox::Telling;
 use crate::wire::batch::{self, MAX_SEQ};
 use crate::wire::chunk;
 
-/// Bytes of a topic: its length is one byte on the wire.
+/// The longest topic name in bytes. Its length takes one byte on the wire.
 const TOPIC_BYTES: usize = 255;
 
 fn epoch_number(epoch: &str) -> Result<u64> {
@@ -36,26 +36,26 @@ fn epoch_number(epoch: &str) -> Result<u64> {
     })
 }
 
-/// What `Endpoint.join` was given.
+/// The arguments of `Endpoint.join`.
 #[derive(Debug)]
 pub struct Join {
-    /// Name of the topic.
+    /// The topic name.
     pub topic: String,
-    /// 32 bytes.
+    /// The swarm id, 32 bytes.
     pub id: Vec<u8>,
-    /// NodeIds to join by way of.
+    /// The NodeIds of the members through which to join.
     pub peers: Vec<String>,
-    /// NodeIds to choose the first neighbours from.
+    /// The NodeIds from which the first neighbours are chosen.
     pub candidates: Vec<String>,
-    /// Who may sign for others.
+    /// The NodeIds that may sign on behalf of other publishers.
     pub hubs: Vec<String>,
-    /// Who may publish.
+    /// The NodeIds that may publish; `None` allows all.
     pub authors: Option<Vec<String>>,
-    /// Bound of what is not drained.
+    /// The limit on received bytes that Python has not drained.
     pub inbox_bytes: usize,
-    /// Bound of the kept batches.
+    /// The size of the repair cache in bytes.
     pub keep_bytes: usize,
-    /// What is wanted of events.
+    /// The form in which Python receives events.
     pub events: Telling,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
@@ -63,7 +63,7 @@ pub struct Join {
     pub hub_fed: bool,
 }
 
-/// One topic's gossip overlay, as this endpoint is in it.
+/// This endpoint's membership of one topic's gossip swarm.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Swarm {
@@ -88,7 +88,7 @@ fn peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
 }
 
 impl Swarm {
-    /// Joins.
+    /// Validates the arguments, joins the swarm and starts its tasks.
     pub fn join(endpoint: &Arc<EndpointState>, gossip: Arc<Gossip>, join: Join) -> Result<Self> {
         let core = &endpoint.core;
         let id: [u8; 32] =

@@ -1,4 +1,4 @@
-//! Who may use a relay of ours, and who does. Not here: the relay itself (server.rs).
+//! Access control of the relay server: which NodeIds may connect, and which are connected.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,9 +16,9 @@ const NOT_ADMITTED: &str =
 struct State {
     open: bool,
     allow: HashSet<PublicKey>,
-    /// Connections of each NodeId that was let in.
+    /// The number of open connections of each admitted NodeId.
     live: HashMap<PublicKey, usize>,
-    /// Those that are in on the word of another NodeId.
+    /// The NodeIds that were admitted with a token, each with the sponsor that signed it.
     guests: HashMap<PublicKey, PublicKey>,
 }
 
@@ -55,15 +55,15 @@ impl State {
     }
 }
 
-/// The set of one relay, which may change while it runs.
+/// The allow list of one relay. It can be replaced while the relay runs.
 #[derive(Debug, Default)]
 pub struct Admitted {
     state: Mutex<State>,
-    /// Connections that were let in.
+    /// Connections that were admitted.
     pub accepted: Counter,
-    /// Connections that were not.
+    /// Connections that were refused.
     pub refused: Counter,
-    /// NodeIds that were cut off because they are admitted no longer.
+    /// NodeIds that were disconnected because they are no longer admitted.
     pub cut: Counter,
 }
 
@@ -72,21 +72,21 @@ impl Admitted {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on these.
+    /// Replaces the allow list. With `open`, every NodeId is admitted.
     pub fn replace(&self, open: bool, allow: HashSet<PublicKey>) {
         let mut state = self.lock();
         state.open = open;
         state.allow = allow;
     }
 
-    /// Who is connected and would not be let in any more.
+    /// Returns the connected NodeIds that are no longer admitted.
     pub fn unwanted(&self) -> Vec<PublicKey> {
         let state = self.lock();
         let live = state.live.keys();
         live.filter(|id| !state.admits(id)).copied().collect()
     }
 
-    /// NodeIds that are connected, and their connections.
+    /// Returns the number of connected NodeIds and the number of their connections.
     pub fn live(&self) -> (usize, usize) {
         let state = self.lock();
         (state.live.len(), state.live.values().sum())

@@ -1,4 +1,4 @@
-//! How an endpoint uses relays: what it believes of them, and what it asks of them. Not here: being one (server.rs).
+//! The relay client of an endpoint: the relays that it may use, their renewal, and probes through them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,41 +16,41 @@ use crate::relay::probe::{Probed, Prober};
 use crate::relay::tls::Authorities;
 use crate::wire::alpn::PROBE;
 
-/// For the one packet that makes iroh connect to a relay.
+/// How long the dummy dial lasts that makes iroh connect to a relay. It only has to send one packet.
 const TOUCH: Duration = Duration::from_millis(500);
 
-/// What is asked of relays. Their latency by https too, which is all that there is where UDP is blocked; nothing that looks
-/// for a captive portal.
+/// Returns the configuration of iroh's network reports. Relay latency is also measured over HTTPS, the only option
+/// where UDP is blocked. There is no check for a captive portal.
 pub fn reports() -> NetReportConfig {
     let mut config = NetReportConfig::minimal();
     config.https_probes = true;
     config
 }
 
-/// The relays of one endpoint. iroh keeps a connection a URL, and has no way to say that one is to be made anew: so each is
-/// known to iroh by a URL with a fragment, which goes nowhere, and a new connection is another fragment.
+/// The relays of one endpoint. iroh keeps one connection per URL and cannot be told to reconnect. To force a new
+/// connection, the relay is registered again under its URL with a new fragment, which is never sent.
 #[derive(Debug)]
 pub struct Relays {
     prober: Arc<Prober>,
-    /// The UDP port at which each tells who asks by QUIC what its public address is. `None`: the URL's own port, so that a
-    /// relay of ours needs one port; iroh's for a URL without.
+    /// The UDP port of the relays' QUIC address discovery. `None` uses the URL's port, so that our own relay needs only
+    /// one port, or iroh's default if the URL has none.
     quic_port: Option<u16>,
-    /// By URL, without what tells connections apart.
+    /// The relays by their URL without a fragment.
     known: Mutex<HashMap<RelayUrl, Known>>,
-    /// Held by whoever changes what iroh knows of them: one change at a time, and the whole of it at one endpoint.
+    /// Serialises changes to iroh's relay configuration, so that each is applied completely to one socket.
     turn: tokio::sync::Mutex<()>,
-    /// Those that are gone, until Python has heard of it.
+    /// The relays that were lost, until Python takes them.
     lost: Mutex<HashSet<RelayUrl>>,
-    /// How making a stand-in went, until Python has heard of it.
+    /// The result of the last socket replacement (the error, if any), until Python takes it.
     made: Mutex<Option<Option<String>>>,
 }
 
 #[derive(Debug)]
 struct Known {
-    /// The URL that iroh knows it by.
+    /// The URL, with its fragment, under which iroh currently knows the relay.
     spelled: RelayUrl,
     renewals: u64,
-    /// It may be home.
+    /// Whether the relay may be chosen as the home relay.
     chosen: bool,
 }
 
@@ -69,7 +69,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Relays {
-    /// With these to begin with.
+    /// Creates the client with its initial relays.
     pub fn new(
         secret: &SecretKey,
         authorities: Authorities,
@@ -87,31 +87,31 @@ impl Relays {
         }
     }
 
-    /// A relay as iroh wants to have it described. Without TLS it has no QUIC either.
+    /// Returns iroh's configuration for a relay. A relay without TLS has no QUIC address discovery.
     fn config(&self, url: RelayUrl) -> Arc<RelayConfig> {
         let own = || url.port().unwrap_or(DEFAULT_RELAY_QUIC_PORT);
         let port = (url.scheme() == "https").then(|| self.quic_port.unwrap_or_else(own));
         Arc::new(RelayConfig::new(url, port.map(RelayQuicConfig::new)))
     }
 
-    /// Waits until nobody else changes them.
+    /// Acquires the lock that serialises changes to the relay configuration.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.turn.lock().await
     }
 
-    /// As they were given.
+    /// Returns the URLs of all relays, without fragments.
     pub fn urls(&self) -> Vec<RelayUrl> {
         lock(&self.known).keys().cloned().collect()
     }
 
-    /// Those that may be home.
+    /// Returns the URLs of the relays that may be chosen as the home relay.
     pub fn chosen(&self) -> Vec<RelayUrl> {
         let known = lock(&self.known);
         let chosen = known.iter().filter(|(_, known)| known.chosen);
         chosen.map(|(url, _)| url.clone()).collect()
     }
 
-    /// The same for iroh's builder.
+    /// Returns the enabled relays in the form that iroh's builder takes.
     pub fn map(&self) -> RelayMap {
         let known = lock(&self.known);
         let chosen = known.values().filter(|known| known.chosen);
@@ -120,7 +120,7 @@ impl Relays {
             .collect()
     }
 
-    /// Whoever probes.
+    /// Returns the prober.
     pub fn prober(&self) -> &Arc<Prober> {
         &self.prober
     }
@@ -131,7 +131,7 @@ impl Relays {
         known.get(&url).map_or(url, |known| known.spelled.clone())
     }
 
-    /// An address whose relays are those that iroh is connected to.
+    /// Rewrites the relay URLs of an address to those under which iroh currently knows the relays.
     pub fn translate(&self, addr: EndpointAddr) -> EndpointAddr {
         let places = addr.addrs.into_iter().map(|place| match place {
             TransportAddr::Relay(url) => TransportAddr::Relay(self.current(&url)),
@@ -146,7 +146,7 @@ impl Relays {
         change(known.entry(url.clone()).or_insert_with(|| Known::new(url)))
     }
 
-    /// The relay may be chosen.
+    /// Allows the relay to be chosen as the home relay.
     pub async fn insert(&self, endpoint: &iroh::Endpoint, url: RelayUrl) {
         let current = self.choose(&url, |known| {
             known.chosen = true;
@@ -156,7 +156,7 @@ impl Relays {
         endpoint.insert_relay(current, config).await;
     }
 
-    /// It may not be chosen, and another one is.
+    /// Stops the relay from being chosen as the home relay, so that iroh picks another.
     pub async fn remove(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
         let current = self.choose(url, |known| {
             known.chosen = false;
@@ -165,7 +165,7 @@ impl Relays {
         endpoint.remove_relay(&current).await;
     }
 
-    /// A new connection to it takes the place of the one that there is.
+    /// Replaces the connection to the relay with a new one.
     pub async fn renew(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
         let (before, now) = self.choose(url, |known| {
             known.renewals += 1;
@@ -179,38 +179,38 @@ impl Relays {
         endpoint.remove_relay(&before).await;
     }
 
-    /// This endpoint has no relays any more: another one has.
+    /// Removes all relays from a socket that has been replaced.
     pub async fn leave(&self, endpoint: &iroh::Endpoint) {
         for url in self.urls() {
             endpoint.remove_relay(&self.current(&url)).await;
         }
     }
 
-    /// A connection to it has ended, and it does not let anybody in.
+    /// Records that the connection to a relay has ended and that the relay accepts no new one.
     pub fn lose(&self, url: RelayUrl) {
         lock(&self.lost).insert(url);
     }
 
-    /// Those, once.
+    /// Returns and clears the relays that were recorded as lost.
     pub fn lost(&self) -> HashSet<RelayUrl> {
         std::mem::take(&mut *lock(&self.lost))
     }
 
-    /// A stand-in was made, or what went wrong.
+    /// Records the result of a socket replacement: `None` for success, or the error.
     pub fn made(&self, error: Option<String>) {
         *lock(&self.made) = Some(error);
     }
 
-    /// The same, once.
+    /// Returns and clears the result of the last socket replacement.
     pub fn rebuilt(&self) -> Option<Option<String>> {
         lock(&self.made).take()
     }
 
-    /// What is wrong with any of these, as far as it can be found out in two seconds.
+    /// Describes what is wrong with any of these relays, as far as that can be found out within two seconds.
     pub async fn why(&self, endpoint: &iroh::Endpoint, urls: Vec<RelayUrl>) -> Option<String> {
         let connected = home(endpoint).filter(|(_, connected, ..)| *connected);
         let home = connected.map(|(url, ..)| url);
-        // Where it is at home, the relay lets it in.
+        // The connected home relay evidently works.
         let others = urls.iter().filter(|url| Some(*url) != home.as_ref());
         let asked = others.map(|url| self.prober.why(url));
         let found = n0_future::join_all(asked).await;
@@ -218,7 +218,8 @@ impl Relays {
         (!found.is_empty()).then(|| found.join("; "))
     }
 
-    /// Begins a probe. When it does not come through, this endpoint is soon there at its other relays.
+    /// Probes this endpoint through a relay. If that fails, it connects to the other relays, to be reachable there
+    /// soon.
     pub async fn probe(&self, endpoint: &iroh::Endpoint, url: RelayUrl, limit: Duration) {
         let url = plain(&url);
         if !self.prober.clone().probe(url.clone(), limit).await {
@@ -227,8 +228,9 @@ impl Relays {
         }
     }
 
-    /// Connects to these relays, if it is not yet, for a minute: iroh connects to one when something is to be sent there.
-    /// It is for a NodeId that nobody has: what is for one that was heard of at another relay would go there.
+    /// Makes iroh connect to these relays, which then stay connected for a minute. iroh connects to a relay only when
+    /// it has something to send there, so this dials a random NodeId. Packets for a real one could go to another relay
+    /// at which it was seen.
     pub fn touch(&self, endpoint: &iroh::Endpoint, urls: Vec<RelayUrl>) {
         for url in urls {
             let place = TransportAddr::Relay(self.current(&url));
@@ -240,14 +242,13 @@ impl Relays {
         }
     }
 
-    /// What the last probe found, once.
+    /// Returns and clears the result of the last probe.
     pub fn probed(&self) -> Option<Probed> {
         self.prober.take()
     }
 }
 
-/// The relay that an endpoint is at home on: its URL, whether it is connected, and what is wrong. True: the relay will not
-/// have this NodeId.
+/// Returns the home relay's URL, whether it is connected, its last error, and whether it refuses this NodeId.
 pub fn home(endpoint: &iroh::Endpoint) -> Option<(RelayUrl, bool, Option<String>, bool)> {
     let status = endpoint.home_relay_status().get().into_iter().next()?;
     let denied = status.auth_denied_reason().map(ToOwned::to_owned);

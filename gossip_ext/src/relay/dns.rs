@@ -8,13 +8,13 @@ use iroh::dns::DnsResolver;
 use crate::net::core::Core;
 use crate::runtime::process::PerProcess;
 
-/// The system's settings of who answers for names.
+/// The system's DNS configuration.
 const SETTINGS: &str = "/etc/resolv.conf";
 
-/// Between looks at them.
+/// How often that file is checked for changes.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// One for all who look up names: iroh has it read the system's settings anew when the network has changed.
+/// The resolver is shared so that all its users benefit when iroh reloads its configuration after a network change.
 static RESOLVER: PerProcess<DnsResolver> = PerProcess::new(|| {
     DnsResolver::builder()
         .with_system_defaults()
@@ -22,14 +22,13 @@ static RESOLVER: PerProcess<DnsResolver> = PerProcess::new(|| {
         .build()
 });
 
-/// Names are looked up as the system says and nowhere else: iroh's own goes on to public resolvers when the system's does
-/// not answer.
+/// Returns a resolver that uses only the system's DNS servers. iroh's default would fall back to public resolvers.
 pub fn resolver() -> DnsResolver {
     RESOLVER.clone()
 }
 
-/// Has them read anew when they alone have changed, for as long as somebody uses this endpoint: at the start of a machine
-/// they may be written late.
+/// Reloads the DNS configuration whenever the file changes, for as long as the endpoint exists. During boot, the file
+/// may be written after the network is up.
 pub async fn follow_settings(core: Weak<Core>) {
     let written = || std::fs::metadata(SETTINGS).and_then(|file| file.modified());
     let mut before = written().ok();

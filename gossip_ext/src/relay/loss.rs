@@ -1,7 +1,9 @@
-//! What iroh does not see to when a relay dies: it goes on queueing what is for that relay, nobody takes it out while the
-//! relay refuses connections, and 65 packets hold up what is for all other relays too, for a minute and more
-//! (docs/decisions/0008). So who has another relay ends its connections over the dead one before they fill the queue, and
-//! is there on the others at once. Not here: which relay is home after that, and who dials.
+//! Limits the damage when a relay dies.
+//!
+//! iroh keeps queueing packets for a relay that refuses connections, and 65 such packets block the traffic of all other
+//! relays for a minute or more (docs/decisions/0008). An endpoint with several relays therefore closes its connections
+//! over the dead one before they fill the queue, and immediately connects to the others. Python chooses the next home
+//! relay and dials again.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,10 +16,10 @@ use crate::net::core::Core;
 use crate::relay::client::Relays;
 use crate::wire::close;
 
-/// How often it looks whether iroh has lost any connection to a relay. It is told of the home relay's at once.
+/// How often iroh's count of lost relay connections is polled. A change of the home relay is noticed immediately.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Runs until the endpoint closes.
+/// Watches for lost relays until the endpoint closes.
 pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
     let (mut number, mut home) = {
         let Some(socket) = core.upgrade().and_then(|core| core.sockets.current()) else {
@@ -27,7 +29,8 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
     };
     let mut seen = 0;
     loop {
-        // Both mean the same: look. The watcher ends with its endpoint, and then there is another one or no core.
+        // A change and a timeout both lead to a check. The watcher ends with its socket; by then the socket has been
+        // replaced or the endpoint closed.
         let _ = tokio::time::timeout(LOOK, home.updated()).await;
         let Some(core) = core.upgrade() else { return };
         let Some(socket) = core.sockets.current() else {
@@ -46,7 +49,7 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
             continue;
         }
         relays.touch(&socket.iroh, urls.clone());
-        drop(socket); // it stays open for as long as anybody has it
+        drop(socket); // holding it would keep the socket open
         let links = core.links();
         let asked = urls.iter().map(|url| relays.prober().why(url));
         let answers = n0_future::join_all(asked).await;
@@ -63,7 +66,7 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
     }
 }
 
-/// The relay that a connection goes over now.
+/// Returns the relay that a connection currently goes through, if any.
 pub fn relay_of(link: &Arc<Link>) -> Option<iroh::RelayUrl> {
     let paths = link.quic.paths();
     let selected = paths.iter().find(iroh::endpoint::Path::is_selected)?;

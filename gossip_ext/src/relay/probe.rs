@@ -1,9 +1,9 @@
-//! Whether this endpoint can be reached through a relay: a second endpoint, which has no other way than that relay, dials
-//! it. It never shares the relay connection whose health is in question, and proves what a peer would see. Not here: what
-//! follows from it.
+//! Tests whether this endpoint is reachable through a relay. A second endpoint, the prober, dials it with that relay as
+//! its only path. The prober never shares the relay connection under test, so it sees what a peer would see. Python
+//! decides what to do with the result.
 //!
-//! The second endpoint has an identity of its own, made from the first one's. A relay that admits only whom it knows takes
-//! it on the first one's word: a token, signed by it (access.rs).
+//! The prober's key is derived from its owner's. A relay with an allow list admits the prober if it presents a token
+//! signed by the owner (`access.rs`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,28 +25,28 @@ use crate::runtime::error::{Error, Result};
 use crate::wire::alpn::PROBE;
 use crate::wire::token;
 
-/// To find out of a relay that did not bring the prober through what is wrong with it.
+/// The time allowed for diagnosing a relay after a failed probe.
 const DIAGNOSIS: Duration = Duration::from_secs(2);
 
 const UNBELIEVED: &str =
     "its certificate is signed by nobody who is believed here; relay_ca (--relay-ca) names who is";
 
-/// For the prober to hang up.
+/// How long the probed endpoint waits for the prober to close the connection.
 const HOLD: Duration = Duration::from_secs(5);
 
-/// How a probe ended.
+/// The result of a probe.
 #[derive(Debug, Clone)]
 pub struct Probed {
-    /// `ok`; `unreachable`: the relay itself; `silent`: the relay is there, and this endpoint is not behind it; `refused`:
-    /// the relay does not let the prober in, so that nothing is known.
+    /// One of `ok`, `unreachable` (the relay itself is down), `silent` (the relay is up but does not reach this
+    /// endpoint) and `refused` (the relay does not admit the prober, so nothing is known).
     pub kind: &'static str,
-    /// Seconds that it took.
+    /// The probe's duration in seconds.
     pub seconds: f64,
-    /// What is wrong.
+    /// The reason for a failure; empty on success.
     pub message: String,
 }
 
-/// The second endpoint, of one endpoint.
+/// The second endpoint that probes its owner through relays.
 #[derive(Debug)]
 pub struct Prober {
     owner: PublicKey,
@@ -58,7 +58,7 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Of the endpoint with this key.
+    /// Creates the prober of the endpoint with this key.
     pub fn new(owner: &SecretKey, authorities: Authorities) -> Self {
         let secret = token::prober(owner);
         Self {
@@ -71,18 +71,18 @@ impl Prober {
         }
     }
 
-    /// Its identity.
+    /// Returns the prober's NodeId.
     pub fn id(&self) -> PublicKey {
         self.secret.public()
     }
 
-    /// The result of the last probe, once.
+    /// Returns and clears the result of the last probe.
     pub fn take(&self) -> Option<Probed> {
         let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
         result.take()
     }
 
-    /// Dials its owner through this relay. Whether that came through.
+    /// Dials the owner through this relay, and stores the result. Returns whether the dial succeeded.
     pub async fn probe(self: Arc<Self>, url: RelayUrl, limit: Duration) -> bool {
         let began = Instant::now();
         let (kind, message) = match self.reaches(&url, limit).await {
@@ -139,14 +139,15 @@ impl Prober {
         Ok(endpoint.insert(made).clone())
     }
 
-    /// The next probe begins anew: a prober that is stuck itself must not be held against its owner.
+    /// Closes the prober's endpoint, so that the next probe starts afresh. A stuck prober must not make its owner look
+    /// unreachable.
     pub async fn forget(&self) {
         if let Some(endpoint) = self.endpoint.lock().await.take() {
             tokio::spawn(async move { endpoint.close().await });
         }
     }
 
-    /// Why a relay may not have brought a dial through; `None` when it is not the relay's fault.
+    /// Describes why a relay cannot be used. Returns `None` if the relay works. The text also serves as a close reason.
     pub async fn why(&self, url: &RelayUrl) -> Option<String> {
         let (kind, message) = self.diagnose(url, String::new()).await;
         match kind {
@@ -156,7 +157,7 @@ impl Prober {
         }
     }
 
-    /// What a relay says to whoever comes without any endpoint.
+    /// Connects to a relay directly, without an endpoint, and returns the kind of failure and a message.
     async fn diagnose(&self, url: &RelayUrl, silence: String) -> (&'static str, String) {
         let provider = Arc::new(ring::default_provider());
         let tls = match self.authorities.config().client_config(provider) {
@@ -184,11 +185,11 @@ impl Prober {
     }
 }
 
-/// What is wrong with a relay, for people: errors bring the names of their types, and TLS has only its own words.
+/// Turns a relay error into a readable message: removes Rust type names, and explains TLS certificate errors.
 fn words(error: &str) -> String {
     let known = [
         ("UnknownIssuer", UNBELIEVED),
-        ("BadSignature", UNBELIEVED), // by an authority of the same name
+        ("BadSignature", UNBELIEVED), // signed by a different authority with the same name
         (
             "NotValidForName",
             "its certificate is for another name than its URL's",
@@ -213,13 +214,13 @@ fn words(error: &str) -> String {
     plain.replace("invalid peer certificate", "its certificate")
 }
 
-/// What answers probes.
+/// The handler that accepts probe connections.
 #[derive(Debug)]
 pub struct Answers;
 
 impl ProtocolHandler for Answers {
     async fn accept(&self, connection: Connection) -> std::result::Result<(), AcceptError> {
-        // The handshake was the answer. Whoever hangs up first, the prober should.
+        // The handshake has already answered the probe. Let the prober close first.
         let _ = timeout(HOLD, connection.closed()).await;
         Ok(())
     }

@@ -9,9 +9,10 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-/// Believes about certificates what another one does, until its endpoint is retired. iroh goes on trying to connect to a
-/// relay that was ever at home there, also when it is taken off the list; and a relay sends what is for a NodeId to
-/// whoever of that name came last. So who is retired is not to come in again.
+/// A certificate verifier that delegates to another until its socket is retired, and then rejects everything.
+///
+/// iroh keeps reconnecting to a former home relay even after it is removed, and a relay delivers a NodeId's packets to
+/// that NodeId's latest connection. A retired socket must therefore never connect again.
 #[derive(Debug)]
 struct Until {
     retired: Arc<AtomicBool>,
@@ -58,7 +59,7 @@ impl ServerCertVerifier for Until {
     }
 }
 
-/// For iroh: lets nobody believe a relay once this is set.
+/// Wraps a TLS configuration so that it rejects every relay once `retired` is set.
 pub fn until(retired: Arc<AtomicBool>, authorities: CaTlsConfig) -> CaTlsConfig {
     CaTlsConfig::custom_server_cert_verifier(Arc::new(move |provider| {
         Ok(Arc::new(Until {
@@ -68,12 +69,12 @@ pub fn until(retired: Arc<AtomicBool>, authorities: CaTlsConfig) -> CaTlsConfig 
     }))
 }
 
-/// Says where this node is, at a lookup service, until its endpoint is retired: the record is one for all.
+/// Publishes a socket's addresses to the lookup service until the socket is retired. All sockets share one record.
 #[derive(Debug)]
 pub struct Published {
-    /// Its endpoint is.
+    /// Whether the socket is retired.
     pub retired: Arc<AtomicBool>,
-    /// Whoever says it, one for all.
+    /// The publisher that all sockets of the endpoint share.
     pub publisher: PkarrPublisher,
 }
 

@@ -1,4 +1,4 @@
-//! An iroh relay of one's own: the crate's server, our certificate, our admission. Not here: using one (client.rs).
+//! The relay server: the `iroh-relay` crate's server with a replaceable certificate and an allow list.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,14 +23,14 @@ use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::process::Home;
 
-/// A free port has to be free for TCP and for UDP: so often another one is tried.
+/// How many ports are tried to find one that is free for both TCP and UDP.
 const FREE_PORT_TRIES: usize = 16;
 
-/// Between looks at whether those who are not admitted any more are gone; a connection that was let in a moment before is
-/// known to the crate a moment later.
+/// How often disconnecting the removed NodeIds is retried. `iroh-relay` registers a connection slightly after it was
+/// admitted, so one attempt can miss it.
 const CUT_POLL: Duration = Duration::from_millis(20);
 
-/// By then the crate has given up on a connection that was let in and never came to be.
+/// After this time, `iroh-relay` has given up on a connection that was admitted but never established.
 const CUT_WITHIN: Duration = Duration::from_secs(30);
 
 /// A certificate chain and its key, which may be replaced while the relay runs.
@@ -77,8 +77,9 @@ fn tls(certificate: Arc<Certificate>) -> Result<rustls::ServerConfig> {
         .with_cert_resolver(certificate))
 }
 
-/// Where address discovery answers: on the port of https, so that one is to be opened. A URL cannot name https' own port,
-/// so there it is where every iroh program looks that is told nothing.
+/// Returns the UDP port of address discovery. It equals the HTTPS port, so that only one port number must be opened. A
+/// URL cannot name port 443 explicitly, so in that case it is iroh's default, which clients use for a URL without a
+/// port.
 fn quic_port(https: u16) -> u16 {
     match https {
         DEFAULT_HTTPS_PORT => DEFAULT_RELAY_QUIC_PORT,
@@ -95,7 +96,8 @@ fn config(
     let mut relay = match tls {
         None => RelayConfig::new(bind),
         Some(server_config) => {
-            // The crate answers captive portal checks beside a relay with TLS, in plain text: nobody asks there.
+            // With TLS, `iroh-relay` also answers captive portal checks in plain HTTP. Nothing uses those, so they stay
+            // on loopback.
             let mut relay = RelayConfig::new((Ipv4Addr::LOCALHOST, 0));
             relay.tls = Some(TlsConfig::new(bind, CertConfig::Manual { server_config }));
             let quic = SocketAddr::new(bind.ip(), quic_port(bind.port()));
@@ -108,7 +110,7 @@ fn config(
     config
 }
 
-/// An address that is free for TCP and UDP. Whoever takes it before we do is found out when it is bound.
+/// Returns an address that is free for both TCP and UDP. If another program takes it first, the later bind fails.
 fn free(bind: SocketAddr) -> std::io::Result<SocketAddr> {
     let listener = std::net::TcpListener::bind(bind)?;
     let address = listener.local_addr()?;
@@ -128,7 +130,7 @@ async fn spawn(
         let address = match free(bind) {
             Ok(free) => free,
             Err(_) if again => continue,
-            Err(_) => bind, // let the crate say what is wrong
+            Err(_) => bind, // let `iroh-relay` report the error
         };
         let tls = certificate.cloned().map(tls).transpose()?;
         match Server::spawn(config(address, access.clone(), tls)).await {
@@ -167,7 +169,7 @@ struct Running {
     clients: Option<Clients>,
 }
 
-/// A relay server.
+/// A running relay server. It stops when it is closed or dropped.
 pub struct RelayServer {
     home: Home,
     running: Mutex<Option<Running>>,
@@ -263,7 +265,7 @@ impl RelayServer {
             .take();
         if let Some(running) = running {
             executor::block_on(async {
-                // Too late is no matter: what is left ends when it is dropped.
+                // A timeout is harmless: the rest ends when the server is dropped.
                 let _ = tokio::time::timeout(limit, running.server.shutdown()).await;
             })?;
         }
@@ -276,12 +278,12 @@ impl Drop for RelayServer {
         let running = self.running.get_mut();
         let running = running.unwrap_or_else(PoisonError::into_inner).take();
         if !self.home.is_here() {
-            std::mem::forget(running); // its sockets are the parent's
+            std::mem::forget(running); // its sockets belong to the parent process
         }
     }
 }
 
-/// Ends the connections of all who are admitted no longer.
+/// Disconnects all NodeIds that are no longer admitted.
 async fn cut(access: Arc<Admitted>, clients: Clients) {
     let all = async {
         loop {

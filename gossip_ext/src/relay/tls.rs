@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::runtime::error::{Error, Result};
 
-/// Certificates from a PEM file's content.
+/// Parses the certificates in a PEM file's content. Fails if there are none.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     let found = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>();
     match found {
@@ -16,12 +16,12 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     }
 }
 
-/// Who is believed about the relays' certificates: these and nobody else. `None`: those that browsers believe.
+/// The only certificate authorities that are trusted for relays. `None` selects the roots that browsers trust.
 #[derive(Debug, Clone, Default)]
 pub struct Authorities(Option<Vec<CertificateDer<'static>>>);
 
 impl Authorities {
-    /// From a PEM file's content.
+    /// Parses the authorities from a PEM file's content.
     pub fn new(pem: Option<&[u8]>) -> Result<Self> {
         let roots = pem.map(certificates).transpose();
         roots.map(Self).map_err(|error| match error {
@@ -30,7 +30,7 @@ impl Authorities {
         })
     }
 
-    /// For iroh.
+    /// Returns iroh's TLS configuration for relays.
     pub fn config(&self) -> CaTlsConfig {
         let default = CaTlsConfig::default;
         self.0
@@ -38,7 +38,8 @@ impl Authorities {
             .map_or_else(default, CaTlsConfig::custom_roots)
     }
 
-    /// The same for the lookup service, which may be anybody's: who signs for it is believed as well.
+    /// Returns the TLS configuration for the lookup service. It may be a public service, so browser roots are trusted
+    /// too.
     pub fn config_of_lookup(&self) -> CaTlsConfig {
         CaTlsConfig::default().with_extra_roots(self.0.clone().unwrap_or_default())
     }

@@ -1,23 +1,23 @@
-//! Totals of one endpoint since it was bound, and of one swarm since it was joined.
+//! The counters of an endpoint since it was bound, and of a swarm since it was joined.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// One more.
+    /// Adds one.
     pub fn inc(&self) {
         self.add(1);
     }
 
-    /// `n` more. Relaxed: a reading needs no order with other memory.
+    /// Adds `n`. Relaxed ordering suffices, because readers need no ordering with other memory.
     pub fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// The reading.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -32,7 +32,7 @@ macro_rules! counters {
         }
 
         impl $group {
-            /// Every counter with its name.
+            /// Returns every counter with its name.
             pub fn read(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name.get()),)*]
             }
@@ -41,23 +41,23 @@ macro_rules! counters {
 }
 
 counters! {
-    /// What `Endpoint.counters` reports, by these names.
+    /// The counters of an endpoint. `Endpoint.counters` reports them under these field names.
     Counters {
         /// Incoming connections that were admitted.
         accepted,
-        /// Outgoing connections that were made.
+        /// Outgoing connections that were established.
         dialled,
-        /// Closed with 32.
+        /// Connections closed with code 32.
         refused_not_admitted,
-        /// Closed with 33.
+        /// Connections closed with code 33.
         refused_banned,
-        /// Frames against the rules: 16, 17, 18.
+        /// Invalid frames, which close the connection with code 16, 17 or 18.
         bad_frames,
-        /// Closed with 37.
+        /// Connections closed with code 37.
         stream_timeouts,
-        /// Closed with 39.
+        /// Connections closed with code 39.
         frame_timeouts,
-        /// Closed with 36.
+        /// Connections closed with code 36.
         second_streams,
         /// Frames read.
         frames_in,
@@ -71,7 +71,7 @@ counters! {
         wakeups,
         /// Items handed to Python.
         drained_items,
-        /// Sends refused because a lane was full, one for each member of a group.
+        /// Sends refused because a lane was full. A fan-out counts each such member.
         lane_full,
         /// Datagrams put in the inbox.
         datagrams_in,
@@ -79,25 +79,25 @@ counters! {
         datagrams_out,
         /// Datagrams dropped here because Python was behind.
         datagrams_dropped,
-        /// Connections that went over from a relay to a direct path.
+        /// Connections that switched from a relay to a direct path.
         paths_to_direct,
-        /// Connections that went over from a direct path to a relay.
+        /// Connections that switched from a direct path to a relay.
         paths_to_relay,
-        /// Connections ended because the relay that they went over was gone, and there was another.
+        /// Connections closed because their relay was lost while another was available, or their socket was replaced.
         relay_cut,
-        /// Datagrams not sent because QUIC holds as many as it may of that connection.
+        /// Datagrams not sent because the connection's QUIC buffer was full.
         datagrams_full,
         /// Datagrams not sent because they were above the limit of that connection's path.
         datagrams_too_large,
-        /// Datagrams not sent because that peer takes none.
+        /// Datagrams not sent because the peer accepts none.
         datagrams_unsupported,
-        /// Dials of ours for gossip that came to nothing.
+        /// Outgoing gossip dials that failed.
         gossip_dials_failed,
-        /// Gossip connections ended because their peer was removed, denied or shunned.
+        /// Gossip connections closed because their peer was removed, denied or blocked.
         gossip_cut,
-        /// Gossip connections ended because their peer took nothing.
+        /// Gossip connections closed because their peer stopped reading or responding.
         gossip_stalled,
-        /// Gossip connections ended because nobody used them.
+        /// Gossip connections closed because they were unused.
         gossip_unused,
         /// Gossip connections ended because they had no direct path.
         gossip_relayed,
@@ -105,71 +105,71 @@ counters! {
 }
 
 counters! {
-    /// What `Endpoint.counters` adds while the endpoint gossips: totals over all swarms.
+    /// The gossip counters over all swarms, which `Endpoint.counters` adds while the endpoint gossips.
     Traffic {
-        /// Messages received that are no payloads.
+        /// Control messages received.
         gossip_control_in,
-        /// Messages sent that are no payloads.
+        /// Control messages sent.
         gossip_control_out,
-        /// Bytes of the former.
+        /// Bytes of control messages received.
         gossip_control_bytes_in,
-        /// Bytes of the latter.
+        /// Bytes of control messages sent.
         gossip_control_bytes_out,
         /// Payloads received, duplicates included.
         gossip_data_in,
         /// Payloads sent or forwarded, once for each neighbour.
         gossip_data_out,
-        /// Bytes of the former.
+        /// Bytes of payloads received.
         gossip_data_bytes_in,
-        /// Bytes of the latter.
+        /// Bytes of payloads sent or forwarded.
         gossip_data_bytes_out,
-        /// Neighbours that came.
+        /// Neighbours gained.
         gossip_neighbours_up,
-        /// Neighbours that went.
+        /// Neighbours lost.
         gossip_neighbours_down,
     }
 }
 
 counters! {
-    /// What `Swarm.counters` reports, by these names, beside what is now.
+    /// The counters of one swarm. `Swarm.counters` reports them under these field names, along with some gauges.
     Totals {
         /// Batches broadcast.
         batches_out,
-        /// Events in them.
+        /// Events in the broadcast batches.
         events_out,
-        /// Of these, by reference.
+        /// Events that were broadcast as a reference.
         references_out,
         /// Heads broadcast.
         heads_out,
-        /// Batches that held, and were new.
+        /// Valid new batches received.
         batches_in,
-        /// Events in them.
+        /// Events in the valid new batches.
         events_in,
-        /// Heads that held.
+        /// Valid heads received.
         heads_in,
-        /// Bytes of messages received, whatever they were.
+        /// Bytes of payloads received, valid or not.
         bytes_in,
         /// Bytes of batches and heads broadcast.
         bytes_out,
-        /// Times that gossip overran us.
+        /// Times that received messages were dropped because the program did not keep up.
         lagged,
-        /// Not a batch.
+        /// Messages that could not be parsed.
         malformed,
-        /// A batch of another topic.
+        /// Batches that belong to another topic.
         wrong_topic,
-        /// Its signature does not hold.
+        /// Messages with an invalid signature.
         bad_signature,
-        /// Signed by somebody who may not.
+        /// Messages whose signer or publisher is not allowed.
         not_allowed,
-        /// It does not continue the signer's chain.
+        /// Batches that contradict their signer's hash chain.
         bad_chain,
-        /// Seen before, or of an epoch that is over.
+        /// Batches that are duplicates or belong to a finished epoch.
         stale,
-        /// More than an author may send.
+        /// Batches above their publisher's rate limit.
         over_rate,
-        /// Neighbours that came.
+        /// Neighbours gained.
         neighbours_up,
-        /// Neighbours that went.
+        /// Neighbours lost.
         neighbours_down,
         /// Publishes refused because the queue was full.
         publish_full,

@@ -1,38 +1,38 @@
 //! The error type of this crate. `python/error.rs` converts it to Python exceptions.
 
-/// Whatever this crate reports to its caller in Python.
+/// An error that this crate reports to its Python caller.
 #[derive(Debug)]
 pub enum Error {
-    /// An argument that cannot be right.
+    /// An argument is invalid.
     Value(String),
     /// The local address cannot be bound.
     Bind(String),
-    /// A datagram above the path's limit (0: the peer takes none).
+    /// A datagram exceeds the size limit of the connection's path.
     Datagram {
-        /// Of the payload.
+        /// The payload's size in bytes.
         size: usize,
-        /// Of the path, now.
+        /// The path's current limit in bytes; 0 if the peer accepts no datagrams.
         limit: usize,
     },
-    /// Used after close.
+    /// The endpoint or swarm was used after it was closed.
     Closed,
-    /// Used by a forked child of the process that made it.
+    /// The object was used in a forked child of the process that created it.
     Forked,
     /// `drive` is running on another thread.
     Busy,
-    /// Bound without gossip.
+    /// The endpoint was bound without gossip.
     NoGossip,
-    /// Bound without relays.
+    /// The endpoint was bound without relays.
     NoRelays,
-    /// The operating system refused something that is not an address.
+    /// A system call other than binding an address failed.
     Os(std::io::Error),
 }
 
-/// Results of this crate.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// A `ValueError` with this text.
+    /// Creates the error that becomes a `ValueError` with this text.
     pub fn value(text: impl std::fmt::Display) -> Self {
         Self::Value(text.to_string())
     }

@@ -1,7 +1,8 @@
-//! The one tokio runtime of the process, and the two ways to run it: a thread of its own, or the event loop's thread.
+//! The process's only tokio runtime, and the two ways to run it: on a dedicated thread, or on the event loop's thread.
 //!
-//! It is a current_thread runtime: measured, one thread beat two in latency and throughput (docs/decisions), and it is
-//! what lets asyncio and tokio share a thread. A forked child has a runtime of its own (process.rs).
+//! It is a current-thread runtime. One thread measured better than two in both latency and throughput
+//! (docs/decisions/0002), and it lets asyncio and tokio share a thread. A forked child gets its own runtime
+//! (`process.rs`).
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, RawFd};
@@ -21,38 +22,39 @@ use crate::runtime::process::PerProcess;
 use crate::runtime::signal;
 use crate::runtime::spin;
 
-/// All that is one for the process.
+/// The runtime and its process-wide state.
 #[derive(Default)]
 struct State {
     runtime: OnceLock<std::result::Result<Runtime, String>>,
-    /// `drive` is running; `drive` is how this process runs the runtime.
+    /// Whether a `drive` call is in progress.
     driving: AtomicBool,
+    /// Whether this process runs the runtime only through `drive`.
     driven: AtomicBool,
-    /// `start_thread` was called; the thread is there.
+    /// Whether `start_thread` was called.
     threaded: AtomicBool,
     thread: OnceLock<()>,
-    /// Set when an inbox gets its first item (or keeps some after a drain), cleared when `drive` returns for it. News and
-    /// not a count of full inboxes: one that nobody drains (yet, or any more) must not turn `drive` into a busy loop.
+    /// Set when an inbox becomes non-empty, or stays so after a drain; cleared when `drive` returns for it. It is
+    /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
     news: AtomicBool,
     arrived: Notify,
-    /// Connections and swarms whose writer has something new. One entry each at most (its flag sees to that).
+    /// The connections and swarms with newly queued data. The dirty flag of each ensures that it is listed only once.
     dirty: Mutex<Vec<Arc<dyn Writer>>>,
     dirty_added: Notify,
-    /// The descriptor that `drive` was told to keep. To watch it anew for each wait would be two system calls a wait.
+    /// The descriptor that `drive` was asked to keep. Registering it for each wait would cost two system calls.
     kept: Mutex<Option<Watch>>,
 }
 
 static STATE: PerProcess<State> = PerProcess::new(State::default);
 
-/// Something with a writer task on the runtime: a connection, a swarm.
+/// A connection or swarm that has a writer task on the runtime.
 pub trait Writer: Send + Sync {
-    /// True when this call made it dirty.
+    /// Sets the dirty flag. Returns true if it was not set before.
     fn mark_dirty(&self) -> bool;
-    /// Lets the writer look at its queue.
+    /// Clears the dirty flag and wakes the writer task.
     fn wake_writer(&self);
 }
 
-/// The runtime, started on first use.
+/// Returns the runtime, creating it on first use.
 pub fn runtime() -> Result<&'static Runtime> {
     let built = STATE.runtime.get_or_init(|| {
         let runtime = Builder::new_current_thread()
@@ -68,8 +70,8 @@ pub fn runtime() -> Result<&'static Runtime> {
         .map_err(|text| Error::Os(std::io::Error::other(text.clone())))
 }
 
-/// Waking a task from another thread costs a system call each. So senders only note whose it is, one wake-up serves
-/// all that were noted meanwhile, and the writers are woken from inside.
+/// Wakes dirty writers from inside the runtime. Waking a task from another thread costs a system call, so senders only
+/// list their writer, and one wake-up serves all that were listed in the meantime.
 async fn wake_writers() {
     loop {
         STATE.dirty_added.notified().await;
@@ -84,28 +86,29 @@ fn wake_dirty() {
     }
 }
 
-/// Notes that this connection or swarm has something to write.
+/// Arranges for the writer task of this connection or swarm to be woken.
 pub fn kick<W: Writer + 'static>(writer: &Arc<W>) {
     if writer.mark_dirty() {
         let mut dirty = STATE.dirty.lock().unwrap_or_else(PoisonError::into_inner);
         let first = dirty.is_empty();
         dirty.push(writer.clone());
         drop(dirty);
-        // Between two calls of `drive` nobody runs the runtime, and the next call looks here first. Sequentially consistent
-        // on both sides: either this sees that it is running, or it sees what was pushed above.
+        // Between two `drive` calls the runtime does not run, and the next call checks the list first. Both sides use
+        // sequentially consistent ordering: either this code sees that `drive` is running, or `drive` sees the new
+        // entry.
         if first && (!STATE.driven.load(Ordering::SeqCst) || STATE.driving.load(Ordering::SeqCst)) {
             STATE.dirty_added.notify_one();
         }
     }
 }
 
-/// An inbox has something for Python.
+/// Makes `drive` return because an inbox has items for Python.
 pub fn announce() {
     STATE.news.store(true, Ordering::Release);
     STATE.arrived.notify_waiters();
 }
 
-/// What tokio tells of the runtime, all endpoints together.
+/// Returns tokio's statistics for the runtime, which all endpoints share.
 pub fn runtime_stats() -> Result<HashMap<&'static str, f64>> {
     let metrics = runtime()?.metrics();
     let workers = 0..metrics.num_workers();
@@ -120,13 +123,13 @@ pub fn runtime_stats() -> Result<HashMap<&'static str, f64>> {
     ]))
 }
 
-/// Runs one of our own futures to its end on the calling thread.
+/// Runs a future to completion on the calling thread.
 pub fn block_on<F: Future>(future: F) -> Result<F::Output> {
     wake_dirty();
     Ok(runtime()?.block_on(future))
 }
 
-/// Runs the runtime on a thread of its own.
+/// Runs the runtime on a dedicated thread. A second call does nothing.
 pub fn start_thread() -> Result<()> {
     STATE.threaded.store(true, Ordering::SeqCst);
     STATE.driven.store(false, Ordering::SeqCst);
@@ -161,11 +164,13 @@ fn kept() -> MutexGuard<'static, Option<Watch>> {
     STATE.kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends the watch on a descriptor that was kept and is about to be closed.
+/// Stops watching a descriptor that `drive` was asked to keep. Call it before the descriptor is closed.
 pub fn forget(fd: RawFd) {
     kept().take_if(|watch| watch.as_raw_fd() == fd);
 }
 
+/// Runs the runtime until an inbox has items, `fd` is readable, a signal arrives or the timeout expires. Returns
+/// whether `fd` is readable.
 pub async fn turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bool> {
     wake_dirty();
     let before = kept()
@@ -175,17 +180,18 @@ pub async fn turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bo
         Some(watch) => watch,
         None => fd::watch(fd)?,
     };
-    seen(&watch); // what the program has read since the last turn is not to end this wait
+    seen(&watch); // clears stale readiness, so that data the program has already read does not end this wait
     wait(&watch, timeout).await?;
     let readable = seen(&watch);
     if keep {
-        // To watch an epoll instance anew the kernel walks all its descriptors: 0.1 ms for each 1,000 sockets.
+        // Registering an epoll instance makes the kernel walk all its descriptors: 0.1 ms per 1,000 sockets.
         *kept() = Some(watch);
     }
     Ok(readable)
 }
 
-/// Whether it is readable. tokio is told the edge alone, and remembers it until a look here finds nothing.
+/// Returns whether the descriptor is readable. tokio only sees edges, and remembers one until a poll here finds
+/// nothing.
 fn seen(watch: &Watch) -> bool {
     let look = |_: &_| {
         let mut fds = [PollFd::new(watch, PollFlags::IN)];
@@ -198,10 +204,10 @@ fn seen(watch: &Watch) -> bool {
 }
 
 async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
-    // Made before the check: notify_waiters reaches every future that exists.
+    // Created before the check, because `notify_waiters` only reaches futures that already exist.
     let arrived = STATE.arrived.notified();
     if STATE.news.swap(false, Ordering::AcqRel) || timeout == Some(Duration::ZERO) {
-        // One turn: it runs what is ready (writers, then QUIC's drivers, which send) and polls the sockets.
+        // One scheduler pass runs the ready tasks (writers, then QUIC's drivers, which send) and polls the sockets.
         tokio::task::yield_now().await;
         return Ok(());
     }

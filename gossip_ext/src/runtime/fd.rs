@@ -1,4 +1,4 @@
-//! The one unsafe line of this crate: waiting on a file descriptor that Python owns.
+//! Waits on a file descriptor that Python owns. This file has the crate's only unsafe code.
 #![expect(
     unsafe_code,
     reason = "tokio cannot know that the descriptor stays open: its owner is Python"
@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The caller's descriptor: named, not owned.
+/// A descriptor that the caller owns. Dropping this value does not close it.
 #[derive(Debug)]
 pub struct Borrowed(RawFd);
 
@@ -25,9 +25,10 @@ pub type Watch = AsyncFd<Borrowed>;
 
 /// Watches a descriptor for readability.
 pub fn watch(fd: RawFd) -> io::Result<Watch> {
-    // SAFETY: it must stay open and the same file while it is watched. The contract of `drive` puts that on its caller: for
-    // one call, or, if it was to be kept, until `forget`. A caller that breaks it (closes its selector on another thread
-    // meanwhile) gets a missed or a needless wake-up from epoll: nothing is read or written through the descriptor.
+    // SAFETY: the descriptor must stay open and refer to the same file while it is watched. The caller of `drive`
+    // guarantees that for one call or, with `keep`, until `forget`. A caller that breaks this (by closing its selector
+    // on another thread) gets a missed or spurious wake-up from epoll: nothing is read or written through the
+    // descriptor.
     let watched = unsafe { AsyncFd::register_with_interest(Borrowed(fd), Interest::READABLE) };
     watched.map_err(io::Error::from)
 }

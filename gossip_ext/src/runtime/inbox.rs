@@ -1,4 +1,5 @@
-//! What has arrived and Python has not fetched: one ordered batch an endpoint, one wake-up for all of it.
+//! The inbox: one ordered queue per endpoint of everything that has arrived and that Python has not drained yet. One
+//! wake-up covers all queued items.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -16,30 +17,30 @@ use crate::runtime::executor;
 use crate::wire::close::Ended;
 use crate::wire::verify::Opened;
 
-/// Bytes of frames that one drain hands out: a ms of Python work or two, so that timers and other callbacks get their turn
-/// also where a process has many endpoints.
+/// Approximate limit on the bytes that one drain returns. That is 1 to 2 ms of Python work, so timers and other
+/// callbacks still run on time in a process with many endpoints.
 const DRAIN_BYTES: usize = 256 * 1024;
 
-/// What an undrained frame costs beside its payload (the slice here, the bytes object after drain). Without it a peer
-/// that sends one-byte frames would hold 60 times the bound.
+/// Memory charged for an undrained frame in addition to its payload: the slice here, and the bytes object after the
+/// drain. Without it, a peer that sends one-byte frames could hold 60 times the limit.
 pub const FRAME_COST: usize = 64;
 
-/// Undrained items at which new connections and datagrams are turned away: Python is far behind, and a peer that
-/// connects and leaves in a loop must not fill memory with OPENED and CLOSED.
+/// With this many undrained items, new connections and datagrams are refused. Python is far behind, and a peer that
+/// connects and disconnects in a loop must not fill memory with `OPENED` and `CLOSED` items.
 const CROWDED_ITEMS: usize = 65_536;
 
-/// A connection's share of the inbox, or a swarm's.
+/// Accounts for the undrained bytes of one connection or swarm, and pauses its reader at a limit.
 #[derive(Debug)]
 pub struct InboxShare {
     bytes: AtomicUsize,
     limit: usize,
     room: Notify,
-    /// Where its open FRAMES item is; owned by the inbox, used under its lock.
+    /// The number of the connection's latest `FRAMES` item plus one, or 0. Only accessed under the inbox's lock.
     item: AtomicU64,
 }
 
 impl InboxShare {
-    /// With nothing undrained.
+    /// Creates an empty share with a limit in bytes.
     pub fn new(limit: usize) -> Self {
         Self {
             bytes: AtomicUsize::new(0),
@@ -49,17 +50,17 @@ impl InboxShare {
         }
     }
 
-    /// Undrained bytes.
+    /// Returns the undrained bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// More is undrained.
+    /// Charges bytes that were added to the inbox.
     pub fn add(&self, cost: usize) {
         self.bytes.fetch_add(cost, Ordering::AcqRel);
     }
 
-    /// That much was drained. The reader goes on below half the bound: at the bound itself it would be woken for each frame.
+    /// Releases drained bytes. The reader resumes at half the limit; at the limit itself it would wake for every frame.
     pub fn release(&self, cost: usize) {
         let before = self.bytes.fetch_sub(cost, Ordering::AcqRel);
         let border = self.limit / 2;
@@ -68,17 +69,17 @@ impl InboxShare {
         }
     }
 
-    /// What may still be read.
+    /// Returns the bytes that remain below the limit.
     pub fn left(&self) -> usize {
         self.limit.saturating_sub(self.bytes())
     }
 
-    /// Whether the reader must stop.
+    /// Returns whether the limit is reached, so that the reader must pause.
     pub fn full(&self) -> bool {
         self.bytes() >= self.limit
     }
 
-    /// Returns when there is room.
+    /// Waits until at most half the limit is in use.
     pub async fn room(&self) {
         while self.bytes() > self.limit / 2 {
             self.room.notified().await;
@@ -86,14 +87,14 @@ impl InboxShare {
     }
 }
 
-/// What Python is told of a batch's events.
+/// The form in which Python receives the events of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Telling {
-    /// Whole messages.
+    /// Whole JSON messages.
     Frames,
-    /// What their batch does not say of them, where that can be told apart.
+    /// Only the detail and the extra `meta` members of each event, if all events can be split that way.
     Parts,
-    /// How many they are, where all of them are here.
+    /// Only the number of events, if none of them is a reference.
     Count,
 }
 
@@ -112,44 +113,45 @@ pub struct SwarmInbox {
     pub lag_pending: AtomicBool,
 }
 
-/// One thing that has arrived. It holds no connection: that would hold the socket, after close, until somebody drains.
+/// One entry of the inbox. It holds no connection, because that would keep the socket open after close until the next
+/// drain.
 #[derive(Debug)]
 pub enum Item {
-    /// A connection is usable.
+    /// A connection has become usable.
     Opened {
-        /// Its id.
+        /// The connection's id.
         conn: u64,
-        /// The peer.
+        /// The peer's NodeId.
         peer: PublicKey,
         /// Whether the peer dialled.
         incoming: bool,
         /// The dial's token, 0 for an incoming one.
         token: i64,
     },
-    /// Payloads, in order.
+    /// Payloads from one connection, in order.
     Frames {
-        /// Whose.
+        /// The connection's id.
         conn: u64,
-        /// Its share.
+        /// The connection's share of the inbox.
         share: Arc<InboxShare>,
         /// The payloads.
         frames: Vec<Bytes>,
-        /// What they count against inbox_bytes.
+        /// The bytes charged to the share for these payloads.
         cost: usize,
     },
     /// A connection ended.
     Closed {
-        /// Its id.
+        /// The connection's id.
         conn: u64,
-        /// How.
+        /// The close code, the reason, and which side closed.
         ended: Ended,
     },
-    /// A lane that refused has room.
+    /// A lane that refused a send has capacity again.
     Drained {
-        /// Whose.
+        /// The connection's id.
         conn: u64,
     },
-    /// A dial came to nothing.
+    /// A dial failed.
     DialFailed {
         /// The dial's token.
         token: i64,
@@ -157,61 +159,61 @@ pub enum Item {
         kind: &'static str,
         /// The peer's close code.
         code: Option<u64>,
-        /// For a human.
+        /// A human-readable explanation.
         message: String,
     },
     /// One datagram.
     Datagram {
-        /// Whose.
+        /// The connection's id.
         conn: u64,
-        /// Its share.
+        /// The connection's share of the inbox.
         share: Arc<InboxShare>,
-        /// Its payload.
+        /// The datagram's payload.
         payload: Bytes,
     },
-    /// Something from a swarm.
+    /// An item from a swarm.
     Swarm {
-        /// Whose.
+        /// The swarm that produced the item.
         swarm: Arc<SwarmInbox>,
-        /// What.
+        /// The item's content.
         told: Told,
-        /// What it counts against the swarm's inbox_bytes.
+        /// The bytes charged to the swarm's share for this item.
         cost: usize,
     },
 }
 
-/// What a swarm tells.
+/// The content of an inbox item from a swarm.
 #[derive(Debug)]
 pub enum Told {
-    /// A neighbour came or went.
+    /// A neighbour was added or removed.
     Neighbour {
-        /// It.
+        /// The neighbour's NodeId.
         peer: PublicKey,
-        /// Whether it came.
+        /// True if it was added.
         up: bool,
     },
-    /// Events of one author, by number; those above the message limit by size and hash. Whatever other swarms of the
-    /// process hear the same batch may hold it too.
+    /// Consecutive events of one publisher. Events above the message limit are given by size and hash. Other swarms of
+    /// this process that received the same batch may share this value.
     Batch(Arc<Opened>),
-    /// An author's newest number.
+    /// A publisher's latest sequence number.
     Head {
-        /// Whose.
+        /// The publisher's NodeId.
         author: PublicKey,
-        /// Of the sequence.
+        /// The publisher's epoch.
         epoch: u64,
-        /// The number.
+        /// The latest sequence number.
         seq: u64,
     },
-    /// Batches are gone.
+    /// Batches were dropped because the program did not keep up.
     Lagged,
-    /// There is room again.
+    /// The publish queue has capacity again.
     Drained,
 }
 
 #[derive(Debug, Default)]
 struct State {
     items: VecDeque<Item>,
-    /// Items ever taken out: an item's number is this plus its place.
+    /// The number of items ever removed. An item's number is this plus its index in the queue.
     taken: u64,
     closed: bool,
 }
@@ -221,14 +223,15 @@ struct State {
 pub struct Inbox {
     state: Mutex<State>,
     filled: AtomicBool,
-    /// Nobody waits for the eventfd until somebody has asked for it; loop-driven programs never do, and pay no system call.
+    /// Whether `fileno` has been called. Until then the eventfd is not written, so programs that use `drive` save those
+    /// system calls.
     armed: AtomicBool,
     event: OwnedFd,
     counters: Arc<Counters>,
 }
 
 impl Inbox {
-    /// An empty inbox.
+    /// Creates an empty inbox.
     pub fn new(counters: Arc<Counters>) -> Result<Self> {
         Ok(Self {
             state: Mutex::default(),
@@ -252,7 +255,7 @@ impl Inbox {
         }
     }
 
-    /// Adds payloads, to the connection's own item when that is still here.
+    /// Adds payloads of a connection, appending them to its previous item if that has not been drained yet.
     pub fn push_frames(&self, conn: u64, share: &Arc<InboxShare>, mut frames: Vec<Bytes>) {
         let cost = frames.iter().map(|frame| frame.len() + FRAME_COST).sum();
         share.add(cost);
@@ -279,18 +282,18 @@ impl Inbox {
             frames,
             cost,
         });
-        // One above its number, so that 0 means none.
+        // Stores the item's number plus one, so that 0 means none.
         let number = state.taken + state.items.len() as u64;
         share.item.store(number, Ordering::Relaxed);
         self.fill();
     }
 
-    /// Whether so much waits that new connections are turned away.
+    /// Returns whether so many items are waiting that new connections and datagrams are refused.
     pub fn crowded(&self) -> bool {
         self.lock().items.len() >= CROWDED_ITEMS
     }
 
-    /// Under the lock, so that the eventfd never disagrees with the items.
+    /// Marks the inbox as non-empty. Call it under the lock, so that the eventfd always agrees with the queue.
     fn fill(&self) {
         if !self.filled.swap(true, Ordering::AcqRel) {
             self.counters.wakeups.inc();
@@ -301,19 +304,19 @@ impl Inbox {
 
     fn raise(&self) {
         if self.armed.load(Ordering::Acquire) {
-            // It fails only when the counter is full, and then it is readable.
+            // The write fails only when the counter is full, and then the eventfd is readable anyway.
             let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
         }
     }
 
     fn lower(&self) {
         if self.filled.swap(false, Ordering::AcqRel) && self.armed.load(Ordering::Acquire) {
-            // It fails only when nothing was written, which is as well.
+            // The read fails only when the eventfd is already clear.
             let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
         }
     }
 
-    /// The eventfd; from now on it is kept.
+    /// Returns the eventfd. From now on it is readable whenever the inbox has items.
     pub fn fileno(&self) -> RawFd {
         let _state = self.lock();
         if !self.armed.swap(true, Ordering::AcqRel) && self.filled.load(Ordering::Acquire) {
@@ -322,12 +325,12 @@ impl Inbox {
         self.event.as_raw_fd()
     }
 
-    /// Whether there are items.
+    /// Returns whether the inbox has items.
     pub fn pending(&self) -> bool {
         self.filled.load(Ordering::Acquire)
     }
 
-    /// Drops everything and takes nothing more: the endpoint is gone, and nobody will drain it.
+    /// Drops all items and ignores later ones. Call it when the endpoint is dropped, since nobody will drain it again.
     pub fn shut(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -335,6 +338,7 @@ impl Inbox {
         self.lower();
     }
 
+    /// Removes and returns the oldest items, up to about [`MAX_DRAIN_BYTES`].
     pub fn take(&self) -> Vec<Item> {
         let mut state = self.lock();
         let (mut out, mut bytes) = (Vec::with_capacity(state.items.len().min(1024)), 0);

@@ -1,8 +1,9 @@
-//! What a forked child must not share with its parent. It has copies of all objects, but only one thread, and behind the
-//! descriptors is what the parent has: the child that touches an epoll instance or a lock of the parent's harms it, or waits
-//! for ever. So the child begins anew, and what it has inherited is left alone: used, it is an error; dropped, it stays.
+//! Fork safety. A forked child has copies of all objects but only one thread, and its descriptors refer to the parent's
+//! kernel objects. A child that touches the parent's epoll instance or locks disturbs the parent or blocks forever. The
+//! child therefore starts with fresh statics and leaves inherited objects alone: using one is an error, and dropping
+//! one leaks it.
 //!
-//! Python tells of a fork (`os.register_at_fork`). Not here: forks that Python does not know of.
+//! Only forks that Python reports through `os.register_at_fork` are detected.
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -10,10 +11,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::runtime::error::{Error, Result};
 
-/// How many forks lie between the first process of this program and this one.
+/// The number of forks between the program's first process and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// A static of which a forked child has its own, made on first use.
+/// A lazily initialised static of which each forked child gets a fresh instance.
 #[derive(Debug)]
 pub struct PerProcess<T: 'static> {
     make: fn() -> T,
@@ -22,7 +23,7 @@ pub struct PerProcess<T: 'static> {
 }
 
 impl<T> PerProcess<T> {
-    /// Made by this.
+    /// Creates a static that `make` initialises on first use in each process.
     pub const fn new(make: fn() -> T) -> Self {
         Self {
             make,
@@ -44,22 +45,22 @@ impl<T> Deref for PerProcess<T> {
     }
 }
 
-/// Whose tasks and sockets something has.
+/// Identifies the process that owns an object's tasks and sockets.
 #[derive(Debug)]
 pub struct Home(u32);
 
 impl Home {
-    /// This process's.
+    /// Returns the identity of the current process.
     pub fn here() -> Self {
         Self(FORKS.load(Ordering::Relaxed))
     }
 
-    /// Whether they are this process's.
+    /// Returns whether the owner is the current process.
     pub fn is_here(&self) -> bool {
         self.0 == FORKS.load(Ordering::Relaxed)
     }
 
-    /// The same, or an error that says what to do.
+    /// Fails with [`Error::Forked`] unless the owner is the current process.
     pub fn check(&self) -> Result<()> {
         self.is_here().then_some(()).ok_or(Error::Forked)
     }
@@ -68,8 +69,8 @@ impl Home {
 /// Records a fork and reseeds the random number generator. Call it in the child, immediately after the fork.
 pub fn on_fork() {
     FORKS.fetch_add(1, Ordering::Relaxed);
-    // The copy would draw the numbers that the parent and its other children draw: keys, and names of connections.
+    // Otherwise the child would generate the same keys and connection ids as its parent and siblings.
     if rand::rng().reseed().is_err() {
-        std::process::abort(); // as the generator itself does: the system has no randomness
+        std::process::abort(); // the system has no randomness; the generator itself aborts in that case too
     }
 }

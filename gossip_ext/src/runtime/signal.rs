@@ -1,5 +1,5 @@
-//! Signals while `drive` waits. Python's handlers run in Python, so `drive` must return when one arrives; but epoll's EINTR
-//! stays inside tokio, and asyncio gives Python a descriptor to write to only while it has signal handlers of its own.
+//! Wakes `drive` when a signal arrives, so that Python can run its handler. This needs a wake-up descriptor: tokio
+//! swallows epoll's EINTR, and asyncio installs such a descriptor only while it has signal handlers of its own.
 
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream as StdStream;
@@ -10,11 +10,11 @@ use tokio::net::UnixStream;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::process::PerProcess;
 
-/// More than there are signals: what one wait may leave unread.
+/// The size of the buffer that empties the wake-up socket. It exceeds the number of distinct signals.
 const UNREAD: usize = 128;
 
 struct Wakeup {
-    /// Where Python's C handler writes a byte for each signal.
+    /// The end to which Python's C-level handler writes a byte for each signal.
     python: StdStream,
     ours: UnixStream,
 }
@@ -22,7 +22,7 @@ struct Wakeup {
 static WAKEUP: PerProcess<OnceLock<std::result::Result<Wakeup, String>>> =
     PerProcess::new(OnceLock::new);
 
-/// The pair of sockets. Inside the runtime only.
+/// Returns the socket pair, creating it on first use. Call it inside the runtime.
 fn wakeup() -> Result<&'static Wakeup> {
     let made = WAKEUP.get_or_init(|| {
         let make = || -> std::io::Result<Wakeup> {
@@ -43,11 +43,11 @@ pub fn wakeup_fd() -> Result<RawFd> {
     Ok(wakeup()?.python.as_raw_fd())
 }
 
-/// Returns when a signal has arrived.
+/// Waits until a signal has arrived.
 pub async fn arrived() -> Result<()> {
     let ours = &wakeup()?.ours;
     ours.readable().await?;
-    // An error means that there is nothing to read, which is what this is for.
+    // An error means that the socket is empty, which is the purpose of this read.
     let _ = ours.try_read(&mut [0; UNREAD]);
     Ok(())
 }

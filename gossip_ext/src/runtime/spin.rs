@@ -1,34 +1,37 @@
-//! A wait that stays awake for a moment. A core that falls asleep takes tens of microseconds to come back, twice in each
-//! hop of a call; most answers come sooner than `MOST`. So whoever has just sent something of a call stays awake, and nobody
-//! else: what comes in a swarm says nothing of when the next comes, and there a process that stays awake takes the core from
-//! the others of its machine (docs/decisions/0005). Two things end it at once, and make the next waits sleep: nothing came
-//! in time, or somebody else wanted this core. So an idle or a crowded machine sees next to nothing of it.
+//! Busy-waits briefly before sleeping, to cut the latency of calls.
+//!
+//! A sleeping core takes tens of microseconds to wake, twice in each hop of a call, and most replies arrive within
+//! [`MAX_SPIN`]. So a process spins only just after it has sent a call or a reply. It does not spin for gossip, where
+//! one message says nothing about the next and spinning takes the core from other processes (docs/decisions/0005). If
+//! nothing arrives in time, or another process wants the core, the spin ends and the next waits skip it. An idle or
+//! overloaded machine therefore sees almost no spinning.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long: a call through a hub and back, on one machine, as its caller waits for it.
+/// The longest spin: about the round trip of a call through a hub on the same machine.
 const MOST: Duration = Duration::from_micros(400);
 
-/// A yielded core that was away for so long was doing somebody else's work.
+/// A yield that takes longer than this means that the core ran another process.
 const TAKEN: Duration = Duration::from_micros(20);
 
-/// At so many bad waits the pauses grow no longer: 2 to this power.
+/// The backoff stops growing at this many failed spins, at 2 to this power skipped waits.
 const WORST: u32 = 6;
 
-/// Bad waits, less the good ones since; waits to pass before the next try.
+/// The number of failed spins, minus the successful ones since.
 static BAD: AtomicU32 = AtomicU32::new(0);
+/// The number of waits that skip spinning before the next attempt.
 static PAUSE: AtomicU32 = AtomicU32::new(0);
 
-/// Something of a call was sent since the last wait.
+/// Whether a call or a reply was sent since the last wait.
 static EXPECTING: AtomicBool = AtomicBool::new(false);
 
-/// Something of a call is being sent: a call, or an answer, after which the next call comes.
+/// Allows the next wait to spin. Call it when sending a call, or a reply, which is often followed by the next call.
 pub fn expect() {
     EXPECTING.store(true, Ordering::Relaxed);
 }
 
-/// True when `news` said so meanwhile.
+/// Spins until `is_ready` returns true, if spinning is currently allowed. Returns whether it did so in time.
 pub async fn wait(limit: Option<Duration>, mut news: impl FnMut() -> bool) -> bool {
     if !EXPECTING.swap(false, Ordering::Relaxed) {
         return false;
@@ -42,7 +45,7 @@ pub async fn wait(limit: Option<Duration>, mut news: impl FnMut() -> bool) -> bo
     let began = Instant::now();
     let mut now = began;
     while now - began < most {
-        tokio::task::yield_now().await; // runs what is ready and polls the sockets
+        tokio::task::yield_now().await; // runs the ready tasks and polls the sockets
         if news() {
             BAD.store(
                 BAD.load(Ordering::Relaxed).saturating_sub(1),

@@ -1,15 +1,13 @@
-//! Signed batches, version 1: consecutive events of one author as one gossip message, or a head, which tells the
-//! newest number alone. Built and signed here, opened in verify.rs; every number is big-endian.
+//! Builds and signs batches, version 1. A batch is one gossip message with consecutive events of one publisher, or a
+//! head, which carries only the latest sequence number. `verify.rs` decodes them. All numbers are big-endian.
 //!
 //! ```text
-//! 1 version   1 kind   32 signer   32 author   8 epoch   8 first seq (head: the newest)   8 started
+//! 1 version   1 kind   32 signer   32 publisher   8 epoch   8 first seq (head: the latest)   8 started
 //! 32 BLAKE3 of the signer's previous batch of this kind    1 topic length, the topic   2 count
 //! count times: 1 form, then  0: 4 length, the message    1: 4 length, the detail, 2 length, the tail (event.rs)
 //!                            2: 4 size, 32 BLAKE3 of a message that fits no batch
 //! 64 Ed25519 by the signer over "iroh-broker batch v1\0" and all of the above
 //! ```
-//!
-//! Pure: no pyo3 or tokio, no clock. Not here: who may sign for whom, duplicates and rates.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use iroh::{PublicKey, SecretKey};
@@ -18,7 +16,7 @@ use crate::wire::event::Template;
 
 pub(crate) const VERSION: u8 = 1;
 pub(crate) const CONTEXT: &[u8] = b"iroh-broker batch v1\0";
-/// JSON readers keep integers exact up to here.
+/// The highest sequence number. JSON readers keep integers exact up to this value.
 pub const MAX_SEQ: u64 = (1 << 53) - 1;
 const MAX_TOPIC_BYTES: usize = 255;
 pub(crate) const HASH: usize = 32;
@@ -27,7 +25,7 @@ const EPOCH_DIGITS: usize = 16;
 
 const SIGNER_AT: usize = 2;
 const PREVIOUS_AT: usize = SIGNER_AT + 2 * HASH + 3 * 8;
-/// Up to the topic's bytes.
+/// The length of the header up to the topic's bytes.
 const FIXED: usize = PREVIOUS_AT + HASH + 1;
 
 pub(crate) const RAW: u8 = 0;
@@ -37,26 +35,28 @@ pub(crate) const RAW_BYTES: usize = 1 + 4;
 const TEMPLATED_BYTES: usize = 1 + 4 + 2;
 const REFERENCE_BYTES: usize = 1 + 4 + HASH;
 
-/// Largest batch that iroh-gossip carries in messages of `message_bytes`, over any number of hops. It writes a message
-/// as postcard: the layer and the kind (1 byte each), the id (32), the content's length (a varint), the content, the
-/// scope (1) and its round (a u16 varint that grows with the hops, 3 at most); and it refuses `message_bytes` itself,
-/// by ending the connection. At 4,096 that leaves 4,055 (4,057 when the round is below 128).
+/// Returns the size of the largest batch that fits a gossip message of `message_bytes`, over any number of hops.
+///
+/// iroh-gossip encodes a message with postcard: the layer and the kind (1 byte each), the id (32), the content's length
+/// (a varint), the content, the scope (1) and its round (a u16 varint that grows with the hops, 3 at most). A message
+/// of exactly `message_bytes` already ends the connection. At 4,096 that leaves 4,055 (4,057 while the round is below
+/// 128).
 pub const fn usable(message_bytes: usize) -> usize {
     let length = if message_bytes <= 1 << 14 { 2 } else { 3 };
     message_bytes.saturating_sub(1 + 1 + 32 + length + 1 + 3 + 1)
 }
 
-/// BLAKE3.
+/// Returns the BLAKE3 hash of the data.
 pub fn hash(data: &[u8]) -> [u8; HASH] {
     blake3::hash(data).into()
 }
 
-/// An epoch as it is written in JSON.
+/// Formats an epoch as it is written in JSON: 16 lower-case hex digits.
 pub fn epoch_text(epoch: u64) -> String {
     format!("{epoch:016x}")
 }
 
-/// The epoch of 16 lower-case hex digits, the only way in which it comes back the same.
+/// Parses an epoch. Only 16 lower-case hex digits are accepted, so that formatting it gives the same text back.
 pub fn epoch_of(text: &str) -> Option<u64> {
     let digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     (text.len() == EPOCH_DIGITS && text.bytes().all(digit))
@@ -64,47 +64,47 @@ pub fn epoch_of(text: &str) -> Option<u64> {
         .flatten()
 }
 
-/// What a batch tells.
+/// The kind of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Consecutive events.
     Events,
-    /// The newest number.
+    /// Only the latest sequence number.
     Head,
 }
 
-/// What a batch says before its events.
+/// The fields of a batch that precede its events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// Who signed it.
+    /// The NodeId that signed the batch.
     pub signer: PublicKey,
-    /// Whose events these are.
+    /// The NodeId that published the events.
     pub author: PublicKey,
-    /// The author's epoch.
+    /// The publisher's epoch.
     pub epoch: u64,
-    /// Of the first event; of a head, the newest number (0: none yet).
+    /// The sequence number of the first event. In a head, the latest sequence number, or 0 if there is none yet.
     pub first: u64,
-    /// The signer's clock in ms when it began its chain of batches of this epoch.
+    /// The signer's clock, in milliseconds, when it began its chain of batches for this epoch.
     pub started: u64,
-    /// Hash of the signer's previous batch of this kind in that chain (chain.rs); zeros in the first.
+    /// The hash of the signer's previous batch of this kind in the chain (`chain.rs`); zeros in the first.
     pub previous: [u8; HASH],
-    /// Of what kind it is.
+    /// Whether the batch holds events or is a head.
     pub kind: Kind,
 }
 
-/// What [`Builder::push`] did.
+/// The result of [`Builder::push`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Push {
-    /// The event is in the batch.
+    /// The event was added.
     Added,
-    /// It is not: finish this batch first, an empty one takes it.
+    /// The event was not added. Finish this batch; an empty one will accept the event.
     Full,
 }
 
-/// One open batch of events.
+/// Builds one batch of events.
 #[derive(Debug)]
 pub struct Builder {
-    /// With the context before it, since that is what gets signed.
+    /// The batch so far, preceded by the signing context.
     out: BytesMut,
     template: Template,
     first: u64,
@@ -115,8 +115,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// An empty batch whose first event is `first`, of at most `limit` bytes. `None` when there cannot be one: a topic of
-    /// more than 255 bytes, a limit that takes not even a reference, no such number.
+    /// Starts an empty batch of at most `limit` bytes whose first event has the sequence number `first`. Returns `None`
+    /// if the topic exceeds 255 bytes, the limit has no space even for a reference, or `first` is out of range.
     pub fn new(
         topic: &str,
         author: PublicKey,
@@ -141,8 +141,8 @@ impl Builder {
         })
     }
 
-    /// Adds the event [`Self::next_seq`], a whole JSON message. What fits no batch goes in as a reference, and so does what
-    /// does not say that it is this event: receivers would refuse it.
+    /// Adds a whole JSON message as the event [`Self::next_seq`]. It is added as a reference if it fits no batch, or if
+    /// its own fields contradict the batch, in which case receivers would reject it.
     pub fn push(&mut self, message: &[u8]) -> Push {
         let seq = self.next_seq();
         if self.count == u16::MAX || seq > MAX_SEQ {
@@ -159,12 +159,12 @@ impl Builder {
         Push::Added
     }
 
-    /// Whether the event [`Self::next_seq`] fits an empty batch, and so would not go in as a reference.
+    /// Returns whether the message, as event [`Self::next_seq`], fits an empty batch without becoming a reference.
     pub fn holds(&self, message: &[u8]) -> bool {
         self.inline(message, self.next_seq()).is_some()
     }
 
-    /// The shortest form that holds the whole event; `None` when not even an empty batch has room for it.
+    /// Returns the shortest form that holds the whole event, or `None` if it must become a reference.
     fn inline<'a>(&self, message: &'a [u8], seq: u64) -> Option<Form<'a>> {
         let form = match self.template.split(message, seq) {
             Some((detail, tail)) if tail.len() <= usize::from(u16::MAX) => Form::Templated {
@@ -181,7 +181,7 @@ impl Builder {
         self.out.len() + bytes <= self.limit
     }
 
-    // The lengths below are under the limit, which is far under u32::MAX.
+    // The casts below are safe: the lengths are below the limit, which is far below u32::MAX.
     fn write(&mut self, form: Form<'_>) -> bool {
         match form {
             Form::Raw(message) => {
@@ -213,30 +213,32 @@ impl Builder {
         })
     }
 
-    /// Events in it.
+    /// Returns the number of events in the batch.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// How many of them went in as references.
+    /// Returns the number of events that were added as references.
     pub fn references(&self) -> usize {
         usize::from(self.references)
     }
 
-    /// The number of the event that [`Self::push`] takes next.
+    /// Returns the sequence number of the event that [`Self::push`] takes next.
     pub fn next_seq(&self) -> u64 {
         self.first + u64::from(self.count)
     }
 
-    /// The batch, signed. Of an empty builder it is one that nobody opens.
+    /// Signs the batch and returns its bytes. Receivers reject a batch without events.
     pub fn finish(mut self, secret: &SecretKey, previous: [u8; HASH]) -> Bytes {
         self.out[self.count_at..self.count_at + 2].copy_from_slice(&self.count.to_be_bytes());
         seal(self.out, secret, previous)
     }
 }
 
-/// A signed head: the newest number of an author's epoch (0: none yet). iroh-gossip takes two equal messages for one, so
-/// `previous` must differ in each head ([`crate::wire::chain::OutChains`] sees to it). `None` as in [`Builder::new`].
+/// Builds a signed head with the latest sequence number of a publisher's epoch (0 if there is none yet).
+///
+/// iroh-gossip deduplicates equal messages, so `previous` must differ in each head; `OutgoingChains` in `chain.rs`
+/// ensures that. Returns `None` if the topic is too long or `seq` is out of range.
 pub fn head(
     topic: &str,
     secret: &SecretKey,
@@ -253,7 +255,7 @@ pub fn head(
     })
 }
 
-/// Up to the count (0), with room for signer and previous hash, which are known at the end.
+/// Writes the header with a count of 0, and with zeros for the signer and previous hash, which [`seal`] fills in.
 fn begin(
     topic: &str,
     kind: Kind,
@@ -273,7 +275,7 @@ fn begin(
     out.put_u64(first);
     out.put_u64(started);
     out.put_bytes(0, HASH);
-    // Checked by both callers: at most 255.
+    // Both callers have checked that the length is at most 255.
     out.put_u8(topic.len() as u8);
     out.put_slice(topic.as_bytes());
     out.put_u16(0);
@@ -287,11 +289,11 @@ fn seal(mut out: BytesMut, secret: &SecretKey, previous: [u8; HASH]) -> Bytes {
     out[previous_at..previous_at + HASH].copy_from_slice(&previous);
     let signature = secret.sign(&out);
     out.put_slice(&signature.to_bytes());
-    // A copy of its own size: batches are kept, and the buffer has room for a full one.
+    // Copy to an exact-size buffer: batches are cached, and `out` has the capacity of a full batch.
     Bytes::copy_from_slice(&out[CONTEXT.len()..])
 }
 
-/// An event as it lies in a batch.
+/// The encoding of one event within a batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Form<'a> {
     Raw(&'a [u8]),

@@ -1,22 +1,23 @@
-//! How a signer's batches of one author and epoch hang together. Sending: each names the one before it by hash.
-//! Receiving: what is old news, what contradicts what came before, and who sends more than a swarm bears.
+//! The hash chain of a signer's batches for one publisher and epoch. The sender puts the hash of the previous batch
+//! into each batch. The receiver uses the chain to detect duplicates, contradictions and excessive rates.
 //!
-//! Rules of [`Chains`]; what is not `New` is not delivered, and none of it is lost for good, since a hole in an author's
-//! numbers is repaired over streams:
+//! [`Chains`] applies the rules below. Only `New` batches are delivered. Nothing is lost permanently, because gaps in a
+//! publisher's sequence numbers are repaired over streams.
 //!
-//! 1. Numbers that all came already are `Stale`, whoever sends them again and when. So is a head below the newest
-//!    head, or one that came already.
-//! 2. An epoch that nobody has heard of yet is `Stale` while a later one (by `started`) of the same signer and author is
-//!    alive: it is a recording. An author whose clock went back between two epochs looks the same, so what it says is
-//!    dropped until its former epoch has been silent for a minute ([`FORGET`]), and comes over streams after that.
-//! 3. Of two neighbouring batches the later names the earlier, else the one that comes second is a `BadChain`: its signer
-//!    has made two of one. A chain that was begun anew (another `started`: the signer forgot, or is a new process) is
-//!    not compared with the old one.
-//! 4. An author beyond [`RATE`] is `OverRate`. Only what is `New` counts, so nobody can use up an author's rate by
-//!    sending its batches again.
+//! 1. A batch whose sequence numbers have all been received is `Stale`, whoever resends it and whenever. So is a head
+//!    below the latest head, or one that was already received.
+//! 2. An unknown epoch is `Stale` while a later epoch (by `started`) of the same signer and publisher is active,
+//!    because it is a replay. A publisher whose clock went back between two epochs looks the same. Its batches are
+//!    dropped until its former epoch has been silent for a minute ([`EPOCH_TIMEOUT`]), and are then repaired over
+//!    streams.
+//! 3. Of two adjacent batches, the later must carry the hash of the earlier. Otherwise the one that arrives second is a
+//!    `BadChain`: its signer has made two versions of a batch. A restarted chain (with another `started`, because the
+//!    signer evicted the chain or is a new process) is not compared with the old one.
+//! 4. A batch is `OverRate` if its publisher exceeds [`POINTS_PER_SECOND`]. Only `New` batches count, so nobody can use
+//!    up a publisher's rate by replaying its batches.
 //!
-//! Memory is bounded; who is forgotten is a stranger again, whose batches are `New`: what was had already is dropped
-//! further on, where sequences are kept. Pure: no pyo3 or tokio, and time is an argument.
+//! Memory is bounded. The batches of an evicted chain are `New` again, and the Python side, which tracks sequence
+//! numbers, drops the duplicates.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -25,40 +26,40 @@ use iroh::PublicKey;
 
 use crate::wire::batch::{HASH, Header, Kind, hash};
 
-/// Chains of a swarm: the signers and authors that were not heard for longest are forgotten first.
+/// The most chains per swarm. The signer and publisher that have been silent longest are evicted first.
 pub const CHAINS: usize = 1_024;
-/// Epochs of one signer and author, so that nobody drives out others by beginning epochs.
+/// The most epochs per signer and publisher, so that nobody can evict others by starting new epochs.
 pub const EPOCHS: usize = 4;
-/// Batches of a chain that the next ones are compared with.
+/// The number of a chain's recent batches with which new ones are compared.
 pub const RECENT: usize = 256;
-/// Stretches of numbers without a hole that are remembered of a chain; the lowest go first.
+/// The most ranges of received sequence numbers per chain. The lowest are evicted first.
 pub const SPANS: usize = 256;
-/// Heads that are remembered of a chain, so that none with the newest number is heard again.
+/// The number of a chain's heads that are remembered, so that a replayed head with the latest number is detected.
 pub const HEADS: usize = 64;
-/// How long the newest epoch may be silent before an older one is believed. An author's heads come every 10 s, and
-/// iroh-gossip itself takes the same message only once in 90 s.
+/// How long the latest epoch must be silent before an older one is accepted. A publisher sends a head every 10 s, and
+/// iroh-gossip itself delivers the same message only once in 90 s.
 pub const FORGET: Duration = Duration::from_secs(60);
-/// Points a second that an author may spend in a swarm: an event is one, a batch (its signature is what costs us) 8.
-/// That is 44,000 lone events or some 300,000 in batches of 30, several times what one core can check.
+/// The rate limit of one publisher in a swarm. An event costs 1 point, and a batch 8 more for its signature. That
+/// allows 44,000 single events or about 300,000 events in batches of 30, several times what one core can verify.
 pub const RATE: f64 = 400_000.0;
-/// Points that an author may have saved up.
+/// The most points that a publisher can save up.
 pub const BURST: f64 = 2.0 * RATE;
 const BATCH_POINTS: u64 = 8;
 
-/// What to do with a batch.
+/// The decision about a received batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Deliver it.
+    /// The batch is new and should be delivered.
     New,
-    /// Nothing in it is new, or its epoch is over.
+    /// The batch holds nothing new, or its epoch is over.
     Stale,
-    /// It contradicts another of the same signer.
+    /// The batch contradicts another one of the same signer.
     BadChain,
-    /// Its author sends too much.
+    /// The batch's publisher exceeds the rate limit.
     OverRate,
 }
 
-/// What came of a swarm's chains.
+/// The receiver's record of all chains in one swarm.
 #[derive(Debug, Default)]
 pub struct Chains {
     pairs: HashMap<(PublicKey, PublicKey), Pair>,
@@ -66,8 +67,8 @@ pub struct Chains {
 }
 
 impl Chains {
-    /// Judges an opened batch of `count` events whose bytes have this hash, and remembers it when it is new. `now` is any
-    /// clock that does not go back.
+    /// Classifies a verified batch of `count` events whose bytes have this hash, and records it if it is new. `now` may
+    /// come from any monotonic clock.
     pub fn check(
         &mut self,
         header: &Header,
@@ -104,10 +105,10 @@ impl Chains {
         bucket.spend(points, now)
     }
 
-    /// For a chain that is not there yet.
+    /// Evicts old chains if the batch starts a new chain and the table is full.
     fn make_room(&mut self, key: &(PublicKey, PublicKey), epoch: u64, now: Duration) {
         if let Some(pair) = self.pairs.get_mut(key) {
-            // Not the one to be forgotten.
+            // Protect this pair from the eviction below.
             pair.heard = now;
             if pair.chains.iter().any(|chain| chain.epoch == epoch) {
                 return;
@@ -118,7 +119,7 @@ impl Chains {
         }
     }
 
-    /// Chains remembered.
+    /// Returns the number of recorded chains.
     pub fn chains(&self) -> usize {
         self.pairs.values().map(|pair| pair.chains.len()).sum()
     }
@@ -137,6 +138,7 @@ fn forget_oldest<K: Copy + Eq + std::hash::Hash, V, T: Ord>(
     }
 }
 
+/// A token bucket that limits one publisher's rate.
 #[derive(Debug)]
 struct Bucket {
     points: f64,
@@ -148,7 +150,7 @@ impl Bucket {
         let gained = now.saturating_sub(self.at).as_secs_f64() * RATE;
         self.points = (self.points + gained).min(BURST);
         self.at = self.at.max(now);
-        // A batch has at most 65,535 events: exact.
+        // The cast is exact, because a batch has at most 65,535 events.
         let points = points as f64;
         if self.points < points {
             return false;
@@ -158,14 +160,15 @@ impl Bucket {
     }
 }
 
-/// Half a hash: nobody finds another batch with the same 16 bytes, and 1,024 chains stay below 16 MB.
+/// The first half of a hash. Finding another batch with the same 16 bytes is infeasible, and 1,024 chains stay below 16
+/// MB.
 type Mark = [u8; 16];
 
 fn mark(hash: &[u8; HASH]) -> Mark {
     std::array::from_fn(|index| hash[index])
 }
 
-/// What is remembered of one batch of events.
+/// The record of one received batch.
 #[derive(Debug)]
 struct Batch {
     first: u64,
@@ -186,13 +189,13 @@ impl Batch {
         }
     }
 
-    /// Whether this is the one that `next` must have named.
+    /// Returns whether this batch directly precedes `next`, so that `next` must carry its hash.
     fn is_before(&self, next: &Self) -> bool {
         self.started == next.started && self.last.checked_add(1) == Some(next.first)
     }
 }
 
-/// The epochs of one author as one signer tells them.
+/// The chains, one per epoch, of one signer and publisher.
 #[derive(Debug, Default)]
 struct Pair {
     chains: Vec<Chain>,
@@ -244,7 +247,7 @@ impl Pair {
 #[derive(Debug)]
 struct Chain {
     epoch: u64,
-    /// The latest.
+    /// The highest `started` value that was received.
     started: u64,
     heard: Duration,
     spans: Spans,
@@ -307,7 +310,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, value: T, bound: usize) {
     queue.push_back(value);
 }
 
-/// Sets of numbers as stretches without a hole, ascending, none touching the next.
+/// A set of sequence numbers, stored as ascending inclusive ranges that neither overlap nor touch.
 #[derive(Debug, Default)]
 struct Spans(Vec<(u64, u64)>);
 
@@ -334,13 +337,14 @@ impl Spans {
     }
 }
 
-/// What a swarm sent, as far as the next batch must name it. Events name the events before them, since their order is
-/// what receivers compare. A head names the head before it, so that no two heads are the same bytes: iroh-gossip would
-/// take the second for the first.
+/// The sender's record of its chains: the hashes that the next batch and the next head must carry.
+///
+/// Batches of events form one chain, which receivers compare. Heads form another, so that no two heads have the same
+/// bytes, since iroh-gossip would drop the second as a duplicate.
 #[derive(Debug, Default)]
 pub struct OutChains {
     chains: HashMap<(PublicKey, u64), Sent>,
-    /// Each author's epoch that sent last.
+    /// The epoch in which each publisher last sent.
     latest: HashMap<PublicKey, u64>,
     started: u64,
     uses: u64,
@@ -355,11 +359,11 @@ struct Sent {
 }
 
 impl OutChains {
-    /// When this chain began, in ms; it begins now if it is not there. Later than every other of this process, whatever
-    /// the clock does, so that a chain that was forgotten and begun anew is told from the old one.
+    /// Returns the start time of a chain in milliseconds, starting the chain if it is unknown. A new start time is
+    /// later than all previous ones, whatever the clock does, so that a restarted chain can be told from the old one.
     ///
-    /// It begins anew too when another epoch of the author has sent since: programs that share a key publish in turn,
-    /// and to who has heard of the other alone an older chain is a recording.
+    /// The chain also restarts if another epoch of the same publisher has sent since. Programs that share a key publish
+    /// in turn, and a receiver that knows only the other epoch would take an older chain for a replay.
     pub fn started(
         &mut self,
         author: &PublicKey,
@@ -390,26 +394,26 @@ impl OutChains {
         self.started
     }
 
-    /// What the next batch of events names.
+    /// Returns the hash that the next batch of events must carry.
     pub fn previous(&self, author: &PublicKey, epoch: u64) -> [u8; HASH] {
         let sent = self.chains.get(&(*author, epoch));
         sent.map_or([0; HASH], |sent| sent.events)
     }
 
-    /// What the next head names.
+    /// Returns the hash that the next head must carry.
     pub fn previous_of_head(&self, author: &PublicKey, epoch: u64) -> [u8; HASH] {
         let sent = self.chains.get(&(*author, epoch));
         sent.map_or([0; HASH], |sent| sent.heads)
     }
 
-    /// A batch of events went out.
+    /// Records a batch of events that was sent.
     pub fn sent(&mut self, author: &PublicKey, epoch: u64, batch: &[u8]) {
         if let Some(sent) = self.chains.get_mut(&(*author, epoch)) {
             sent.events = hash(batch);
         }
     }
 
-    /// A head went out.
+    /// Records a head that was sent.
     pub fn head_sent(&mut self, author: &PublicKey, epoch: u64, head: &[u8]) {
         if let Some(sent) = self.chains.get_mut(&(*author, epoch)) {
             sent.heads = hash(head);

@@ -1,13 +1,14 @@
 //! Signed chunks: an event that fits no batch travels in pieces, ahead of the batch that announces it by size and hash.
 //!
 //! ```text
-//! 1 version (1)   1 kind (2)   32 signer   32 author   8 epoch   8 seq   32 BLAKE3 of the event   4 its size
-//! 4 offset   the data   64 Ed25519 by the signer over "iroh-broker chunk v1\0", the topic, and BLAKE3 of all of the above
+//! 1 version (1)   1 kind (2)   32 signer   32 publisher   8 epoch   8 seq   32 BLAKE3 of the event   4 its size
+//! 4 offset   the data
+//! 64 Ed25519 by the signer over "iroh-broker chunk v1\0", the topic, and BLAKE3 of all of the above
 //! ```
 //!
-//! Each chunk is signed so that a member cannot spoil another publisher's event with one false piece. An event is handed
-//! out only when it is whole, matches its hash, and a valid batch of the same signer has announced that hash. Whatever
-//! fails is a gap to the subscriber, which the hub repairs by stream. Pure: no pyo3 or tokio, and time is an argument.
+//! Each chunk is signed so that a member cannot spoil another publisher's event with one forged piece. An event is
+//! delivered only when it is complete, matches its hash, and a valid batch of the same signer has announced that hash.
+//! Any failure is a gap to the subscriber, which the hub repairs by stream.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -35,9 +36,9 @@ const EVENT_COST: usize = MAX_HELD_BYTES / 1024;
 /// Identifies the event that a chunk belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct EventId {
-    /// Who signed the chunk or the announcement.
+    /// The NodeId that signed the chunk or the announcement.
     pub signer: PublicKey,
-    /// Who published the event.
+    /// The NodeId that published the event.
     pub author: PublicKey,
     /// The publisher's epoch.
     pub epoch: u64,
@@ -45,7 +46,7 @@ pub struct EventId {
     pub seq: u64,
     /// BLAKE3 of the whole event.
     pub hash: [u8; HASH],
-    /// Bytes of the whole event.
+    /// The size of the whole event in bytes.
     pub size: u32,
 }
 
@@ -58,7 +59,7 @@ pub struct Chunk {
     data: Bytes,
 }
 
-/// Whether a gossip message claims to be a chunk and not a batch.
+/// Returns whether a gossip message claims to be a chunk and not a batch.
 pub fn is_chunk(message: &[u8]) -> bool {
     message.starts_with(&[VERSION, KIND])
 }
@@ -154,7 +155,7 @@ impl Unfinished {
     }
 }
 
-/// Puts the events of one swarm together again.
+/// Reassembles the chunked events of one swarm.
 #[derive(Debug, Default)]
 pub struct Reassembly {
     events: HashMap<EventId, Unfinished>,
@@ -184,7 +185,7 @@ impl Reassembly {
         self.finish(&id)
     }
 
-    /// The events of which a chunk has arrived after `since`.
+    /// Returns the incomplete events of which a chunk has arrived since `since`.
     pub fn arriving(&self, since: Duration) -> impl Iterator<Item = &EventId> {
         let active = move |event: &Unfinished| event.bytes > 0 && event.touched >= since;
         let events = self.events.iter();
@@ -196,7 +197,7 @@ impl Reassembly {
         self.drop_oldest_while(|_, touched| touched + EXPIRY <= now);
     }
 
-    /// Memory that is held, as counted against [`MAX_HELD_BYTES`].
+    /// Returns the memory in use, as counted against [`MAX_HELD_BYTES`].
     pub fn held_bytes(&self) -> usize {
         self.cost
     }
@@ -234,7 +235,7 @@ impl Reassembly {
         Some(event)
     }
 
-    /// `condition` gets the memory that is held, and when the oldest event was last touched.
+    /// Drops the oldest event while `condition` holds for the memory in use and the time of that event's last activity.
     fn drop_oldest_while(&mut self, condition: impl Fn(usize, Duration) -> bool) {
         while let Some((&id, oldest)) = self.events.iter().min_by_key(|(_, event)| event.touched)
             && condition(self.cost, oldest.touched)

@@ -1,4 +1,6 @@
-//! How connections end: the application close codes, their reasons, and what an ending looks like to Python.
+//! The application close codes and their reasons, and how the end of a connection is reported to Python.
+//!
+//! Peers receive the reason texts, so they are part of the wire format.
 
 use std::time::Duration;
 
@@ -7,40 +9,40 @@ use iroh::endpoint::ConnectionError;
 
 use crate::wire::frame::Fault;
 
-/// This side ends normally.
+/// A normal close.
 pub const NORMAL: u32 = 0;
-/// The process or endpoint stops.
+/// The process or endpoint is stopping.
 pub const GOING_AWAY: u32 = 1;
-/// A frame of length 0.
+/// The peer sent a frame of length 0.
 pub const EMPTY_FRAME: u32 = 16;
-/// A frame above the limit.
+/// The peer sent a frame above the size limit.
 pub const FRAME_TOO_LARGE: u32 = 17;
 /// The stream ended inside a frame.
 pub const CUT_SHORT: u32 = 18;
-/// The peer is not in the allow set.
+/// The peer is not on the allow list.
 pub const NOT_ADMITTED: u32 = 32;
-/// The peer is in the deny set.
+/// The peer is on the deny list.
 pub const BANNED: u32 = 33;
-/// A stream beside the one that a connection has.
+/// The peer opened a second stream.
 pub const SECOND_STREAM: u32 = 36;
-/// No stream or no first frame in time.
+/// The peer did not open a stream or send its first frame in time.
 pub const NO_STREAM: u32 = 37;
-/// A gossip neighbour that does not read.
+/// A gossip neighbour stopped reading.
 pub const SLOW_CONSUMER: u32 = 38;
-/// A frame was not whole in time.
+/// A frame did not arrive completely in time.
 pub const SLOW_FRAME: u32 = 39;
 
-/// A close code and its reason, as they go over the wire.
+/// A close code and its reason, as they are sent to the peer.
 #[derive(Debug, Clone)]
 pub struct Close {
-    /// Application close code.
+    /// The application close code.
     pub code: u32,
-    /// For a human.
+    /// The human-readable reason.
     pub reason: String,
 }
 
 impl Close {
-    /// From its parts.
+    /// Creates a close from a code and a reason.
     pub fn new(code: u32, reason: impl Into<String>) -> Self {
         Self {
             code,
@@ -49,12 +51,12 @@ impl Close {
     }
 }
 
-/// The endpoint closes.
+/// Returns the close for an endpoint that is shutting down.
 pub fn going_away() -> Close {
     Close::new(GOING_AWAY, "going away")
 }
 
-/// The peer is not in the allow set.
+/// Returns the close for a peer that is not on the allow list.
 pub fn not_admitted(peer: &PublicKey) -> Close {
     Close::new(
         NOT_ADMITTED,
@@ -62,12 +64,12 @@ pub fn not_admitted(peer: &PublicKey) -> Close {
     )
 }
 
-/// The peer is in the deny set.
+/// Returns the close for a peer that is on the deny list.
 pub fn banned() -> Close {
     Close::new(BANNED, "banned: this NodeId is on this node's deny list")
 }
 
-/// The peer is not in the peers set.
+/// Returns the close for a peer that is not allowed to gossip with this node.
 pub fn no_peer(peer: &PublicKey) -> Close {
     Close::new(
         NOT_ADMITTED,
@@ -75,7 +77,7 @@ pub fn no_peer(peer: &PublicKey) -> Close {
     )
 }
 
-/// The peer was in the peers set.
+/// Returns the close for a peer that was removed from the gossip peers.
 pub fn unpeered() -> Close {
     Close::new(
         BANNED,
@@ -83,7 +85,7 @@ pub fn unpeered() -> Close {
     )
 }
 
-/// The peer sent too much that does not hold.
+/// Returns the close for a peer that originated too many invalid batches.
 pub fn shunned() -> Close {
     Close::new(
         BANNED,
@@ -91,17 +93,17 @@ pub fn shunned() -> Close {
     )
 }
 
-/// Newer connections with the same peer have taken its place, or nobody uses it.
+/// Returns the close for a gossip connection that is unused or has been superseded by newer ones.
 pub fn unused() -> Close {
     Close::new(NORMAL, "this gossip connection is not used any more")
 }
 
-/// A gossip connection between two spokes found no direct path.
+/// Returns the close for a gossip connection between two spokes that found no direct path.
 pub fn relayed() -> Close {
     Close::new(NORMAL, "gossip between spokes needs a direct path")
 }
 
-/// A gossip peer does not answer, or takes nothing.
+/// Returns the close for a gossip peer that does not respond or does not read.
 pub fn stalled(silent: Duration) -> Close {
     Close::new(
         SLOW_CONSUMER,
@@ -112,12 +114,12 @@ pub fn stalled(silent: Duration) -> Close {
     )
 }
 
-/// The relay that brought everything is gone, and there are others.
+/// Returns the close for a connection whose relay was lost or replaced.
 pub fn relay_lost(why: &str) -> Close {
     Close::new(NORMAL, why)
 }
 
-/// A frame against the rules.
+/// Returns the close for a frame with an invalid length.
 pub fn bad_frame(fault: Fault) -> Close {
     match fault {
         Fault::Empty => Close::new(
@@ -131,7 +133,7 @@ pub fn bad_frame(fault: Fault) -> Close {
     }
 }
 
-/// The stream ended inside a frame.
+/// Returns the close for a stream that ended inside a frame.
 pub fn cut_short(held: usize, announced: Option<u32>) -> Close {
     let whole = match announced {
         Some(size) => format!("{} bytes", u64::from(size) + 4),
@@ -143,7 +145,7 @@ pub fn cut_short(held: usize, announced: Option<u32>) -> Close {
     )
 }
 
-/// A second stream.
+/// Returns the close for a peer that opened a second stream.
 pub fn second_stream(kind: &str) -> Close {
     Close::new(
         SECOND_STREAM,
@@ -153,7 +155,7 @@ pub fn second_stream(kind: &str) -> Close {
     )
 }
 
-/// No stream or no first frame in time.
+/// Returns the close for a peer that did not open a stream or send its first frame in time.
 pub fn no_stream(what: &str, limit: Duration) -> Close {
     Close::new(
         NO_STREAM,
@@ -161,7 +163,7 @@ pub fn no_stream(what: &str, limit: Duration) -> Close {
     )
 }
 
-/// A frame was not whole in time.
+/// Returns the close for a frame that did not arrive completely in time.
 pub fn slow_frame(held: usize, announced: Option<u32>, limit: Duration) -> Close {
     let whole = announced.map_or("header".to_owned(), |size| {
         (u64::from(size) + 4).to_string()
@@ -175,19 +177,19 @@ pub fn slow_frame(held: usize, announced: Option<u32>, limit: Duration) -> Close
     )
 }
 
-/// A connection's end as the CLOSED item tells it.
+/// How a connection ended, as reported in the `CLOSED` inbox item.
 #[derive(Debug, Clone)]
 pub struct Ended {
-    /// Application close code; `None` when the path died without one.
+    /// The application close code; `None` if the connection ended without one.
     pub code: Option<u64>,
-    /// For a human.
+    /// The human-readable reason.
     pub reason: String,
     /// Whether the peer closed it.
     pub remote: bool,
 }
 
 impl Ended {
-    /// This side closed it.
+    /// Describes a close by this side.
     pub fn here(close: &Close) -> Self {
         Self {
             code: Some(close.code.into()),
@@ -196,7 +198,7 @@ impl Ended {
         }
     }
 
-    /// The peer finished its stream and said nothing else.
+    /// Describes a peer that finished its stream and sent no close code.
     pub fn finished() -> Self {
         Self {
             code: Some(NORMAL.into()),
@@ -205,7 +207,7 @@ impl Ended {
         }
     }
 
-    /// What QUIC says.
+    /// Describes a connection that ended with this QUIC error.
     pub fn lost(error: &ConnectionError) -> Self {
         let (code, reason, remote) = match error {
             ConnectionError::ApplicationClosed(close) => (

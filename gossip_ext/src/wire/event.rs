@@ -1,31 +1,34 @@
-//! One event's JSON, as far as gossip must look into it: whether the message says of itself what its batch says of it,
-//! and the parts that a batch may leave out. Not here: whether the rest is JSON at all; who decodes it finds that out.
-//! Pure: no pyo3, iroh or tokio, so that tests and a fuzzer take this file by path.
+//! A minimal scanner for an event's JSON. It checks that an event's own fields agree with its batch, and finds the
+//! parts that a batch can omit.
+//!
+//! A message is split into its detail and its tail, which is the text after the sequence number. The scanner does not
+//! validate the JSON; the decoder in Python does.
 
 use std::ops::Range;
 
 use memchr::memchr2;
 
-/// Decimal digits of a u64, at most.
+/// The most decimal digits of a u64.
 const DIGITS: usize = 20;
 
-/// Levels of arrays and objects in [`parts`]. Who decodes it has a limit too, of all levels of the message; far below it
-/// nobody needs to count again.
+/// The deepest nesting that [`are_safe_parts`] accepts. The decoder has its own limit for the whole message, and this
+/// one is so far below it that the depth need not be counted again.
 const LEVELS: usize = 64;
 
-/// What a batch says of each of its events.
+/// The `meta` members that a batch's header supplies for each of its events.
 const SAID: [&[u8]; 3] = [b"author", b"epoch", b"seq"];
 
-/// Bytes that every template of [`Template::new`] holds beside its topic.
+/// The bytes that every [`Template`] holds in addition to its topic.
 const FIXED: usize =
     br#"{"type":"","detail":,"meta":{"author":"","epoch":"","seq":"#.len() + 64 + 16;
 
-/// Bytes that [`Template::join`] adds to a detail and a tail.
+/// Returns the number of bytes that [`Template::join`] adds to a detail and a tail.
 pub fn left_out(topic: &str, seq: u64) -> usize {
     FIXED + topic.len() + decimal(seq, &mut [0; DIGITS]).len()
 }
 
-/// The events of one topic, author and epoch: they differ in their number, their detail and what follows the number.
+/// The text that all events of one topic, publisher and epoch have in common. They differ only in their sequence
+/// number, detail and tail.
 #[derive(Debug, Clone)]
 pub struct Template {
     topic: String,
@@ -36,7 +39,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// `author` and `epoch` as they are written in JSON: hex digits.
+    /// Creates a template. `publisher` and `epoch` are hex digits, as they are written in JSON.
     pub fn new(topic: &str, author: String, epoch: String) -> Self {
         let before = format!(r#"{{"type":"{topic}","detail":"#).into_bytes();
         let between = format!(r#","meta":{{"author":"{author}","epoch":"{epoch}","seq":"#);
@@ -49,8 +52,8 @@ impl Template {
         }
     }
 
-    /// Where the detail and the tail of this message are, when it has the shape that orjson gives ours; the rest is in
-    /// the template. What [`Self::join`] makes of them is the same bytes, since every other byte was compared here.
+    /// Returns the ranges of a message's detail and tail, if the message has the layout that orjson gives our events.
+    /// All other bytes are compared with the template, so [`Self::join`] restores exactly the same message.
     pub fn split(&self, message: &[u8], seq: u64) -> Option<(Range<usize>, Range<usize>)> {
         if !message.starts_with(&self.before) {
             return None;
@@ -59,7 +62,7 @@ impl Template {
         let number = decimal(seq, &mut number);
         let start = self.before.len();
         let fixed = self.between.len() + number.len();
-        // From the end: the detail may hold the same words and much after them, what follows the number is short.
+        // Search from the end: the detail may be long and contain the same text, while the tail is short.
         (start..(message.len() + 1).saturating_sub(fixed))
             .rev()
             .find(|at| {
@@ -69,7 +72,7 @@ impl Template {
             .map(|at| (start..at, at + fixed..message.len()))
     }
 
-    /// Appends the message again.
+    /// Appends the message that consists of the template, a detail, a sequence number and a tail.
     pub fn join(&self, out: &mut Vec<u8>, detail: &[u8], seq: u64, tail: &[u8]) {
         let mut number = [0; DIGITS];
         let number = decimal(seq, &mut number);
@@ -78,8 +81,8 @@ impl Template {
         }
     }
 
-    /// Whether the message says of itself that it is this topic's, author's and epoch's event `seq`, each once and
-    /// without escapes, so that no decoder reads it otherwise. Of text that is not JSON it may say anything.
+    /// Returns whether the message's own fields give this topic, publisher, epoch and `seq`. Each must occur once and
+    /// without escapes, so that all decoders agree. For text that is not JSON, the result is arbitrary.
     pub fn fits(&self, message: &[u8], seq: u64) -> bool {
         let mut number = [0; DIGITS];
         let number = decimal(seq, &mut number);
@@ -140,14 +143,16 @@ fn quoted(value: &[u8], text: &str) -> bool {
         == Some(text.as_bytes())
 }
 
-/// Whether the detail is one value and the tail only adds members to `meta`, none of which a batch says: then what
-/// [`Template::join`] makes of them `fits`, and nobody needs it to read them. So too in a list of many, if that is JSON as
-/// a whole: every value ends where it seems to.
+/// Returns whether the detail is exactly one value, and the tail only adds `meta` members that the batch does not
+/// supply.
+///
+/// If so, the result of [`Template::join`] passes [`Template::matches`], and the parts can be decoded without joining
+/// them. That also holds in a list of many parts, if the list is valid JSON as a whole.
 pub fn parts(detail: &[u8], tail: &[u8]) -> bool {
     is_value(detail) && adds(tail).is_some()
 }
 
-/// The members that a tail of [`parts`] adds to `meta`, between braces.
+/// Returns the members that a tail adds to `meta`, without braces. The tail must have passed [`are_safe_parts`].
 pub fn added(tail: &[u8]) -> &[u8] {
     match tail {
         [b',', members @ .., b'}', b'}'] => members,
@@ -173,8 +178,8 @@ fn adds(tail: &[u8]) -> Option<()> {
     (&tail[text.at..] == b"}}" && text.deepest <= LEVELS).then_some(())
 }
 
-/// Shows each member of an object: its key and its value's text. `None` when `take` refuses one, when the text is no
-/// object, or when a key is written with escapes and so might be any other.
+/// Calls `take` with the key and the value's text of each member of an object. Returns `None` if `take` returns false,
+/// if the text is not an object, or if a key contains escapes and so could equal any other.
 fn members<'a>(object: &'a [u8], mut take: impl FnMut(&'a [u8], &'a [u8]) -> bool) -> Option<()> {
     let mut text = Text::new(object);
     text.expect(b'{')?;
@@ -195,12 +200,12 @@ fn members<'a>(object: &'a [u8], mut take: impl FnMut(&'a [u8], &'a [u8]) -> boo
     (text.at == object.len()).then_some(())
 }
 
-/// A place in a JSON text. Brackets are counted, not matched, and words are not read: on JSON that is exact, and for
-/// what is not JSON nobody asks.
+/// A cursor in JSON text. It counts brackets without matching them, and skips literals without parsing them. That is
+/// exact for valid JSON, and invalid JSON is rejected later by the decoder.
 struct Text<'a> {
     bytes: &'a [u8],
     at: usize,
-    /// Levels of the deepest value so far.
+    /// The deepest nesting seen so far.
     deepest: usize,
 }
 
@@ -223,7 +228,8 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Takes this byte, and the space before it; stays before the byte that is another.
+    /// Skips whitespace and then consumes this byte. If another byte follows, it stops before that one and returns
+    /// `None`.
     fn expect(&mut self, byte: u8) -> Option<()> {
         self.skip_space();
         (self.peek() == Some(byte)).then(|| self.at += 1)
@@ -237,7 +243,7 @@ impl<'a> Text<'a> {
         (!key.contains(&b'\\')).then_some(key)
     }
 
-    /// Any value's text, without the space around it.
+    /// Consumes any value and returns its text, without surrounding whitespace.
     fn value(&mut self) -> Option<&'a [u8]> {
         self.skip_space();
         let start = self.at;
@@ -261,7 +267,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// An array or object. A count and no recursion: the nesting is the peer's choice.
+    /// Skips an array or object. It counts the depth and does not recurse, because the peer controls the nesting.
     fn skip_nested(&mut self) -> Option<()> {
         let mut depth = 0_usize;
         loop {

@@ -1,26 +1,26 @@
-//! Frames: 4 bytes, big-endian length N, then N bytes. Pure: no pyo3, iroh or tokio, so that a fuzzer takes this file by path.
+//! The frame format: a 4-byte big-endian length N, followed by N bytes of payload.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes of a frame's length prefix.
+/// The size of a frame's length prefix in bytes.
 pub const HEADER: usize = 4;
 
-/// What a peer did against the frame rules. The connection ends with it.
+/// A violation of the frame format by the peer. It ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// A length of zero: an event is at least `{}`.
+    /// The length is zero. The shortest valid message is `{}`.
     Empty,
-    /// A length above the limit, known from the header alone.
+    /// The length in the header exceeds the limit.
     TooLarge {
         /// The length that the header announced.
         size: u32,
-        /// The largest length taken.
+        /// The largest accepted length.
         limit: usize,
     },
 }
 
-/// Cuts a byte stream into payloads. It holds what has arrived of the unfinished frame and nothing else: memory follows
-/// the bytes that came, never the length that a header announced.
+/// Splits a byte stream into payloads. Its memory grows with the bytes that have arrived, never with the length that a
+/// header announces.
 #[derive(Debug)]
 pub struct Decoder {
     buffer: BytesMut,
@@ -28,7 +28,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// A decoder at a frame border. `limit` is the largest payload.
+    /// Creates a decoder that accepts payloads of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
@@ -36,7 +36,7 @@ impl Decoder {
         }
     }
 
-    /// Changes the largest payload, also for the unfinished frame.
+    /// Changes the payload limit. It also applies to a frame that has partly arrived.
     pub fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
     }
@@ -46,7 +46,8 @@ impl Decoder {
         self.buffer.extend_from_slice(data);
     }
 
-    /// The next whole payload; `None` when more bytes are needed. After a fault the decoder must not be used again.
+    /// Returns the next complete payload, or `None` if more bytes are needed. After an error, the decoder must not be
+    /// used.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, Fault> {
         let Some(size) = self.announced() else {
             if self.buffer.is_empty() {
@@ -73,14 +74,14 @@ impl Decoder {
         Ok(Some(self.buffer.split_to(length).freeze()))
     }
 
-    /// The length in the header of the unfinished frame, once all four bytes are here.
+    /// Returns the length that the incomplete frame announces, once its whole header has arrived.
     pub fn announced(&self) -> Option<u32> {
         self.buffer
             .first_chunk::<HEADER>()
             .map(|header| u32::from_be_bytes(*header))
     }
 
-    /// Bytes of the unfinished frame that have arrived, header included. 0 at a frame border.
+    /// Returns how many bytes of the incomplete frame have arrived, including its header; 0 at a frame boundary.
     pub fn held(&self) -> usize {
         self.buffer.len()
     }

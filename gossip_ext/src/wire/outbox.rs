@@ -1,4 +1,4 @@
-//! What waits to be written to one connection: two bounded lanes. Pure: no pyo3, iroh or tokio.
+//! The send queue of one connection: two bounded lanes with different priorities.
 
 use std::collections::VecDeque;
 
@@ -6,31 +6,34 @@ use bytes::{Bytes, BytesMut};
 
 use crate::wire::frame;
 
-/// The lane that goes first: calls, answers, registrations.
+/// The high-priority lane, for calls, replies and registrations.
 pub const CALLS: usize = 0;
-/// The lane that goes when CALLS is empty: topic events.
+/// The low-priority lane, for topic events. It is written only while `CALLS` is empty.
 pub const TOPICS: usize = 1;
 
-/// What TOPICS hands to QUIC in one go. A call that arrives meanwhile waits for at most this much (or one frame, if that is larger).
+/// The bytes of `TOPICS` that are handed to QUIC in one write. A call that is queued meanwhile waits for about this
+/// much, or for one frame if that is larger.
 pub const TOPICS_TURN: usize = 64 * 1024;
 
-/// A tail this long becomes a chunk of its own, so that a turn of TOPICS can end at a frame border near TOPICS_TURN.
+/// A lane's tail buffer becomes a chunk at this size, so that a write can end at a frame boundary near
+/// `TOPICS_WRITE_BYTES`.
 const TAIL_CUT: usize = 32 * 1024;
 
-/// Shared payloads below this are copied into the tail instead of queued by reference: a copy of 1 KiB costs less than a
-/// reference count, a queue entry and a segment in QUIC's send buffer, and a queue of tiny entries would outgrow its bound.
+/// Shared chunks below this size are copied into the tail and not queued by reference. Copying 1 KiB costs less than a
+/// reference count, a queue entry and a segment in QUIC's send buffer, and many tiny entries would use more memory than
+/// the lane's limit.
 const COPY_BELOW: usize = 1024;
 
-/// How a push ended.
+/// The result of adding frames to a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Push {
-    /// It is queued.
+    /// The frames were queued.
     Queued,
-    /// The lane is full. `drained` will report when it has room.
+    /// The lane is full. [`Outbox::mark_written`] reports when it has capacity again.
     Full,
 }
 
-/// Bytes on their way to QUIC.
+/// Frames that were taken from a lane for one write to QUIC.
 #[derive(Debug, Default)]
 pub struct Batch {
     /// Whole frames, in order.
@@ -42,12 +45,12 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Frames in it.
+    /// Returns the number of frames.
     pub fn frames(&self) -> u64 {
         self.frames as u64
     }
 
-    /// Bytes in it, headers included.
+    /// Returns the number of bytes, including frame headers.
     pub fn bytes(&self) -> u64 {
         self.bytes as u64
     }
@@ -61,7 +64,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Encodes the payloads, cut at frame borders.
+    /// Encodes the payloads into chunks that end at frame boundaries.
     pub fn encode<'a>(payloads: impl Iterator<Item = &'a [u8]>) -> Self {
         let (mut chunks, mut bytes) = (Vec::new(), 0);
         let (mut open, mut frames) = (BytesMut::new(), 0);
@@ -87,7 +90,7 @@ struct Lane {
     chunks: VecDeque<(Bytes, usize)>,
     tail: BytesMut,
     tail_frames: usize,
-    /// Queued and handed-out-but-unwritten bytes: what the bound is about.
+    /// The bytes that count against the limit: those queued, and those taken but not yet written.
     bytes: usize,
     frames: usize,
     limit: usize,
@@ -107,7 +110,8 @@ impl Lane {
         }
     }
 
-    /// A lane with nothing queued takes anything, or a payload above the bound could never be sent.
+    /// Returns whether `bytes` fit, and records a refusal. An empty lane accepts any size; otherwise a payload above
+    /// the limit could never be sent.
     fn admits(&mut self, bytes: usize) -> bool {
         let fits = self.bytes == 0 || self.bytes + bytes <= self.limit;
         self.refused |= !fits;
@@ -141,7 +145,7 @@ impl Lane {
             chunks.push(chunk);
         }
         if self.chunks.is_empty() {
-            // An idle connection must not keep the ring of its last burst.
+            // An idle connection must not keep the queue's allocation from its last burst.
             self.chunks = VecDeque::new();
         }
         (chunks, bytes, frames)
@@ -152,12 +156,12 @@ impl Lane {
 #[derive(Debug)]
 pub struct Outbox {
     lanes: [Lane; 2],
-    /// Set by a close: what is in CALLS is still written, nothing else is taken.
+    /// Whether the connection is closing. `CALLS` is still written, `TOPICS` is not, and new frames are refused.
     pub closing: bool,
 }
 
 impl Outbox {
-    /// Empty lanes with their bounds in bytes.
+    /// Creates empty lanes with these limits in bytes.
     pub fn new(calls_limit: usize, topics_limit: usize) -> Self {
         Self {
             lanes: [Lane::new(calls_limit), Lane::new(topics_limit)],
@@ -208,7 +212,8 @@ impl Outbox {
         Push::Queued
     }
 
-    /// The next bytes to write: all of CALLS, else a turn of TOPICS. They stay counted until `written`.
+    /// Takes the next frames to write: all of `CALLS`, or else a part of `TOPICS`. They count against the lane's limit
+    /// until [`Self::mark_written`].
     pub fn take(&mut self) -> Option<Batch> {
         for (lane, turn) in [(CALLS, usize::MAX), (TOPICS, TOPICS_TURN)] {
             if lane == TOPICS && self.closing {
@@ -227,7 +232,8 @@ impl Outbox {
         None
     }
 
-    /// QUIC has the batch. True when its lane had refused a push and is now below half its bound.
+    /// Releases a batch that QUIC has accepted. Returns true if its lane had refused a push and is now at most half
+    /// full.
     pub fn written(&mut self, batch: &Batch) -> bool {
         let lane = &mut self.lanes[batch.lane];
         lane.bytes -= batch.bytes;
@@ -239,7 +245,7 @@ impl Outbox {
         room
     }
 
-    /// Queued bytes and frames of both lanes.
+    /// Returns the queued bytes and frames of both lanes together.
     pub fn queued(&self) -> (usize, usize) {
         let [calls, topics] = &self.lanes;
         (calls.bytes + topics.bytes, calls.frames + topics.frames)

@@ -1,11 +1,11 @@
-//! Whether what could go waits for more to go with it: a batch for a swarm, a write to a stream. Pure: time is an argument.
+//! Decides whether to delay a gossip batch or a stream write, so that more data can be sent with it.
 
 use std::time::Duration;
 
-/// How long a batch waits for more events after its first, at most.
+/// The longest time that a batch waits for more events after its first.
 pub const HOLD: Duration = Duration::from_millis(5);
 
-/// The pace of what goes into one swarm from here, as the last batch tells it.
+/// Estimates this endpoint's publishing rate in one swarm from its last batch.
 #[derive(Debug, Default)]
 pub struct Pace {
     last: Option<Last>,
@@ -18,9 +18,11 @@ struct Last {
 }
 
 impl Pace {
-    /// Whether a batch that begins `now` is worth holding: at this pace another event comes within [`HOLD`]. It is asked of
-    /// when the last batch began and not of when it went, or whoever publishes every 2 * HOLD would be held for ever after
-    /// the first time.
+    /// Returns whether a batch that begins `now` should wait, because at the current rate another event will arrive
+    /// within [`MAX_BATCH_DELAY`].
+    ///
+    /// The rate is measured from when the last batch began, not from when it was sent. Otherwise a publisher with an
+    /// interval of twice the delay would be delayed forever after the first time.
     pub fn holds(&self, now: Duration) -> bool {
         self.last.as_ref().is_some_and(|last| {
             let events = u32::try_from(last.events).unwrap_or(u32::MAX);
@@ -28,24 +30,24 @@ impl Pace {
         })
     }
 
-    /// A batch that began then has gone.
+    /// Records that a batch of `events` events, begun at `began`, was sent.
     pub fn sent(&mut self, began: Duration, events: usize) {
         self.last = Some(Last { began, events });
     }
 }
 
-/// Writes to a peer that sends nothing, from which on they are held back. PyPI's `iroh` 1.2.0 closes a connection of which
-/// its program has left some 2,050 small writes unread.
+/// After this many writes without a frame from the peer, small writes are throttled. PyPI's `iroh` 1.2.0 closes a
+/// connection on which its program has left about 2,050 small writes unread.
 pub const UNREAD_WRITES: u32 = 256;
 
-/// The time between two writes that are held back: who reads nothing for 9 s is not written that much.
+/// The time between two throttled writes. At this rate, a peer that reads nothing for 9 s stays below that limit.
 pub const WRITE_GAP: Duration = Duration::from_millis(5);
 
-/// With so much to write there is nothing to wait for: QUIC fills its packets.
+/// Writes of at least this size are never delayed, because they fill QUIC's packets anyway.
 const FULL_WRITE: usize = 16 * 1024;
 
-/// What a peer may not have read of one connection. That it reads shows in what it sends: answers, acknowledgements,
-/// credit.
+/// Throttles small writes to a peer that may not be reading. Any frame from the peer, such as a reply, an
+/// acknowledgement or credit, counts as evidence that it reads.
 #[derive(Debug, Default)]
 pub struct Unread {
     writes: u32,
@@ -54,14 +56,14 @@ pub struct Unread {
 }
 
 impl Unread {
-    /// How long the next write waits, with that many bytes to write.
+    /// Returns how long to delay the next write of `bytes` bytes, or `None` for no delay.
     pub fn wait(&self, now: Duration, bytes: usize) -> Option<Duration> {
         let gone = now.saturating_sub(self.last);
         (self.writes >= UNREAD_WRITES && bytes < FULL_WRITE && gone < WRITE_GAP)
             .then(|| WRITE_GAP - gone)
     }
 
-    /// A write has gone, and the peer has sent that many frames since the connection began.
+    /// Records a write. `frames_received` is the number of frames that the peer has sent since the connection opened.
     pub fn wrote(&mut self, now: Duration, heard: u64) {
         self.last = now;
         self.writes = if heard == self.heard {

@@ -1,5 +1,5 @@
-//! Opens batches that came together. A signature costs more to check than all the rest, and one is enough for a chain: who
-//! signs a batch says with it which bytes its previous one was. Pure, as verify.rs is.
+//! Verifies batches that arrived together. Checking a signature costs more than all other work, and one check covers a
+//! whole chain, because each signed batch carries the hash of its signer's previous one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,18 +9,20 @@ use iroh::PublicKey;
 use crate::wire::batch::{HASH, hash};
 use crate::wire::verify::{Fault, Memory, Opened, open_vouched};
 
-/// A message, opened, and its hash.
+/// The result of verifying one message, and the message's hash.
 #[derive(Debug)]
 pub struct Checked {
-    /// The batch, or why it is none.
+    /// The decoded batch, or the reason why it is invalid.
     pub opened: Result<Arc<Opened>, Fault>,
-    /// Of the whole message.
+    /// The hash of the whole message.
     pub hash: [u8; HASH],
 }
 
-/// Opens each, the last first: a batch whose signature holds vouches for the one that it names as its signer's previous,
-/// at whose signature nobody needs to look then, and so on. Nobody can vouch for batches of another signer. One that comes
-/// for the second time has another swarm of the process to hear it, and is kept for the third.
+/// Verifies each message, starting with the last. A valid batch vouches for its signer's previous batch, whose
+/// signature then needs no check. It cannot vouch for another signer's batch.
+///
+/// A batch that arrives for the second time shows that several swarms of this process receive it, so it is cached for
+/// the next one.
 pub fn open(topic: &str, run: &[Option<&[u8]>], memory: &mut Memory) -> Vec<Option<Checked>> {
     let mut vouched = HashSet::new();
     let mut open_one = |data: &[u8]| {

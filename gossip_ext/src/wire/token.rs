@@ -1,17 +1,17 @@
-//! A NodeId's word for another one, to a relay that knows the first. Pure: no pyo3, tokio or sockets.
+//! Relay tokens, with which a NodeId on a relay's allow list (the sponsor) gets another one (the guest) admitted.
 
 use std::str::FromStr;
 
 use iroh::{PublicKey, SecretKey, Signature};
 
-/// What a prober's key is made with, and what a token signs: neither can be taken for anything else that a key is used for.
+/// Domain separation strings for deriving a prober's key and for signing a token.
 const PROBER: &str = "iroh-broker 2026 relay prober";
 const VOUCH: &[u8] = b"iroh-broker relay vouch 1\0";
 
-/// How a token begins: the version of its form.
+/// The prefix of a token, which gives the version of its format.
 const PREFIX: &str = "vouch1.";
 
-/// The identity of the prober of a key: always the same one.
+/// Derives the key of an endpoint's prober. The same owner always gets the same key.
 pub fn prober(owner: &SecretKey) -> SecretKey {
     SecretKey::from_bytes(&blake3::derive_key(PROBER, &owner.to_bytes()))
 }
@@ -20,7 +20,8 @@ fn message(guest: &PublicKey) -> Vec<u8> {
     [VOUCH, guest.as_bytes()].concat()
 }
 
-/// `sponsor` vouches for `guest`. Of no use to anybody else: a relay takes it from the guest alone, who proves to be it.
+/// Creates the token with which `sponsor` vouches for `guest`. It is useless to anyone else, because a relay accepts it
+/// only from the authenticated guest.
 pub fn vouch(sponsor: &SecretKey, guest: &PublicKey) -> String {
     let signature = sponsor.sign(&message(guest));
     let hex: String = signature
@@ -31,7 +32,7 @@ pub fn vouch(sponsor: &SecretKey, guest: &PublicKey) -> String {
     format!("{PREFIX}{}.{hex}", sponsor.public())
 }
 
-/// Who vouches for `guest` with this token; `None` when nobody does.
+/// Verifies a token for `guest` and returns its sponsor, or `None` if the token is invalid.
 pub fn sponsor(token: &str, guest: &PublicKey) -> Option<PublicKey> {
     let (sponsor, hex) = token.strip_prefix(PREFIX)?.split_once('.')?;
     let sponsor = PublicKey::from_str(sponsor).ok()?;
@@ -40,6 +41,7 @@ pub fn sponsor(token: &str, guest: &PublicKey) -> Option<PublicKey> {
     Some(sponsor)
 }
 
+/// Decodes hex digits. Returns `None` if the text is not an even number of them.
 pub fn unhex(hex: &str) -> Option<Vec<u8>> {
     if !hex.len().is_multiple_of(2) || !hex.is_ascii() {
         return None;

@@ -1,19 +1,19 @@
-//! When a member of a swarm changes its place in iroh-gossip's broadcast tree (Plumtree). Pure: time is an argument.
+//! Decides when a member of a swarm changes its position in iroh-gossip's broadcast tree (Plumtree).
 //!
-//! Plumtree asks a neighbour for a message a fixed time after that neighbour announced it (a graft), and tells whoever
-//! sends a message a second time to stop (a prune). On a real network a burst waits in queues for longer than any fixed
-//! time. Every graft then brings duplicates, and crossing prunes cut the member off. Hence three rules:
+//! Plumtree requests a message from a neighbour a fixed time after that neighbour announced it (a graft), and tells a
+//! neighbour that sends a duplicate to stop (a prune). On a real network, a burst waits in queues for longer than any
+//! fixed time. Every graft then brings duplicates, and crossing prunes cut the member off. Three rules prevent that:
 //!
 //! 1. A graft waits until nothing new has arrived for some round trips. While messages arrive it waits longer, up to a
 //!    limit, so that a member still leaves a parent that is too slow.
 //! 2. A neighbour is pruned only if the newest message came from another one, which has not been pruned.
-//! 3. A prune stops one direction. The sender of a duplicate may have no other source than this member, so it goes on
+//! 3. A prune stops one direction. The sender of a duplicate may have no other source than this member, so it keeps
 //!    getting messages until it prunes this member in turn.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The shortest wait before a graft. Shorter, and a flood on one machine brings more messages twice.
+/// The shortest wait before a graft. With less, a flood on one machine causes more duplicates.
 pub const MIN_WAIT: Duration = Duration::from_millis(150);
 
 /// Round trips without a new message before a graft: QUIC needs two or three to replace a lost packet, and a
@@ -24,7 +24,7 @@ const SILENT_ROUND_TRIPS: u32 = 6;
 const BUSY_ROUND_TRIPS: u32 = 10;
 const MAX_WAIT: Duration = Duration::from_millis(800);
 
-/// Announced messages that are waited for. Beyond it the oldest is due at once.
+/// The most announced messages that are waited for. Beyond it, the oldest graft is due immediately.
 const MAX_PENDING: usize = 16_384;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ struct Pending<T> {
 #[derive(Debug)]
 pub struct Tree<P, T> {
     pending: VecDeque<Pending<T>>,
-    /// Who sent the newest message, and when.
+    /// The sender of the newest message, and when it arrived.
     parent: Option<(P, Duration)>,
     /// Neighbours that this member has pruned, and those that have pruned it.
     pruned: Vec<P>,
@@ -72,7 +72,7 @@ impl<P: PartialEq, T> Tree<P, T> {
         });
     }
 
-    /// When the oldest graft is due, if no message arrives meanwhile.
+    /// Returns when the oldest graft is due, if no message arrives in the meantime.
     pub fn next_due(&self, round_trip: Duration) -> Option<Duration> {
         let since = self.pending.front()?.since;
         if self.pending.len() > MAX_PENDING {
@@ -119,7 +119,7 @@ impl<P: PartialEq, T> Tree<P, T> {
         }
     }
 
-    /// Whether a neighbour is to get whole messages.
+    /// Returns whether a neighbour should get whole messages and not just announcements.
     pub fn wants_messages(&self, peer: &P) -> bool {
         !self.pruned_by.contains(peer)
     }

@@ -1,5 +1,5 @@
-//! Opens signed batches (batch.rs has their layout): layout, topic, signature, and that every event is the one that
-//! its batch says. Pure: no pyo3 or tokio, no clock. Not here: who may sign for whom, duplicates and rates.
+//! Decodes and verifies signed batches: their layout (see `batch.rs`), topic and signature, and that each event agrees
+//! with its batch. Permissions are checked in `gossip/swarm.rs`, and duplicates and rates in `chain.rs`.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::wire::batch::{
 };
 use crate::wire::event::{self, Template};
 
-/// Why bytes are no batch of this topic.
+/// The reason why a message is not a valid batch or chunk of this topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// They break the layout, or an event says of itself what its batch does not.
+    /// The layout is invalid, or an event's own fields contradict its batch.
     Malformed(&'static str),
-    /// Another topic's.
+    /// The batch belongs to another topic.
     WrongTopic,
-    /// Not the signer's signature.
+    /// The signature was not made by the signer.
     BadSignature,
 }
 
 impl Fault {
-    /// The counter's name.
+    /// Returns the name of the counter for this fault.
     pub fn name(self) -> &'static str {
         match self {
             Self::Malformed(_) => "malformed",
@@ -50,20 +50,20 @@ impl std::fmt::Display for Fault {
 /// One event of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item {
-    /// The whole JSON message. It says of itself that it is this topic's, author's, epoch's and number's; whether the
-    /// rest of it is JSON has not been looked at.
+    /// The whole JSON message. Its topic, publisher, epoch and sequence number agree with the batch. The rest has not
+    /// been validated as JSON.
     Message(Bytes),
-    /// What its batch does not say of it, a detail and a tail (event.rs) that no decoder reads otherwise; whether they are
-    /// JSON has not been looked at.
+    /// Only the detail and the tail (see `event.rs`), which all decoders delimit the same way. They have not been
+    /// validated as JSON.
     Parts {
-        /// One after the other.
+        /// The detail, directly followed by the tail.
         text: Bytes,
-        /// Where the tail begins.
+        /// The offset of the tail in `text`.
         tail: usize,
     },
-    /// An event that fits no batch, to be had over a stream.
+    /// An event that fits no batch, and must be fetched over a stream or reassembled from chunks.
     Reference {
-        /// Of the message.
+        /// The size of the message in bytes.
         size: u32,
         /// BLAKE3 of the message.
         hash: [u8; HASH],
@@ -71,7 +71,7 @@ pub enum Item {
 }
 
 impl Item {
-    /// Of what of it is here.
+    /// Returns the bytes of the event that this item holds.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Message(text) | Self::Parts { text, .. } => text.len(),
@@ -79,12 +79,12 @@ impl Item {
         }
     }
 
-    /// Whether it came, and was not only named.
+    /// Returns whether the item holds the event and not just a reference to it.
     pub fn is_here(&self) -> bool {
         !matches!(self, Self::Reference { .. })
     }
 
-    /// Detail and tail, when it has these.
+    /// Returns the detail and the tail, if the event is stored as parts.
     pub fn parts(&self) -> Option<(&[u8], &[u8])> {
         match self {
             Self::Parts { text, tail } => Some(text.split_at(*tail)),
@@ -93,34 +93,35 @@ impl Item {
     }
 }
 
-/// A batch whose layout and signature hold.
+/// A decoded batch whose layout and signature are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened {
-    /// What it says of itself.
+    /// The batch's header.
     pub header: Header,
     /// The events from `header.first` on; none in a head.
     pub items: Vec<Item>,
 }
 
 impl Opened {
-    /// Of memory.
+    /// Returns the memory that the batch uses.
     fn bytes(&self) -> usize {
         let texts: usize = self.items.iter().map(Item::bytes).sum();
         size_of::<Self>() + self.items.len() * size_of::<Item>() + texts
     }
 }
 
-/// Keys that a [`Memory`] has ready, of 200 bytes each: more authors than speak at the same time.
+/// The most parsed keys, of 200 bytes each, in a [`BatchCache`]. This exceeds the number of concurrent publishers.
 const KEYS: usize = 256;
 
-/// Batches whose signature a [`Memory`] knows to hold, and as many older ones: what is under way in all swarms of a process.
+/// The hashes of verified batches in each of a [`BatchCache`]'s two generations. This covers the batches in flight in
+/// all swarms of a process.
 const HELD: usize = 512;
 
-/// Opened batches that a [`Memory`] keeps, a second of a flood, in bytes and in number.
+/// The limits on the decoded batches in a [`BatchCache`], in bytes and in number: about one second of a flood.
 const KEPT_BYTES: usize = 2 * 1024 * 1024;
 const KEPT: usize = 64;
 
-/// An opened batch that was heard more than once.
+/// A decoded batch that was received more than once.
 #[derive(Debug)]
 struct Kept {
     hash: [u8; HASH],
@@ -129,23 +130,23 @@ struct Kept {
     bytes: usize,
 }
 
-/// What is known of batches. One for all swarms of a process: its spokes hear the same ones.
+/// Caches verification work. All swarms of a process share one, because its spokes receive the same batches.
 #[derive(Debug, Default)]
 pub struct Memory {
-    /// Public keys, made ready to check signatures with, which takes a tenth of a check each time; a batch needs its
-    /// signer's twice and its author's once.
+    /// Parsed public keys. Parsing one takes a tenth of a signature check, and a batch needs its signer's key twice and
+    /// its publisher's once.
     keys: HashMap<[u8; HASH], VerifyingKey>,
-    /// Hashes of whole batches, signature and all: whoever brings the same bytes brings the same answer.
+    /// The hashes of verified batches, including their signatures, so equal hashes imply the same result.
     held: HashSet<[u8; HASH]>,
     older: HashSet<[u8; HASH]>,
-    /// The newest last.
+    /// The decoded batches, newest last.
     kept: VecDeque<Kept>,
-    /// Of all that is kept.
+    /// The memory that the decoded batches use.
     bytes: usize,
 }
 
 impl Memory {
-    /// `None` when these bytes are no key.
+    /// Returns the parsed key, or `None` if the bytes are not a valid key.
     fn ready(&mut self, bytes: [u8; HASH]) -> Option<VerifyingKey> {
         if let Some(key) = self.keys.get(&bytes) {
             return Some(*key);
@@ -158,12 +159,12 @@ impl Memory {
         Some(key)
     }
 
-    /// Whether the signature of a batch of this hash is known to hold.
+    /// Returns whether the signature of the batch with this hash is known to be valid.
     pub fn holds(&self, hash: &[u8; HASH]) -> bool {
         self.held.contains(hash) || self.older.contains(hash)
     }
 
-    /// It does.
+    /// Records that the signature of the batch with this hash is valid.
     pub fn held(&mut self, hash: [u8; HASH]) {
         if self.held.len() >= HELD {
             self.older = std::mem::take(&mut self.held);
@@ -171,14 +172,14 @@ impl Memory {
         self.held.insert(hash);
     }
 
-    /// A batch of this topic and hash, if it is kept: then these bytes have been opened, signature and all.
+    /// Returns the cached batch with this topic and hash. It has been fully verified.
     pub fn opened(&self, topic: &str, hash: &[u8; HASH]) -> Option<Arc<Opened>> {
         let mut newest_first = self.kept.iter().rev();
         let found = newest_first.find(|kept| kept.hash == *hash && kept.topic == topic)?;
         Some(found.opened.clone())
     }
 
-    /// Keeps it for the other swarms of the process, and lets go of the oldest.
+    /// Caches a decoded batch for the other swarms of the process, and evicts the oldest if necessary.
     pub fn keep(&mut self, topic: &str, hash: [u8; HASH], opened: Arc<Opened>) {
         let bytes = opened.bytes();
         self.bytes += bytes;
@@ -194,20 +195,20 @@ impl Memory {
         }
     }
 
-    /// How much is kept: batches, and their bytes.
+    /// Returns the number of cached batches and their bytes.
     pub fn kept(&self) -> (usize, usize) {
         (self.kept.len(), self.bytes)
     }
 }
 
-/// Opens a batch of `topic`. Total: whatever the bytes are, the answer is a batch or a fault. It allocates at most 64
-/// times the input's size (tiny events that leave much to the template), and 10 times before the signature was right.
+/// Decodes and verifies a batch of `topic`. It never panics, whatever the input. It allocates at most 64 times the
+/// input's size (for tiny templated events), and at most 10 times before the signature has been verified.
 pub fn open(topic: &str, data: &[u8]) -> Result<Opened, Fault> {
     open_vouched(topic, data, &mut Memory::default(), |_| false)
 }
 
-/// The same, without a look at the signature when `vouched` says that it is known to hold, or that the signer has vouched
-/// for these bytes another way: it has named their hash in a later batch whose signature was looked at.
+/// Does the same as [`open`], but skips the signature check if `vouched` returns true. That is correct if these bytes
+/// were verified before, or a later verified batch of the same signer carries their hash.
 pub fn open_vouched(
     topic: &str,
     data: &[u8],
@@ -233,7 +234,8 @@ pub fn open_vouched(
     Ok(Opened { header, items })
 }
 
-/// They share one buffer: an inbox takes them all, and soon.
+/// Validates the events and copies them into one shared buffer. Sharing is safe because the inbox takes and soon
+/// releases all of them together.
 fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, Fault> {
     let template = template(topic, header);
     let mut out = Vec::with_capacity(forms.iter().map(Form::bytes).sum());
@@ -274,12 +276,12 @@ fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, 
     Ok(forms.iter().zip(cuts).map(&mut cut).collect())
 }
 
-/// What makes messages of the parts of a batch's events.
+/// Returns the template that restores whole messages from the parts in a batch.
 pub fn template(topic: &str, header: &Header) -> Template {
     Template::new(topic, header.author.to_string(), epoch_text(header.epoch))
 }
 
-/// What is left of the bytes under the signature.
+/// A cursor over the unread part of a batch's signed bytes.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -319,7 +321,7 @@ impl<'a> Reader<'a> {
             .ok_or(Fault::Malformed("its signer or author is no key"))
     }
 
-    /// And the signer's key, ready.
+    /// Reads the header, and returns it with the signer's parsed key.
     fn header(&mut self, memory: &mut Memory) -> Result<(Header, VerifyingKey), Fault> {
         if self.array()? != [VERSION] {
             return Err(Fault::Malformed("its version is not 1"));

@@ -1,4 +1,4 @@
-//! An author, its events and their batches, for tests.
+//! Test helpers: a publisher, its events and their batches.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,7 @@ pub const LIMIT: usize = batch::usable(4_096);
 pub const CUT_SHORT: Fault = Fault::Malformed("it is cut short");
 pub const NOT_THIS_EVENT: Fault = Fault::Malformed("an event is not the one that its batch says");
 
-/// SplitMix64: the same numbers in every run.
+/// A SplitMix64 generator, so that every run uses the same numbers.
 pub struct Random(pub u64);
 
 impl Random {
@@ -39,13 +39,13 @@ pub fn secret(number: u8) -> SecretKey {
     SecretKey::from_bytes(&[number; 32])
 }
 
-/// Made once: a key costs more than all else that a test does for an event.
+/// Returns the test publisher's key. It is cached, because deriving it costs more than all other work per event.
 pub fn author() -> PublicKey {
     static AUTHOR: LazyLock<PublicKey> = LazyLock::new(|| secret(1).public());
     *AUTHOR
 }
 
-/// As orjson writes an event of ours; `more` follows the number.
+/// Formats an event as orjson writes it. `more` follows the sequence number.
 pub fn event_of(topic: &str, seq: u64, detail: &str, more: &str) -> String {
     let (author, epoch) = (author(), epoch_text(EPOCH));
     format!(
@@ -65,7 +65,7 @@ pub fn finish(builder: Builder) -> Bytes {
     builder.finish(&secret(1), [9; 32])
 }
 
-/// A batch of these messages, all of which it takes.
+/// Builds a batch of these messages, all of which must fit.
 pub fn batch_of(first: u64, messages: &[String]) -> Bytes {
     let mut builder = builder(first, LIMIT);
     for message in messages {
@@ -75,7 +75,7 @@ pub fn batch_of(first: u64, messages: &[String]) -> Bytes {
     finish(builder)
 }
 
-/// Of what is only named: nothing.
+/// Returns a batch's messages, with an empty string for each reference.
 pub fn messages(opened: &Opened) -> Vec<String> {
     whole(opened)
         .into_iter()
@@ -86,7 +86,7 @@ pub fn messages(opened: &Opened) -> Vec<String> {
         .collect()
 }
 
-/// Its items, those in parts made whole.
+/// Returns a batch's items, with parts joined into whole messages.
 pub fn whole(opened: &Opened) -> Vec<Item> {
     let header = &opened.header;
     let make = |(seq, item): (u64, &Item)| match item.parts() {
@@ -100,12 +100,12 @@ pub fn whole(opened: &Opened) -> Vec<Item> {
     (header.first..).zip(&opened.items).map(make).collect()
 }
 
-/// Bytes of what it holds of its events.
+/// Returns the bytes of the events that a batch holds.
 pub fn size(opened: &Opened) -> usize {
     opened.items.iter().map(Item::bytes).sum()
 }
 
-/// The batch with other bytes under the signature, signed again: what a member that means ill can send.
+/// Changes a batch's body and signs it again, as a malicious member could.
 pub fn forged(batch: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut body = batch[..batch.len() - 64].to_vec();
     change(&mut body);

@@ -1,4 +1,4 @@
-//! What a swarm remembers of batches: wire/chain.rs.
+//! Tests of the hash chains of batches (`wire/chain.rs`).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn key(number: u64) -> PublicKey {
     SecretKey::from_bytes(&secret).public()
 }
 
-/// A batch as the chain sees it; its hash is that of its name.
+/// A batch as the chain sees it. Its hash is the hash of its name.
 #[derive(Clone)]
 struct Sent {
     header: Header,
@@ -71,7 +71,7 @@ fn check(chains: &mut Chains, sent: &Sent) -> Verdict {
     at(chains, sent, START)
 }
 
-/// Batches of ten events each, every one naming the one before.
+/// Returns a valid chain of batches with ten events each.
 fn honest(batches: u64) -> Vec<Sent> {
     let mut previous = NONE;
     let next = |number: u64| {
@@ -106,7 +106,7 @@ fn duplicates_are_known_however_long_ago() {
         assert_eq!(check(&mut chains, one), New);
     }
     assert_eq!(check(&mut chains, &sent[0]), Stale);
-    // Cut otherwise, as by a signer that sends again after a restart: still nothing new.
+    // The same events in a different batch, as a restarted signer would send them, are not new either.
     assert_eq!(
         check(&mut chains, &Sent::events("other", 95, 12_000, NONE)),
         Stale
@@ -206,7 +206,7 @@ fn recordings_of_an_epoch_that_is_over_are_stale() {
         check(&mut chains, &Sent::head("head", 10).epoch(1, 100)),
         Stale
     );
-    // The first one of an epoch that is no older.
+    // An epoch with the same start time is accepted.
     assert_eq!(check(&mut chains, &honest(1)[0].clone().epoch(3, 200)), New);
 }
 
@@ -235,10 +235,10 @@ fn a_clock_that_went_back_a_day_silences_an_author_for_a_minute_only() {
     let nearly = START + FORGET - Duration::from_millis(1);
     assert_eq!(at(&mut chains, &back[0], nearly), Stale);
     assert_eq!(at(&mut chains, &back[1], START + FORGET), New);
-    // What was refused before then is not lost: it is not held to be known.
+    // The batch that was rejected earlier was not recorded, so it is new now.
     assert_eq!(at(&mut chains, &back[0], START + FORGET), New);
     assert_eq!(at(&mut chains, &back[2], START + FORGET), New);
-    // Nor can the old epoch's recordings bring the old state back.
+    // A replay of the old epoch does not restore the old state.
     assert_eq!(
         at(
             &mut chains,
@@ -424,7 +424,7 @@ fn the_largest_numbers_are_no_trouble() {
     }
 }
 
-/// What one side builds, the other takes: events by way of their neighbours, heads every time.
+/// A receiver accepts every batch and every head that a sender builds.
 #[test]
 fn what_a_swarm_sends_hangs_together() {
     let secret = SecretKey::from_bytes(&[1; 32]);
@@ -473,7 +473,7 @@ fn a_chain_that_was_forgotten_begins_later_whatever_the_clock_says() {
     assert!(out.started(&key(1), 1, || 1_000) > last);
 }
 
-/// Six programs with one key publish in turn, and a hub signs for them. Who comes late hears the last of them first.
+/// Six programs with one key publish in turn, and a hub signs for them. A late joiner receives the last of them first.
 #[test]
 fn runs_of_one_author_that_take_turns_are_all_heard_and_their_recordings_are_not() {
     let secret = SecretKey::from_bytes(&[1; 32]);

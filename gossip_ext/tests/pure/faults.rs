@@ -1,11 +1,11 @@
-//! Signed batches, what is refused: wire/verify.rs and wire/event.rs.
+//! Tests that invalid batches are rejected (`wire/verify.rs` and `wire/event.rs`).
 
 use crate::batches::*;
 use crate::wire::batch::{self, Builder, MAX_SEQ, Push, epoch_text};
 use crate::wire::event::{Template, added, left_out, parts};
 use crate::wire::verify::{Fault, Item, open};
 
-/// What would have a reader take an event for another: another topic's, author's, epoch's, number's.
+/// An event whose own fields give another topic, publisher, epoch or sequence number than its batch is rejected.
 #[test]
 fn an_event_that_says_otherwise_is_never_delivered() {
     let (author, other, epoch) = (author(), secret(2).public(), epoch_text(EPOCH));
@@ -67,7 +67,7 @@ fn an_event_that_says_otherwise_is_never_delivered() {
     }
 }
 
-/// A detail and a tail that do not keep to their places.
+/// A detail or tail cannot inject text into the surrounding message.
 #[test]
 fn a_template_cannot_be_broken_out_of() {
     let empty = batch_of(1, &[event(1, "1")]);
@@ -110,7 +110,7 @@ fn a_template_cannot_be_broken_out_of() {
     }
 }
 
-/// What goes into one list with others must not reach into them, nor say again what the batch says.
+/// Parts that share a JSON list with others must not extend into them, nor repeat the fields of the batch.
 #[test]
 fn parts_are_one_value_and_more_members_of_meta() {
     let deep = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
@@ -178,7 +178,7 @@ fn parts_are_one_value_and_more_members_of_meta() {
     }
 }
 
-/// Whatever passes for parts of an event makes an event that says what its batch says.
+/// Any accepted detail and tail join into an event that agrees with its batch.
 #[test]
 fn what_parts_make_fits() {
     let template = Template::new(TOPIC, author().to_string(), epoch_text(EPOCH));
@@ -318,7 +318,7 @@ fn every_fault_has_its_name() {
     assert_eq!(names, ["malformed", "wrong_topic", "bad_signature"]);
 }
 
-/// Bytes that are no batch, and those that nearly are: changed anywhere and signed again.
+/// The inputs are random bytes, and valid batches that were mutated and signed again.
 #[test]
 fn whatever_the_bytes_are_the_answer_is_a_batch_or_a_fault() {
     let mut random = Random(7);
@@ -363,7 +363,7 @@ fn whatever_the_bytes_are_the_answer_is_a_batch_or_a_fault() {
     );
 }
 
-/// The batch that leaves most to the template, and one that announces more than it holds.
+/// The worst case for memory is the batch that leaves the most to the template.
 #[test]
 fn what_a_batch_makes_us_hold_follows_its_size() {
     let longest = "a".repeat(255);

@@ -1,10 +1,10 @@
-//! The corpora of the decoder of frames (wire/frame.rs), which `make fuzz` adds to, are replayed.
+//! Replays the fuzzing corpus of the frame decoder (`wire/frame.rs`), which `make fuzz` extends.
 
 use crate::check;
 use std::fs;
 use std::path::Path;
 
-/// The inputs that the reader in Python is replayed on, too: they have one layout.
+/// The corpus is shared with the frame reader in Python, which uses the same input layout.
 const CORPUS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus/frames");
 
 #[test]
@@ -19,7 +19,7 @@ fn no_input_of_the_corpus_upsets_the_decoder() {
 
 #[test]
 fn short_streams_of_every_kind_are_read_by_the_rules() {
-    // A limit of 2, two cuts, and eight bytes of lengths around it: every header from empty to too large.
+    // With a limit of 2 and two cuts, vary each of eight bytes to cover every header from empty to too large.
     for place in 0..8 {
         for length in 0..=4 {
             for (first, second) in [(0, 8), (1, 4), (3, 5), (4, 6)] {

@@ -1,8 +1,8 @@
-//! The files of the library that know neither pyo3 nor tokio, taken by path since it keeps them private: their own unit
-//! tests run here, without a second build of the whole library for tests, and so do those beside this file. One program
-//! and not one for each: linking takes as long as compiling.
+//! Tests of the `wire` module, which is included by path because the library keeps it private. Its unit tests also run
+//! here, which saves a second build of the whole library. All tests form one binary, because linking takes as long as
+//! compiling.
 
-#![allow(dead_code, unused_imports)] // what of these files only the library uses
+#![allow(dead_code, unused_imports)] // some items are used only by the library
 
 #[path = "../../fuzz/check.rs"]
 mod check;

@@ -1,4 +1,4 @@
-//! When a batch or a write is held: wire/pace.rs.
+//! Tests of when a batch or a write is delayed (`wire/pace.rs`).
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use crate::wire::pace::{HOLD, Pace, UNREAD_WRITES, Unread};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Publishes `events` one by one, `apart`, and returns the most that one was held and how many batches went.
+/// Publishes `events` events at intervals of `apart`. Returns the longest delay and the number of batches.
 fn publish(events: u32, apart: Duration, jitter: impl Fn(u32) -> Duration) -> (Duration, usize) {
     let mut pace = Pace::default();
     let (mut longest, mut batches) = (Duration::ZERO, 0);
@@ -49,7 +49,7 @@ fn who_publishes_more_rarely_than_a_hold_is_never_held() {
     }
 }
 
-/// At 100 a second and a timer that is late now and then: what is held once does not hold the next.
+/// At 100 events a second with an occasionally late timer, one delayed batch does not delay the next.
 #[test]
 fn a_late_event_holds_one_more_at_most() {
     let (_, batches) = publish(1_000, MS * 10, |number| {
@@ -71,7 +71,7 @@ fn a_stream_of_events_goes_in_batches() {
     assert!(batches <= 1_000 / 50 + 1, "{batches}");
 }
 
-/// Writes `bytes` every `apart` for `time` to a peer that reads nothing, and returns how many writes that made.
+/// Writes `bytes` every `apart` for `time` to a peer that reads nothing, and returns the number of writes.
 fn write(apart: Duration, time: Duration, bytes: usize) -> u32 {
     let mut unread = Unread::default();
     let (mut now, mut writes) = (Duration::ZERO, 0);

@@ -1,4 +1,4 @@
-//! Batches opened together (wire/run.rs): one signature answers for the chain before it, and for nobody else's.
+//! Tests of verifying batches together (`wire/run.rs`): one signature covers the preceding batches of its signer only.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::wire::verify::{Fault, Memory};
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 
-/// `count` batches of one event each, every one naming the one before.
+/// Returns a valid chain of `count` batches with one event each.
 fn chain(count: u64) -> Vec<Bytes> {
     let mut previous = [0; 32];
     let link = |seq| {
@@ -22,7 +22,7 @@ fn chain(count: u64) -> Vec<Bytes> {
     (1..=count).map(link).collect()
 }
 
-/// What each of them is: its first number, or a fault.
+/// Verifies the batches together, and returns the first sequence number or the fault of each.
 fn opened(run: &[&[u8]]) -> Vec<Result<u64, Fault>> {
     let run: Vec<_> = run.iter().map(|data| Some(*data)).collect();
     let checked = run::open(TOPIC, &run, &mut Memory::default())
@@ -32,7 +32,7 @@ fn opened(run: &[&[u8]]) -> Vec<Result<u64, Fault>> {
     checked.map(first).collect()
 }
 
-/// With a signature that does not hold.
+/// Returns the batch with a corrupted signature.
 fn unsigned(data: &[u8]) -> Vec<u8> {
     let mut data = data.to_vec();
     *data.last_mut().unwrap() ^= 1;
@@ -93,7 +93,7 @@ fn nobody_vouches_for_batches_of_another_signer() {
 
 #[test]
 fn a_signature_that_was_vouched_for_is_not_looked_at() {
-    // The one case in which it can be told: a signer that names bytes of its own whose signature does not hold.
+    // The skipped check is only observable if a signer vouches for its own batch with an invalid signature.
     let first = unsigned(&chain(1)[0]);
     let mut builder = builder(2, LIMIT);
     builder.push(event(2, "1").as_bytes());
@@ -101,7 +101,7 @@ fn a_signature_that_was_vouched_for_is_not_looked_at() {
     assert_eq!(opened(&[&first, &second]), [Ok(1), Ok(2)]);
 }
 
-/// A batch of one event of somebody's own.
+/// Returns a publisher derived from `number`, and a batch with one event of that publisher.
 fn lone(number: u16) -> (PublicKey, Bytes) {
     let mut bytes = [0; 32];
     bytes[..2].copy_from_slice(&number.to_be_bytes());
@@ -119,7 +119,7 @@ fn a_key_that_is_remembered_or_forgotten_checks_the_same() {
     let mut memory = Memory::default();
     for _ in 0..2 {
         for number in 0..300 {
-            // More signers than are remembered.
+            // There are more signers than the key cache holds.
             let (author, data) = lone(number);
             let mut opened = |data: &[u8]| {
                 let checked = run::open(TOPIC, &[Some(data)], &mut memory).pop().unwrap();
@@ -132,7 +132,7 @@ fn a_key_that_is_remembered_or_forgotten_checks_the_same() {
     }
 }
 
-/// The bytes decide, and who brings them does not matter: so one check is enough for all spokes of a process.
+/// The result depends only on the bytes, so one check serves all spokes of a process.
 #[test]
 fn a_signature_that_is_known_to_hold_is_not_looked_at_until_that_is_forgotten() {
     let mut memory = Memory::default();
@@ -147,7 +147,7 @@ fn a_signature_that_is_known_to_hold_is_not_looked_at_until_that_is_forgotten() 
     }
     assert_eq!(open(&mut memory, &data), Ok(author));
     assert!(memory.holds(&hash(&data)) && !memory.holds(&hash(&other)));
-    memory.held(hash(&other)); // a lie, to see that nobody looks
+    memory.held(hash(&other)); // a false entry, to show that the signature is not checked
     assert_eq!(open(&mut memory, &other), Ok(author));
     let mut wrong_topic = run::open("another", &[Some(&other)], &mut memory);
     let wrong_topic = wrong_topic.pop().unwrap().unwrap().opened;
@@ -159,7 +159,7 @@ fn a_signature_that_is_known_to_hold_is_not_looked_at_until_that_is_forgotten() 
     assert_eq!(open(&mut memory, &other), Err(Fault::BadSignature));
 }
 
-/// So many batches that each come for the second time that nothing from before is kept.
+/// Receives so many batches twice that all earlier ones are evicted from the cache.
 fn crowd_out(memory: &mut Memory) {
     for number in 2..66 {
         let (_, data) = lone(number);
@@ -167,7 +167,7 @@ fn crowd_out(memory: &mut Memory) {
     }
 }
 
-/// Whose `opened` is kept is not opened again.
+/// A cached batch is not decoded again.
 #[test]
 fn a_batch_that_comes_again_is_opened_once_for_all_that_follow() {
     let mut memory = Memory::default();

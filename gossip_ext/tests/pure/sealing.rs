@@ -1,4 +1,4 @@
-//! Signed batches, what is sent and comes back: wire/batch.rs, wire/verify.rs, wire/event.rs.
+//! Round-trip tests of signed batches (`wire/batch.rs`, `wire/verify.rs` and `wire/event.rs`).
 
 use crate::batches::*;
 use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push, epoch_of, epoch_text};
@@ -101,7 +101,7 @@ fn epochs_have_one_spelling() {
     }
 }
 
-/// Details and tails in which the words of the template occur, whole, cut and nested.
+/// The details and tails contain the template's own text: whole, truncated and nested.
 #[test]
 fn whatever_the_detail_holds_the_message_comes_back_the_same() {
     let mut random = Random(1);
@@ -139,7 +139,7 @@ fn a_long_detail_that_holds_its_own_words_still_leaves_out_what_it_can() {
     assert_eq!(messages(&open(TOPIC, &batch).unwrap()), [message]);
 }
 
-/// JSON as orjson writes it, full of traps for whoever searches it for a message's end.
+/// Returns random JSON as orjson writes it, with text that would mislead a naive search for the end of the detail.
 fn value(random: &mut Random, seq: u64, depth: usize) -> String {
     let traps = [
         "null".to_string(),

@@ -1,4 +1,4 @@
-//! Tokens (wire/token.rs): whose word counts, and for whom.
+//! Tests of relay tokens (`wire/token.rs`).
 
 use crate::wire::token::{prober, sponsor, vouch};
 use iroh::SecretKey;
