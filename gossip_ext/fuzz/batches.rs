@@ -20,7 +20,7 @@ use std::sync::LazyLock;
 
 use iroh::{PublicKey, SecretKey};
 use serde_json::Value;
-use wire::batch::{CONTEXT, MAX_SEQ, epoch_text};
+use wire::batch::{CONTEXT, MAX_SEQ, format_epoch};
 use wire::event;
 use wire::verify::{Item, open, template};
 
@@ -31,7 +31,7 @@ const HEAD: u8 = 2;
 const LATE: u8 = 4;
 
 static SECRET: LazyLock<SecretKey> = LazyLock::new(|| SecretKey::from_bytes(&[1; 32]));
-static AUTHOR: LazyLock<PublicKey> = LazyLock::new(|| SECRET.public());
+static PUBLISHER: LazyLock<PublicKey> = LazyLock::new(|| SECRET.public());
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let [flags, number, rest @ ..] = data else {
@@ -49,18 +49,18 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let signed = signed(flags & HEAD != 0, first, rest);
     if let Ok(opened) = open(TOPIC, &signed) {
         assert_eq!(
-            (opened.header.author, opened.header.first),
-            (*AUTHOR, first)
+            (opened.header.publisher, opened.header.first),
+            (*PUBLISHER, first)
         );
         assert!(first + opened.items.len() as u64 <= MAX_SEQ + 1);
         for (seq, item) in (first..).zip(&opened.items) {
             match (item, item.parts()) {
-                (Item::Message(message), _) => says(message, seq),
+                (Item::Message(message), _) => assert_matches_batch(message, seq),
                 (_, Some((detail, tail))) => {
                     let mut message = Vec::new();
                     template(TOPIC, &opened.header).join(&mut message, detail, seq, tail);
-                    says(&message, seq);
-                    alone(detail, tail);
+                    assert_matches_batch(&message, seq);
+                    assert_self_contained(detail, tail);
                 }
                 _ => {}
             }
@@ -72,8 +72,8 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
 fn signed(head: bool, first: u64, rest: &[u8]) -> Vec<u8> {
     let mut out = CONTEXT.to_vec();
     out.extend([1, u8::from(head)]);
-    out.extend(AUTHOR.as_bytes());
-    out.extend(AUTHOR.as_bytes());
+    out.extend(PUBLISHER.as_bytes());
+    out.extend(PUBLISHER.as_bytes());
     for number in [EPOCH, first, 0] {
         out.extend(number.to_be_bytes());
     }
@@ -87,8 +87,8 @@ fn signed(head: bool, first: u64, rest: &[u8]) -> Vec<u8> {
 }
 
 /// Asserts that, within a valid JSON list, the detail is exactly one value and the tail exactly one object.
-fn alone(detail: &[u8], tail: &[u8]) {
-    let list = [b"[1,", detail, b",{", event::added(tail), b"},2]"].concat();
+fn assert_self_contained(detail: &[u8], tail: &[u8]) {
+    let list = [b"[1,", detail, b",{", event::extra_members(tail), b"},2]"].concat();
     if let Ok(list) = serde_json::from_slice::<Vec<Value>>(&list) {
         let added = list[2].as_object().expect("what is added to meta");
         assert_eq!((list.len(), &list[0], &list[3]), (4, &1.into(), &2.into()));
@@ -101,13 +101,13 @@ fn alone(detail: &[u8], tail: &[u8]) {
 }
 
 /// Asserts that an independent JSON decoder finds the batch's fields in the message, if the message is valid JSON.
-fn says(message: &[u8], seq: u64) {
+fn assert_matches_batch(message: &[u8], seq: u64) {
     let Ok(value) = serde_json::from_slice::<Value>(message) else {
         return;
     };
     let meta = &value["meta"];
     assert_eq!(value["type"], TOPIC);
-    assert_eq!(meta["author"], AUTHOR.to_string());
-    assert_eq!(meta["epoch"], epoch_text(EPOCH));
+    assert_eq!(meta["author"], PUBLISHER.to_string());
+    assert_eq!(meta["epoch"], format_epoch(EPOCH));
     assert_eq!(meta["seq"], seq);
 }

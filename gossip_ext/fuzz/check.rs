@@ -4,7 +4,7 @@
 //! An input is a byte for the limit, a count of cuts, a byte for each cut, and then the stream. `tests/fuzz` uses the
 //! same layout for the reader in Python, so one corpus serves both.
 
-use crate::wire::frame::{Decoder, Fault, HEADER};
+use crate::wire::frame::{Decoder, Fault, HEADER_BYTES};
 
 /// The result of decoding a stream: its frames, and either the fault that ended it or the bytes of an incomplete frame.
 #[derive(Debug, PartialEq)]
@@ -17,7 +17,7 @@ struct Read {
 /// Panics unless the decoder agrees with the reference implementation, however the stream is split into chunks.
 pub fn frames(data: &[u8]) {
     let (limit, cuts, stream) = layout(data);
-    let expected = by_the_rules(stream, limit);
+    let expected = reference_decode(stream, limit);
     assert_eq!(in_chunks(stream, &[], limit), expected);
     assert_eq!(in_chunks(stream, &cuts, limit), expected);
     let everywhere: Vec<usize> = (0..stream.len()).collect();
@@ -60,24 +60,27 @@ fn in_chunks(stream: &[u8], cuts: &[usize], limit: usize) -> Read {
                 }
             }
         }
-        let taken: usize = frames.iter().map(|frame| HEADER + frame.len()).sum();
+        let taken: usize = frames.iter().map(|frame| HEADER_BYTES + frame.len()).sum();
         assert_eq!(
-            decoder.held(),
+            decoder.buffered(),
             fed - taken,
-            "it holds what has come and nothing else"
+            "the decoder buffers exactly the unconsumed bytes"
         );
-        assert!(decoder.held() < HEADER + limit);
-        assert_eq!(decoder.announced().is_some(), decoder.held() >= HEADER);
+        assert!(decoder.buffered() < HEADER_BYTES + limit);
+        assert_eq!(
+            decoder.announced_length().is_some(),
+            decoder.buffered() >= HEADER_BYTES
+        );
     }
     Read {
         frames,
         fault: None,
-        held: decoder.held(),
+        held: decoder.buffered(),
     }
 }
 
 /// Decodes a whole stream with an independent reference implementation.
-fn by_the_rules(mut stream: &[u8], limit: usize) -> Read {
+fn reference_decode(mut stream: &[u8], limit: usize) -> Read {
     let mut frames = Vec::new();
     loop {
         let whole = |fault| Read {
@@ -85,7 +88,7 @@ fn by_the_rules(mut stream: &[u8], limit: usize) -> Read {
             fault,
             held: 0,
         };
-        let Some((header, rest)) = stream.split_first_chunk::<HEADER>() else {
+        let Some((header, rest)) = stream.split_first_chunk::<HEADER_BYTES>() else {
             return Read {
                 frames,
                 held: stream.len(),

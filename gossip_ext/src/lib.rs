@@ -47,7 +47,7 @@ mod _gossip_ext {
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
-        process::listen(module.py())
+        process::register_fork_hook(module.py())
     }
 
     #[pymodule_export]

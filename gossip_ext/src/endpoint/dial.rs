@@ -13,12 +13,12 @@ use crate::endpoint::state::EndpointState;
 use crate::net::addresses;
 use crate::net::open::open;
 use crate::runtime::inbox::Item;
-use crate::wire::alpn::ALPN;
+use crate::wire::alpn::FRAMED_ALPN;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
 
 /// Starts a task that, after a delay, finds out what is wrong with the relays of an address that is being dialled.
-fn doubt(
+fn diagnose_relays_after(
     state: &EndpointState,
     addr: &EndpointAddr,
     after: Duration,
@@ -30,21 +30,21 @@ fn doubt(
     }
     Some(AbortOnDropHandle::new(tokio::spawn(async move {
         tokio::time::sleep(after).await;
-        relays.why(&endpoint, urls).await
+        relays.diagnose_failure(&endpoint, urls).await
     })))
 }
 
 /// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
 pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, limit: Duration) {
     let core = &state.core;
-    let whereto = describe(&addr);
-    let doubt = doubt(&state, &addr, limit / 2);
-    let addr = state.translate(addr);
+    let target = describe(&addr);
+    let diagnosis = diagnose_relays_after(&state, &addr, limit / 2);
+    let addr = state.with_current_relay_urls(addr);
     let Some(socket) = core.sockets.current() else {
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
-        let quic = socket.iroh.connect(addr, ALPN).await?;
+        let quic = socket.iroh.connect(addr, FRAMED_ALPN).await?;
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;
         Ok::<_, ConnectError>((quic, send, recv))
     });
@@ -59,18 +59,21 @@ pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, lim
             quic.close(close.code.into(), close.reason.as_bytes());
             ("closed", None, "this endpoint is closed".to_owned())
         }
-        Ok(Err(error)) => dial_error(&error, &whereto),
+        Ok(Err(error)) => dial_error(&error, &target),
         Err(_) => {
-            let nobody = format!(
-                "nobody answered at {whereto} within {} s",
+            let timed_out = format!(
+                "nobody answered at {target} within {} s",
                 limit.as_secs_f64()
             );
-            let why = doubt.filter(|doubt| doubt.is_finished());
-            let why = match why {
-                Some(why) => why.await.ok().flatten(),
+            let reason = diagnosis.filter(|diagnosis| diagnosis.is_finished());
+            let reason = match reason {
+                Some(reason) => reason.await.ok().flatten(),
                 None => None,
             };
-            let message = why.map_or_else(|| nobody.clone(), |why| format!("{nobody}; {why}"));
+            let message = reason.map_or_else(
+                || timed_out.clone(),
+                |reason| format!("{timed_out}; {reason}"),
+            );
             ("unreachable", None, message)
         }
     };
@@ -83,18 +86,18 @@ pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, lim
 }
 
 fn describe(addr: &EndpointAddr) -> String {
-    let mut places: Vec<String> = addr.ip_addrs().map(ToString::to_string).collect();
-    places.extend(
+    let mut addresses: Vec<String> = addr.ip_addrs().map(ToString::to_string).collect();
+    addresses.extend(
         addr.relay_urls()
-            .map(|url| addresses::plain(url).to_string()),
+            .map(|url| addresses::without_fragment(url).to_string()),
     );
-    match places.as_slice() {
+    match addresses.as_slice() {
         [] => "no address".to_owned(),
-        _ => places.join(", "),
+        _ => addresses.join(", "),
     }
 }
 
-fn dial_error(error: &ConnectError, whereto: &str) -> (&'static str, Option<u64>, String) {
+fn dial_error(error: &ConnectError, target: &str) -> (&'static str, Option<u64>, String) {
     let quic = match error {
         ConnectError::Connection { source, .. } => Some(source),
         ConnectError::Connecting {
@@ -122,8 +125,8 @@ fn dial_error(error: &ConnectError, whereto: &str) -> (&'static str, Option<u64>
         Some(ConnectionError::ApplicationClosed(close)) => {
             let code = close.error_code.into_inner();
             // The peer is stopping or overloaded. Neither is a refusal of this NodeId.
-            let passes = [close::GOING_AWAY, close::NO_STREAM].map(u64::from);
-            let kind = match passes.contains(&code) {
+            let transient = [close::GOING_AWAY, close::NO_STREAM].map(u64::from);
+            let kind = match transient.contains(&code) {
                 true => "unreachable",
                 false => "refused",
             };
@@ -135,17 +138,17 @@ fn dial_error(error: &ConnectError, whereto: &str) -> (&'static str, Option<u64>
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
         {
             let text = "it is stopping, or takes no connections";
-            ("unreachable", None, format!("{whereto}: {text}"))
+            ("unreachable", None, format!("{target}: {text}"))
         }
         Some(ConnectionError::LocallyClosed) => {
             ("closed", None, "this endpoint is closed".to_owned())
         }
         Some(
             error @ (ConnectionError::ConnectionClosed(_) | ConnectionError::TransportError(_)),
-        ) => ("refused", None, format!("{whereto}: {error}")),
+        ) => ("refused", None, format!("{target}: {error}")),
         Some(ConnectionError::TimedOut) => {
-            ("unreachable", None, format!("nobody answered at {whereto}"))
+            ("unreachable", None, format!("nobody answered at {target}"))
         }
-        _ => ("unreachable", None, format!("{whereto}: {error:#}")),
+        _ => ("unreachable", None, format!("{target}: {error:#}")),
     }
 }

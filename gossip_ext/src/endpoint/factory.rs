@@ -16,14 +16,14 @@ use iroh::{RelayMode, RelayUrl, SecretKey};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 
-use crate::net::addresses::Whereabouts;
+use crate::net::addresses::OwnAddresses;
 use crate::net::admission::{Admission, Hook};
 use crate::net::core::Options;
 use crate::net::sockets::Socket;
 use crate::relay::client::{self, Relays};
 use crate::relay::dns;
-use crate::relay::retired::{self, Published};
-use crate::relay::tls::Authorities;
+use crate::relay::retired::{self, RetiringPublisher};
+use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
 
 /// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_WINDOW`, this is the
@@ -39,19 +39,19 @@ const SEND_WINDOW: u64 = 1024 * 1024;
 
 /// The protocol uses one bidirectional stream. A second is allowed so that it can be refused with a reason and does not
 /// just block.
-const BIDI_STREAMS: u32 = 2;
+const MAX_BIDI_STREAMS: u32 = 2;
 
 /// Gossip opens one unidirectional stream per topic and peer, and a stream that cannot be opened blocks all topics of
 /// that peer. This therefore limits the topics that two peers have in common, including those being left. Unopened
 /// streams cost nothing. On `alkhub/1`, the first unidirectional stream ends the connection.
-const UNI_STREAMS: u32 = 1024;
+const MAX_UNI_STREAMS: u32 = 1024;
 
 /// Bytes of datagrams that QUIC buffers in each direction: about 200 of the largest size.
-const DATAGRAM_BUFFER: usize = 256 * 1024;
+const DATAGRAM_BUFFER_BYTES: usize = 256 * 1024;
 
 /// iroh's upper limits for a path's idle timeout and keep-alive interval. It ignores larger values and logs that.
-const PATH_IDLE_MOST: Duration = Duration::from_secs(15);
-const KEEP_ALIVE_MOST: Duration = Duration::from_secs(5);
+const MAX_PATH_IDLE: Duration = Duration::from_secs(15);
+const MAX_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keep-alives per idle timeout, so that two may be lost.
 const KEEP_ALIVES: u32 = 3;
@@ -60,7 +60,7 @@ const KEEP_ALIVES: u32 = 3;
 /// last path). Data in flight on it is resent either immediately or after a further 3.4 times that silence, when
 /// noq-proto mistakes the silence for the path's round trip (docs/decisions/0011). With a divisor of 2, more calls
 /// piled up than a caller may have waiting.
-const FALLS_BACK: u32 = 3;
+const PATH_IDLE_DIVISOR: u32 = 3;
 
 /// Keep-alives per path idle timeout when relays are used. Fewer suffice, because QUIC retransmits a lost one within a
 /// few round trips, and each also travels over the idle relay path.
@@ -80,7 +80,7 @@ pub struct Settings {
     /// The UDP port of the relays' address discovery; `None` derives it from each URL.
     pub relay_quic_port: Option<u16>,
     /// The certificate authorities that are trusted for relays.
-    pub relay_ca: Authorities,
+    pub relay_ca: TrustRoots,
     /// The URL of a pkarr service where peers are looked up, and where an accepting endpoint publishes its addresses.
     pub lookup: Option<String>,
     /// Whether to accept incoming connections.
@@ -97,17 +97,17 @@ pub struct Settings {
 
 fn transport(idle_timeout: Duration, relays: bool) -> Result<QuicTransportConfig> {
     let idle = IdleTimeout::try_from(idle_timeout).map_err(Error::value)?;
-    let keep_alive = (idle_timeout / KEEP_ALIVES).min(KEEP_ALIVE_MOST);
+    let keep_alive = (idle_timeout / KEEP_ALIVES).min(MAX_KEEP_ALIVE_INTERVAL);
     let path_idle = match relays {
-        true => idle_timeout / FALLS_BACK,
+        true => idle_timeout / PATH_IDLE_DIVISOR,
         false => idle_timeout,
     }
-    .min(PATH_IDLE_MOST);
+    .min(MAX_PATH_IDLE);
     let path_keep_alive = match relays {
         true => path_idle / PATH_KEEP_ALIVES,
         false => path_idle / KEEP_ALIVES,
     }
-    .min(KEEP_ALIVE_MOST);
+    .min(MAX_KEEP_ALIVE_INTERVAL);
     // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short for
     // it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
     // tests/faults/test_silent_peers.py).
@@ -119,56 +119,56 @@ fn transport(idle_timeout: Duration, relays: bool) -> Result<QuicTransportConfig
         .stream_receive_window(STREAM_WINDOW.into())
         .receive_window(RECEIVE_WINDOW.into())
         .send_window(SEND_WINDOW)
-        .max_concurrent_bidi_streams(BIDI_STREAMS.into())
-        .max_concurrent_uni_streams(UNI_STREAMS.into())
-        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
-        .datagram_send_buffer_size(DATAGRAM_BUFFER)
+        .max_concurrent_bidi_streams(MAX_BIDI_STREAMS.into())
+        .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
         .build())
 }
 
 /// Creates an endpoint's first socket and its replacements, all with the same settings.
 #[derive(Debug)]
-pub struct Recipe {
+pub struct SocketFactory {
     /// The settings that the endpoint was bound with.
     pub settings: Settings,
     admission: Arc<Admission>,
     relays: Option<Arc<Relays>>,
     /// The addresses of gossip peers.
-    pub places: MemoryLookup,
+    pub peer_addresses: MemoryLookup,
     /// The addresses that this endpoint shares.
-    pub whereabouts: Arc<Whereabouts>,
+    pub own_addresses: Arc<OwnAddresses>,
     /// Publishes those addresses to the lookup service until the endpoint closes.
     publisher: Mutex<Option<PkarrPublisher>>,
 }
 
-impl Recipe {
+impl SocketFactory {
     /// Creates the factory, and starts publishing to the lookup service if that is configured.
     pub fn new(
         settings: Settings,
         admission: Arc<Admission>,
         relays: Option<Arc<Relays>>,
     ) -> Result<Self> {
-        let whereabouts = Arc::new(Whereabouts::new(settings.advertise.clone()));
-        let recipe = Self {
-            whereabouts: whereabouts.clone(),
+        let own_addresses = Arc::new(OwnAddresses::new(settings.advertise.clone()));
+        let factory = Self {
+            own_addresses: own_addresses.clone(),
             settings,
             admission,
             relays,
-            places: MemoryLookup::new(),
+            peer_addresses: MemoryLookup::new(),
             publisher: Mutex::default(),
         };
-        if let Some(url) = recipe.lookup()?.filter(|_| recipe.settings.accept) {
+        if let Some(url) = factory.lookup()?.filter(|_| factory.settings.accept) {
             // Direct addresses are published too: there may be no relay, and a lookup is configured in order to be
             // found.
             let publisher = PkarrPublisher::builder(url.into())
-                .addr_filter(AddrFilter::new(move |places| {
-                    Cow::Owned(whereabouts.published(places))
+                .addr_filter(AddrFilter::new(move |peer_addresses| {
+                    Cow::Owned(own_addresses.published(peer_addresses))
                 }))
                 .dns_resolver(dns::resolver())
-                .build(recipe.settings.secret.clone(), recipe.lookup_tls()?);
-            *recipe.publisher() = Some(publisher);
+                .build(factory.settings.secret.clone(), factory.lookup_tls()?);
+            *factory.publisher() = Some(publisher);
         }
-        Ok(recipe)
+        Ok(factory)
     }
 
     fn publisher(&self) -> MutexGuard<'_, Option<PkarrPublisher>> {
@@ -192,12 +192,12 @@ impl Recipe {
 
     fn lookup_tls(&self) -> Result<ClientConfig> {
         let provider = Arc::new(ring::default_provider());
-        let config = self.settings.relay_ca.config_of_lookup();
+        let config = self.settings.relay_ca.lookup_config();
         Ok(config.client_config(provider)?)
     }
 
     /// Binds one socket. It accepts no connections until a router serves it.
-    pub async fn socket(&self, number: u64, bind: &[SocketAddr]) -> Result<Socket> {
+    pub async fn bind_socket(&self, number: u64, bind: &[SocketAddr]) -> Result<Socket> {
         let settings = &self.settings;
         let retired = Arc::new(AtomicBool::new(false));
         let mut builder = iroh::Endpoint::builder(presets::Minimal)
@@ -207,8 +207,8 @@ impl Recipe {
             .portmapper_config(PortmapperConfig::Disabled)
             .dns_resolver(dns::resolver())
             .clear_ip_transports();
-        for (place, addr) in bind.iter().enumerate() {
-            let options = BindOpts::default().set_is_required(place == 0); // the machine may support only one IP family
+        for (index, addr) in bind.iter().enumerate() {
+            let options = BindOpts::default().set_is_required(index == 0); // the machine may support only one IP family
             builder = builder
                 .bind_addr_with_opts(*addr, options)
                 .map_err(|error| Error::Bind(format!("{addr}: {error:#}")))?;
@@ -222,11 +222,14 @@ impl Recipe {
                 .net_report_config(NetReportConfig::minimal()),
             Some(relays) => builder
                 .relay_mode(RelayMode::Custom(relays.map()))
-                .net_report_config(client::reports())
-                .ca_tls_config(retired::until(retired.clone(), settings.relay_ca.config())),
+                .net_report_config(client::net_report_config())
+                .ca_tls_config(retired::reject_when_retired(
+                    retired.clone(),
+                    settings.relay_ca.config(),
+                )),
         };
         if settings.gossip_message_bytes.is_some() {
-            builder = builder.address_lookup(self.places.clone());
+            builder = builder.address_lookup(self.peer_addresses.clone());
         }
         if let Some(url) = self.lookup()? {
             let resolver = PkarrResolver::builder(url.into()).dns_resolver(dns::resolver());
@@ -234,7 +237,7 @@ impl Recipe {
         }
         if let Some(publisher) = self.publisher().clone() {
             let retired = retired.clone();
-            builder = builder.address_lookup(Published { retired, publisher });
+            builder = builder.address_lookup(RetiringPublisher { retired, publisher });
         }
         let iroh = builder
             .bind()

@@ -6,42 +6,42 @@ use std::time::Duration;
 
 use iroh::protocol::{IncomingFilterOutcome, Router};
 
-use crate::endpoint::factory::{Recipe, Settings};
+use crate::endpoint::factory::{Settings, SocketFactory};
 use crate::endpoint::state::EndpointState;
 use crate::gossip::overlay::{Gossip, Handler};
 use crate::gossip::watchdog;
-use crate::net::admission::{Admission, Sets};
+use crate::net::admission::{AccessLists, Admission};
 use crate::net::core::Core;
-use crate::net::open::Framed;
-use crate::net::sockets::{FIRST, Socket, Sockets};
+use crate::net::open::FramedHandler;
+use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
 use crate::relay::dns;
 use crate::relay::loss;
-use crate::relay::probe::Answers;
+use crate::relay::probe::ProbeHandler;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::inbox::Inbox;
-use crate::wire::alpn::{ALPN, GOSSIP, PROBE};
+use crate::wire::alpn::{FRAMED_ALPN, GOSSIP_ALPN, PROBE_ALPN};
 use crate::wire::close;
 
 /// How long closing waits for the port to become free, allowing for a busy machine.
-const FREED: Duration = Duration::from_secs(2);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts the router that dispatches a socket's incoming connections by ALPN.
-pub fn router(state: &EndpointState, socket: &Socket) -> Router {
+pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
     let mut router = Router::builder(socket.iroh.clone());
     if let Some(gossip) = state.gossip() {
-        router = router.accept(GOSSIP, Handler(Arc::downgrade(&gossip)));
+        router = router.accept(GOSSIP_ALPN, Handler(Arc::downgrade(&gossip)));
     }
     if state.relays.is_some() {
-        router = router.accept(PROBE, Answers);
+        router = router.accept(PROBE_ALPN, ProbeHandler);
     }
-    let framed = Framed {
+    let framed = FramedHandler {
         core: state.core.clone(),
         socket: socket.number,
     };
-    match state.recipe.settings.accept {
-        true => router.accept(ALPN, framed),
+    match state.factory.settings.accept {
+        true => router.accept(FRAMED_ALPN, framed),
         false => router.incoming_filter(Arc::new(|_| IncomingFilterOutcome::Reject)),
     }
     .spawn()
@@ -51,9 +51,9 @@ pub fn router(state: &EndpointState, socket: &Socket) -> Router {
 pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     let counters = Arc::new(Counters::default());
     let inbox = Inbox::new(counters.clone())?;
-    let sets = Sets {
+    let sets = AccessLists {
         open: settings.open,
-        ..Sets::default()
+        ..AccessLists::default()
     };
     let relays = (!settings.relay_urls.is_empty()).then(|| {
         Arc::new(Relays::new(
@@ -65,24 +65,26 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     });
     let prober = relays.as_ref().map(|relays| relays.prober().id());
     let admission = Arc::new(Admission::new(sets, counters.clone(), prober));
-    let recipe = Recipe::new(settings, admission.clone(), relays.clone())?;
-    let first = recipe.socket(FIRST, &recipe.settings.bind).await?;
+    let factory = SocketFactory::new(settings, admission.clone(), relays.clone())?;
+    let first = factory
+        .bind_socket(FIRST_SOCKET, &factory.settings.bind)
+        .await?;
     let sockets = Arc::new(Sockets::new(first.clone()));
-    let gossip = recipe.settings.gossip_message_bytes.map(|message_bytes| {
+    let gossip = factory.settings.gossip_message_bytes.map(|message_bytes| {
         Arc::new(Gossip::new(
             sockets.clone(),
             message_bytes,
-            recipe.settings.secret.clone(),
-            recipe.places.clone(),
+            factory.settings.secret.clone(),
+            factory.peer_addresses.clone(),
             admission.clone(),
             counters.clone(),
         ))
     });
     let gossips = gossip.is_some();
-    let (id, options) = (recipe.settings.secret.public(), recipe.settings.options);
+    let (id, options) = (factory.settings.secret.public(), factory.settings.options);
     let core = Arc::new(Core::new(id, options, sockets, inbox, counters, admission));
-    let state = Arc::new(EndpointState::new(core.clone(), recipe, relays, gossip));
-    core.sockets.serve(router(&state, &first));
+    let state = Arc::new(EndpointState::new(core.clone(), factory, relays, gossip));
+    core.sockets.serve(spawn_router(&state, &first));
     if gossips {
         let state = Arc::downgrade(&state);
         tokio::spawn(watchdog::run(move || state.upgrade()?.gossip()));
@@ -90,8 +92,8 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     if let Some(relays) = &state.relays {
         tokio::spawn(loss::run(Arc::downgrade(&core), relays.clone()));
     }
-    if state.relays.is_some() || state.recipe.settings.lookup.is_some() {
-        tokio::spawn(dns::follow_settings(Arc::downgrade(&core)));
+    if state.relays.is_some() || state.factory.settings.lookup.is_some() {
+        tokio::spawn(dns::watch_dns_config(Arc::downgrade(&core)));
     }
     Ok(state)
 }
@@ -99,14 +101,14 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
 /// Leaves every swarm, closes every connection with code 1, and closes the sockets.
 pub async fn close(state: Arc<EndpointState>) {
     let core = &state.core;
-    let _turn = match &state.relays {
+    let _updates = match &state.relays {
         // The lock waits for a socket replacement in progress, and holds off later ones.
-        Some(relays) => Some(relays.turn().await),
+        Some(relays) => Some(relays.lock_updates().await),
         None => None,
     };
     let gossip = state.gossip();
     if let Some(relays) = &state.relays {
-        relays.prober().forget().await;
+        relays.prober().reset().await;
     }
     let leaving = tokio::spawn(async move {
         if let Some(gossip) = gossip {
@@ -132,9 +134,9 @@ pub async fn close(state: Arc<EndpointState>) {
             // This fails only if the router's task panicked, and then there is nothing left to shut down.
             let _ = router.shutdown().await;
         }
-        core.sockets.closed(number);
+        core.sockets.remove(number);
         for address in bound {
-            freed(address).await;
+            wait_for_port(address).await;
         }
     });
     n0_future::join_all(ends).await;
@@ -143,12 +145,12 @@ pub async fn close(state: Arc<EndpointState>) {
 
 /// Waits until the port is free. iroh's last tasks drop the socket about 1 ms after its close has returned, so a hub
 /// that restarts in the same process would find its own port in use.
-async fn freed(address: SocketAddr) {
+async fn wait_for_port(address: SocketAddr) {
     let freed = async {
         while std::net::UdpSocket::bind(address).is_err() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     // A timeout is not an error: a forked child holds the port for as long as it lives.
-    let _ = tokio::time::timeout(FREED, freed).await;
+    let _ = tokio::time::timeout(PORT_RELEASE_TIMEOUT, freed).await;
 }

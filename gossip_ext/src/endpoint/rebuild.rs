@@ -15,20 +15,20 @@ use iroh::protocol::Router;
 use crate::endpoint::lifecycle;
 use crate::endpoint::state::EndpointState;
 use crate::net::core::Core;
-use crate::net::sockets::{FIRST, Socket};
+use crate::net::sockets::{FIRST_SOCKET, Socket};
 use crate::relay::client::Relays;
 use crate::relay::loss;
 use crate::runtime::error::Result;
 use crate::wire::close;
 
 /// How long the new socket may take to connect to a relay before relayed peers are made to reconnect.
-const CONNECTS: Duration = Duration::from_secs(2);
+const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Replaces the socket, and stores the result for [`Relays::take_rebuild_result`].
-pub async fn make(state: Arc<EndpointState>, relays: Arc<Relays>) {
-    let _turn = relays.turn().await;
-    let made = replace(&state, &relays).await;
-    relays.made(made.err().map(|error| format!("{error:?}")));
+pub async fn run(state: Arc<EndpointState>, relays: Arc<Relays>) {
+    let _updates = relays.lock_updates().await;
+    let result = replace(&state, &relays).await;
+    relays.set_rebuild_result(result.err().map(|error| format!("{error:?}")));
 }
 
 async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
@@ -36,18 +36,18 @@ async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
     if core.closed.load(Ordering::Acquire) {
         return Ok(());
     }
-    let recipe = &state.recipe;
-    let bound = recipe.settings.bind.iter();
-    let anywhere: Vec<_> = bound.map(|addr| SocketAddr::new(addr.ip(), 0)).collect();
-    let socket = recipe.socket(core.next_id(), &anywhere).await?;
+    let factory = &state.factory;
+    let bound = factory.settings.bind.iter();
+    let free_ports: Vec<_> = bound.map(|addr| SocketAddr::new(addr.ip(), 0)).collect();
+    let socket = factory.bind_socket(core.next_id(), &free_ports).await?;
     // Connect to the relays without waiting for iroh's report on which is nearest.
-    relays.touch(&socket.iroh, relays.chosen());
-    let router = lifecycle::router(state, &socket);
-    tokio::spawn(bring_over(core.clone(), socket.clone()));
-    match core.sockets.stand_in(socket, router) {
-        Some((first, _)) if first.number == FIRST => relays.leave(&first.iroh).await,
+    relays.connect_to(&socket.iroh, relays.enabled());
+    let router = lifecycle::spawn_router(state, &socket);
+    tokio::spawn(close_relayed_links(core.clone(), socket.clone()));
+    match core.sockets.replace(socket, router) {
+        Some((first, _)) if first.number == FIRST_SOCKET => relays.remove_all(&first.iroh).await,
         Some((replaced, router)) => {
-            tokio::spawn(end(core.clone(), replaced.number, router));
+            tokio::spawn(close_replaced(core.clone(), replaced.number, router));
         }
         None => (),
     }
@@ -56,7 +56,7 @@ async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
 
 /// Closes the relayed connections of the old sockets. They are dead, because relays now deliver to the new socket.
 /// Their peers reconnect when they notice.
-async fn bring_over(core: Arc<Core>, to: Socket) {
+async fn close_relayed_links(core: Arc<Core>, to: Socket) {
     let mut home = to.iroh.home_relay_status();
     let number = to.number;
     drop(to); // holding it would keep the socket open
@@ -68,10 +68,10 @@ async fn bring_over(core: Arc<Core>, to: Socket) {
         }
     };
     // Continue after a timeout: those connections are dead either way.
-    let _ = tokio::time::timeout(CONNECTS, connected).await;
+    let _ = tokio::time::timeout(RELAY_CONNECT_TIMEOUT, connected).await;
     let links = core.links();
     for link in links.iter().filter(|link| link.socket != number) {
-        if loss::relay_of(link).is_some() {
+        if loss::current_relay(link).is_some() {
             core.counters.relay_cut.inc();
             link.abort(close::relay_lost(
                 "this node has connected to its relays anew",
@@ -81,12 +81,12 @@ async fn bring_over(core: Arc<Core>, to: Socket) {
 }
 
 /// Closes an earlier replacement socket that has itself been replaced.
-async fn end(core: Arc<Core>, number: u64, router: Router) {
+async fn close_replaced(core: Arc<Core>, number: u64, router: Router) {
     let links = core.links().into_iter();
     let links = links.filter(|link| link.socket == number);
     let ends = links.map(|link| link.finish(close::going_away()));
     n0_future::join_all(ends).await;
     // This fails only if the router's task panicked, and then there is nothing left to shut down.
     let _ = router.shutdown().await;
-    core.sockets.closed(number);
+    core.sockets.remove(number);
 }

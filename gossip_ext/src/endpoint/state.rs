@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use iroh::EndpointAddr;
 
-use crate::endpoint::factory::Recipe;
+use crate::endpoint::factory::SocketFactory;
 use crate::gossip::overlay::Gossip;
 use crate::net::core::Core;
 use crate::relay::client::Relays;
@@ -15,7 +15,7 @@ pub struct EndpointState {
     /// The connection layer.
     pub core: Arc<Core>,
     /// Creates the sockets.
-    pub recipe: Recipe,
+    pub factory: SocketFactory,
     /// The relay client; `None` if the endpoint was bound without relays.
     pub relays: Option<Arc<Relays>>,
     /// `None` if gossip is disabled, and after close, because it holds a socket.
@@ -26,13 +26,13 @@ impl EndpointState {
     /// Combines the components of an endpoint.
     pub fn new(
         core: Arc<Core>,
-        recipe: Recipe,
+        factory: SocketFactory,
         relays: Option<Arc<Relays>>,
         gossip: Option<Arc<Gossip>>,
     ) -> Self {
         Self {
             core,
-            recipe,
+            factory,
             relays,
             gossip: Mutex::new(gossip),
         }
@@ -54,13 +54,13 @@ impl EndpointState {
     pub fn release(&self) {
         self.release_gossip();
         self.core.sockets.release();
-        self.recipe.release();
+        self.factory.release();
     }
 
     /// Rewrites the relay URLs of an address to those under which iroh currently knows the relays.
-    pub fn translate(&self, addr: EndpointAddr) -> EndpointAddr {
+    pub fn with_current_relay_urls(&self, addr: EndpointAddr) -> EndpointAddr {
         match &self.relays {
-            Some(relays) => relays.translate(addr),
+            Some(relays) => relays.with_current_relay_urls(addr),
             None => addr,
         }
     }

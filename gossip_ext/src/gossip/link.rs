@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::gossip::lock;
-use crate::gossip::message::{self, Framed, Kind};
+use crate::gossip::message::{self, FramedMessage, Kind};
 use crate::runtime::counters::Counters;
 use crate::wire::close;
 
@@ -39,7 +39,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 struct Queue {
-    messages: VecDeque<(TopicId, Framed)>,
+    messages: VecDeque<(TopicId, FramedMessage)>,
     bytes: usize,
     /// Whether the peer has exceeded [`MAX_BLOCK`] and currently gets no payloads.
     slow: bool,
@@ -47,7 +47,7 @@ struct Queue {
 
 /// The sending side towards one peer.
 #[derive(Debug)]
-pub struct Link {
+pub struct PeerLink {
     /// The peer's NodeId.
     pub peer: PublicKey,
     queue: Mutex<Queue>,
@@ -57,7 +57,7 @@ pub struct Link {
     connection: watch::Sender<Option<Connection>>,
 }
 
-impl Link {
+impl PeerLink {
     /// Creates a link without a connection. Its task dials the peer unless a connection is adopted first.
     pub fn new(peer: PublicKey) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl Link {
     }
 
     /// Queues a message. Returns false if it was dropped because the queue is full.
-    pub fn send(&self, topic: TopicId, message: Framed) -> bool {
+    pub fn send(&self, topic: TopicId, message: FramedMessage) -> bool {
         let mut queue = lock(&self.queue);
         let full = match message.kind {
             Kind::Payload => queue.slow || queue.bytes > MAX_QUEUE_BYTES,
@@ -106,7 +106,7 @@ impl Link {
     }
 
     /// Waits until the queue has capacity. After [`MAX_BLOCK`] it marks the peer as slow and returns.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         if timeout(MAX_BLOCK, self.until(|| !self.is_full()))
             .await
             .is_err()
@@ -131,7 +131,7 @@ impl Link {
         }
     }
 
-    async fn next(&self) -> (TopicId, Framed) {
+    async fn next(&self) -> (TopicId, FramedMessage) {
         loop {
             if let Some(next) = lock(&self.queue).messages.pop_front() {
                 return next;
@@ -157,7 +157,7 @@ impl Link {
 /// Writes queued messages until the connection ends or a newer one replaces it.
 pub async fn write(
     counters: &Counters,
-    link: &Link,
+    link: &PeerLink,
     connection: &Connection,
     newest: &mut watch::Receiver<Option<Connection>>,
 ) {
@@ -191,7 +191,7 @@ async fn write_one(
     connection: &Connection,
     streams: &mut HashMap<TopicId, SendStream>,
     topic: TopicId,
-    message: Framed,
+    message: FramedMessage,
 ) -> Option<()> {
     let stream = match streams.entry(topic) {
         Entry::Occupied(entry) => entry.into_mut(),

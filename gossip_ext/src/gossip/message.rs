@@ -59,7 +59,7 @@ impl Kind {
 
 /// An encoded message with its length prefix, ready to be written.
 #[derive(Debug, Clone)]
-pub struct Framed {
+pub struct FramedMessage {
     /// The kind of the message.
     pub kind: Kind,
     /// The frame.
@@ -67,9 +67,9 @@ pub struct Framed {
 }
 
 /// Frames a message. `None` if it has `limit` bytes or more, which would make its receiver stop reading the stream.
-pub fn encode(message: &Message, limit: usize) -> Option<Framed> {
+pub fn encode(message: &Message, limit: usize) -> Option<FramedMessage> {
     let encoded = postcard::to_allocvec(message).ok()?;
-    (encoded.len() < limit).then(|| Framed {
+    (encoded.len() < limit).then(|| FramedMessage {
         kind: Kind::of(&encoded),
         bytes: framed(&encoded),
     })
@@ -77,7 +77,7 @@ pub fn encode(message: &Message, limit: usize) -> Option<Framed> {
 
 /// Prepends the length prefix to a payload.
 pub fn framed(payload: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(frame::HEADER + payload.len());
+    let mut out = BytesMut::with_capacity(frame::HEADER_BYTES + payload.len());
     frame::encode(&mut out, payload);
     out.freeze()
 }

@@ -11,9 +11,11 @@ use iroh_gossip::proto::topic::{InEvent, OutEvent, Timer};
 use iroh_gossip::proto::{Command, Event, PeerData, Scope, TopicId};
 use tokio::time::Instant;
 
-use crate::gossip::message::{self, Framed, Kind, Message};
-use crate::gossip::protocol::{FIRST_GRAFT, NEXT_GRAFT, Payload, Protocol, SHUFFLE};
-use crate::gossip::swarm::Shared;
+use crate::gossip::message::{self, FramedMessage, Kind, Message};
+use crate::gossip::protocol::{
+    FIRST_GRAFT_DELAY, NEXT_GRAFT_DELAY, Payload, Protocol, SHUFFLE_INTERVAL,
+};
+use crate::gossip::swarm::SwarmState;
 use crate::runtime::counters::Traffic;
 
 /// The neighbours that a new member requests with high priority, so that they evict another neighbour if necessary.
@@ -23,7 +25,7 @@ const ENOUGH_NEIGHBOURS: usize = 4;
 
 /// The changes to the broadcast tree that the state machine requested in one step.
 #[derive(Debug, Default)]
-pub struct Asked {
+pub struct TreeChanges {
     graft: bool,
     prune: bool,
 }
@@ -39,7 +41,7 @@ pub trait Host {
     /// Returns the median round-trip time to the gossip peers.
     fn round_trip(&self) -> Duration;
     /// Queues a message for a peer, dialling it if necessary. Returns false if the peer's queue was full.
-    fn send(&self, peer: PublicKey, topic: TopicId, message: Framed) -> bool;
+    fn send(&self, peer: PublicKey, topic: TopicId, message: FramedMessage) -> bool;
     /// Records a peer's address as another member reported it. It is tried in addition to what a hub reported.
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData);
 }
@@ -47,13 +49,13 @@ pub trait Host {
 /// The protocol of one swarm, locked so that it can be advanced by one step.
 pub struct Node<'a, H> {
     host: &'a H,
-    swarm: &'a Shared,
+    swarm: &'a SwarmState,
     protocol: MutexGuard<'a, Protocol>,
 }
 
 impl<'a, H: Host> Node<'a, H> {
     /// Locks the protocol state of a swarm.
-    pub fn lock(host: &'a H, swarm: &'a Shared) -> Self {
+    pub fn lock(host: &'a H, swarm: &'a SwarmState) -> Self {
         Self {
             host,
             swarm,
@@ -62,7 +64,7 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     /// Handles a message from a peer.
-    pub fn receive(&mut self, peer: PublicKey, kind: Kind, message: Message) {
+    pub fn on_message(&mut self, peer: PublicKey, kind: Kind, message: Message) {
         // Plumtree would treat the sender of a late prune or graft as a neighbour from then on.
         let stranger = !self.protocol.neighbours.contains(&peer);
         if stranger && kind.is_broadcast() && kind != Kind::Payload {
@@ -73,10 +75,10 @@ impl<'a, H: Host> Node<'a, H> {
             Kind::Prune => self.protocol.tree.pruned_by(peer),
             _ => {}
         }
-        let asked = self.handle(InEvent::RecvMessage(peer, message));
+        let changes = self.handle(InEvent::RecvMessage(peer, message));
         if stranger {
             self.add_neighbour();
-        } else if asked.prune
+        } else if changes.prune
             && self.protocol.tree.wants_messages(&peer)
             && let Some(graft) = message::graft()
         {
@@ -89,8 +91,8 @@ impl<'a, H: Host> Node<'a, H> {
     /// neighbours is too often cut off by slow ones.
     fn add_neighbour(&mut self) {
         let count = self.protocol.neighbours.len();
-        if count > self.protocol.most_neighbours {
-            self.protocol.most_neighbours = count;
+        if count > self.protocol.peak_neighbours {
+            self.protocol.peak_neighbours = count;
             if (FIRST_NEIGHBOURS..ENOUGH_NEIGHBOURS).contains(&count) {
                 self.ask_one_of(&[]);
             }
@@ -112,7 +114,7 @@ impl<'a, H: Host> Node<'a, H> {
     /// Enters the swarm by asking some of these peers to become neighbours; the others replace those that fail. A
     /// regular join would bring five neighbours, each of which drops another: when 100 spokes joined at once, each made
     /// ten connections.
-    pub fn approach(&mut self, candidates: &[PublicKey]) {
+    pub fn join_candidates(&mut self, candidates: &[PublicKey]) {
         for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
             self.ask_one_of(candidates);
         }
@@ -120,7 +122,7 @@ impl<'a, H: Host> Node<'a, H> {
 
     /// Handles the end of the last connection to a peer, or a failed dial. HyParView replaces a lost neighbour and a
     /// peer that times out, but not one that refuses immediately.
-    pub fn disconnected(&mut self, peer: PublicKey) {
+    pub fn on_disconnected(&mut self, peer: PublicKey) {
         let alone = self.protocol.neighbours.is_empty();
         self.handle(InEvent::PeerDisconnected(peer));
         if alone {
@@ -149,15 +151,15 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     /// Feeds an event to the state machine and applies the resulting effects.
-    pub fn handle(&mut self, event: InEvent<PublicKey>) -> Asked {
+    pub fn handle(&mut self, event: InEvent<PublicKey>) -> TreeChanges {
         let now = Instant::now();
         let Some(state) = &mut self.protocol.state else {
-            return Asked::default();
+            return TreeChanges::default();
         };
         let effects: Vec<_> = state.handle(event, now).collect();
-        let mut asked = Asked::default();
+        let mut changes = TreeChanges::default();
         // A payload goes to several neighbours, which share one buffer.
-        let mut last: Option<(Message, Option<Framed>)> = None;
+        let mut last: Option<(Message, Option<FramedMessage>)> = None;
         for effect in effects {
             match effect {
                 OutEvent::SendMessage(peer, message) => {
@@ -166,8 +168,8 @@ impl<'a, H: Host> Node<'a, H> {
                         _ => message::encode(&message, self.host.message_bytes()),
                     };
                     if let Some(framed) = &framed {
-                        asked.graft |= framed.kind == Kind::Graft;
-                        asked.prune |= framed.kind == Kind::Prune;
+                        changes.graft |= framed.kind == Kind::Graft;
+                        changes.prune |= framed.kind == Kind::Prune;
                         self.send(peer, framed.clone());
                     }
                     last = Some((message, framed));
@@ -185,10 +187,10 @@ impl<'a, H: Host> Node<'a, H> {
             self.protocol.alarm = Some(due);
             self.swarm.timers_changed.notify_one();
         }
-        asked
+        changes
     }
 
-    fn send(&mut self, peer: PublicKey, message: Framed) {
+    fn send(&mut self, peer: PublicKey, message: FramedMessage) {
         let protocol = &mut *self.protocol;
         if message.kind.is_broadcast() && !protocol.neighbours.contains(&peer) {
             return;
@@ -239,10 +241,12 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     fn schedule(&mut self, delay: Duration, timer: Timer<PublicKey>, now: Instant) {
-        if delay == FIRST_GRAFT || delay == NEXT_GRAFT {
+        if delay == FIRST_GRAFT_DELAY || delay == NEXT_GRAFT_DELAY {
             let now = now - self.swarm.began;
-            self.protocol.tree.hold(timer, delay == NEXT_GRAFT, now);
-        } else if delay == SHUFFLE {
+            self.protocol
+                .tree
+                .hold(timer, delay == NEXT_GRAFT_DELAY, now);
+        } else if delay == SHUFFLE_INTERVAL {
             self.protocol.timers.insert(now + delay, timer.clone());
             self.protocol.shuffle = Some(timer);
         } else {
@@ -263,7 +267,7 @@ impl<'a, H: Host> Node<'a, H> {
         while let Some((_, timer)) = self.protocol.timers.pop_before(now) {
             let shuffle = self.protocol.shuffle.as_ref() == Some(&timer);
             if shuffle && !std::mem::take(&mut self.protocol.busy) {
-                self.schedule(SHUFFLE, timer, now);
+                self.schedule(SHUFFLE_INTERVAL, timer, now);
             } else {
                 self.handle(InEvent::TimerExpired(timer));
             }
@@ -282,7 +286,7 @@ impl<'a, H: Host> Node<'a, H> {
 }
 
 /// Fires the timers of a swarm until the future is dropped.
-pub async fn run_timers(host: &impl Host, swarm: &Shared) {
+pub async fn run_timers(host: &impl Host, swarm: &SwarmState) {
     loop {
         let due = Node::lock(host, swarm).fire();
         let changed = swarm.timers_changed.notified();

@@ -19,50 +19,50 @@ use tokio::sync::{Notify, OnceCell};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::gossip::link::{self, Link};
+use crate::gossip::link::{self, PeerLink};
 use crate::gossip::lock;
-use crate::gossip::message::{self, Framed, Kind};
+use crate::gossip::message::{self, FramedMessage, Kind};
 use crate::gossip::node::{Host, Node};
-use crate::gossip::swarm::Shared;
+use crate::gossip::swarm::SwarmState;
 use crate::net::admission::Admission;
-use crate::net::gossip_peers::Live;
+use crate::net::gossip_peers::PeerConnection;
 use crate::net::paths;
 use crate::net::sockets::Sockets;
 use crate::net::stream;
 use crate::runtime::counters::{Counters, Traffic};
-use crate::wire::alpn::GOSSIP;
+use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
 
 /// The allowed size limits of a gossip message. Below the range iroh-gossip panics; above it, one message occupies a
 /// slow uplink for a second.
-pub const MESSAGE_BYTES: std::ops::RangeInclusive<usize> = 512..=65_536;
+pub const MESSAGE_BYTES_RANGE: std::ops::RangeInclusive<usize> = 512..=65_536;
 
 /// The most peers whose addresses are remembered. This covers a large cluster and takes a few MB.
-const LEARNT: usize = 10_000;
+const MAX_KNOWN_PEERS: usize = 10_000;
 
 /// How long a peer may take to answer a dial. A relay path needs a second or two.
-const DIAL_LIMIT: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a connection that began on a relay may take to find a direct path.
-pub const DIRECT_LIMIT: Duration = Duration::from_secs(4);
+pub const DIRECT_PATH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A connection on which this side has written within this time is reused to join another swarm. The peer of an older
 /// one may have restarted elsewhere, so a new connection is dialled in addition.
-const FRESH: Duration = Duration::from_secs(3);
+const MAX_REUSE_IDLE: Duration = Duration::from_secs(3);
 
 /// How long each step of closing may take before it is abandoned.
-const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long an incoming join request waits for this endpoint to join that swarm too. The hub invites both at once.
 const JOIN_WAIT: Duration = Duration::from_secs(2);
 
 /// Messages that are read from one stream before yielding to other tasks.
-const TURN: u32 = 8;
+const MESSAGES_PER_TURN: u32 = 8;
 
 /// The known addresses of gossip peers.
 #[derive(Debug, Default)]
-struct Places {
+struct KnownAddresses {
     /// The peers whose addresses a hub reported, newest last. The addresses themselves are in the lookup.
     order: VecDeque<PublicKey>,
     known: HashSet<PublicKey>,
@@ -88,13 +88,13 @@ pub struct Gossip {
     sockets: Arc<Sockets>,
     /// The endpoint's admission control, which also tracks the gossip connections.
     pub admission: Arc<Admission>,
-    places: Mutex<Places>,
+    addresses: Mutex<KnownAddresses>,
     lookup: MemoryLookup,
     own_address: Mutex<PeerData>,
     round_trip: Mutex<Duration>,
     dials: Mutex<HashMap<PublicKey, Dial>>,
-    links: Mutex<HashMap<PublicKey, Arc<Link>>>,
-    swarms: Mutex<HashMap<TopicId, Weak<Shared>>>,
+    links: Mutex<HashMap<PublicKey, Arc<PeerLink>>>,
+    swarms: Mutex<HashMap<TopicId, Weak<SwarmState>>>,
     swarm_entered: Notify,
 }
 
@@ -116,7 +116,7 @@ impl Gossip {
             direct_only: AtomicBool::new(false),
             sockets,
             admission,
-            places: Mutex::default(),
+            addresses: Mutex::default(),
             lookup,
             own_address: Mutex::default(),
             round_trip: Mutex::default(),
@@ -131,15 +131,15 @@ impl Gossip {
 
     /// Records a peer's address as a hub reported it, replacing the previous one.
     pub fn learn(&self, addr: EndpointAddr) {
-        let mut places = lock(&self.places);
-        if !places.known.insert(addr.id) {
-            places.order.retain(|peer| *peer != addr.id);
+        let mut addresses = lock(&self.addresses);
+        if !addresses.known.insert(addr.id) {
+            addresses.order.retain(|peer| *peer != addr.id);
         }
-        places.order.push_back(addr.id);
-        if places.order.len() > LEARNT
-            && let Some(oldest) = places.order.pop_front()
+        addresses.order.push_back(addr.id);
+        if addresses.order.len() > MAX_KNOWN_PEERS
+            && let Some(oldest) = addresses.order.pop_front()
         {
-            places.known.remove(&oldest);
+            addresses.known.remove(&oldest);
             self.lookup.remove_endpoint_info(oldest);
         }
         self.lookup.set_endpoint_info(addr);
@@ -150,8 +150,8 @@ impl Gossip {
     pub fn address(&self, peer: PublicKey) -> EndpointAddr {
         let known = self.lookup.get_endpoint_info(peer);
         let address = known.map_or_else(|| peer.into(), EndpointInfo::into_endpoint_addr);
-        let told = lock(&self.places).from_swarms.get(&peer).cloned();
-        address.with_addrs(told.into_iter().flat_map(|told| told.addrs))
+        let reported = lock(&self.addresses).from_swarms.get(&peer).cloned();
+        address.with_addrs(reported.into_iter().flat_map(|reported| reported.addrs))
     }
 
     /// Returns this endpoint's address as it is announced to other members.
@@ -166,7 +166,7 @@ impl Gossip {
         };
         let address = message::encode_address(&socket.iroh.addr());
         if std::mem::replace(&mut *lock(&self.own_address), address.clone()) != address {
-            self.tell_swarms(&InEvent::UpdatePeerData(address));
+            self.notify_swarms(&InEvent::UpdatePeerData(address));
         }
     }
 
@@ -179,7 +179,7 @@ impl Gossip {
 
     /// Ensures a working connection to the peer, dialling if necessary. Returns false if that fails.
     pub async fn connect(self: &Arc<Self>, peer: PublicKey) -> bool {
-        let fresh = |live: &Live| live.written.at.elapsed() < FRESH;
+        let fresh = |live: &PeerConnection| live.written.at.elapsed() < MAX_REUSE_IDLE;
         let linked = lock(&self.links).contains_key(&peer);
         (linked && self.admission.peers.connected(&peer, fresh)) || self.dial(peer).await
     }
@@ -201,9 +201,13 @@ impl Gossip {
     async fn dial_once(self: &Arc<Self>, peer: PublicKey) -> bool {
         let connecting = async {
             let socket = self.sockets.current()?;
-            socket.iroh.connect(self.address(peer), GOSSIP).await.ok()
+            socket
+                .iroh
+                .connect(self.address(peer), GOSSIP_ALPN)
+                .await
+                .ok()
         };
-        if let Ok(Some(connection)) = timeout(DIAL_LIMIT, connecting).await
+        if let Ok(Some(connection)) = timeout(DIAL_TIMEOUT, connecting).await
             && self.adopt(connection).await
         {
             return true;
@@ -218,7 +222,7 @@ impl Gossip {
         let direct = async {
             while self.is_forbidden_relay(&connection) && changes.next().await.is_some() {}
         };
-        if timeout(DIRECT_LIMIT, direct).await.is_err() {
+        if timeout(DIRECT_PATH_TIMEOUT, direct).await.is_err() {
             self.close_relayed(&connection);
         }
         if connection.close_reason().is_some() {
@@ -233,7 +237,7 @@ impl Gossip {
     /// uplink, so forwarding through it costs more than the hub's own stream.
     pub fn is_forbidden_relay(&self, connection: &Connection) -> bool {
         let peer = connection.remote_id();
-        let is_hub = |swarm: &Arc<Shared>| swarm.rules().hubs.contains(&peer);
+        let is_hub = |swarm: &Arc<SwarmState>| swarm.rules().hubs.contains(&peer);
         self.direct_only.load(Ordering::Relaxed)
             && paths::kind(&connection.paths()) != "direct"
             && !self.swarms().iter().any(is_hub)
@@ -246,9 +250,9 @@ impl Gossip {
         connection.close(close.code.into(), close.reason.as_bytes());
     }
 
-    fn link(self: &Arc<Self>, peer: PublicKey) -> Arc<Link> {
+    fn link(self: &Arc<Self>, peer: PublicKey) -> Arc<PeerLink> {
         let start = || {
-            let link = Arc::new(Link::new(peer));
+            let link = Arc::new(PeerLink::new(peer));
             tokio::spawn(run_link(self.clone(), link.clone()));
             link
         };
@@ -256,10 +260,10 @@ impl Gossip {
     }
 
     /// Removes a link that has no connection left, and notifies the swarms.
-    pub fn disconnected(self: &Arc<Self>, peer: &PublicKey) {
+    pub fn on_disconnected(self: &Arc<Self>, peer: &PublicKey) {
         lock(&self.links).remove(peer);
         for swarm in self.swarms() {
-            self.node(&swarm).disconnected(*peer);
+            self.node(&swarm).on_disconnected(*peer);
         }
     }
 
@@ -277,7 +281,7 @@ impl Gossip {
     }
 
     /// Waits, for a limited time, for the swarm's neighbours whose queues are full, except the payload's sender `from`.
-    pub async fn room(&self, swarm: &Shared, from: Option<&PublicKey>) {
+    pub async fn wait_for_capacity(&self, swarm: &SwarmState, from: Option<&PublicKey>) {
         let full: Vec<_> = {
             let protocol = swarm.protocol();
             let links = lock(&self.links);
@@ -289,19 +293,19 @@ impl Gossip {
             links.filter(|link| link.is_full()).cloned().collect()
         };
         for link in full {
-            link.room().await;
+            link.wait_for_capacity().await;
         }
     }
 
     // Swarms.
 
     /// Locks the protocol of a swarm for one step.
-    pub fn node<'a>(self: &'a Arc<Self>, swarm: &'a Shared) -> Node<'a, Arc<Self>> {
+    pub fn node<'a>(self: &'a Arc<Self>, swarm: &'a SwarmState) -> Node<'a, Arc<Self>> {
         Node::lock(self, swarm)
     }
 
     /// Adds a swarm. A previous swarm with the same id that is still being left ends immediately.
-    pub fn enter(self: &Arc<Self>, swarm: &Arc<Shared>) {
+    pub fn add_swarm(self: &Arc<Self>, swarm: &Arc<SwarmState>) {
         let before = lock(&self.swarms).insert(swarm.topic_id, Arc::downgrade(swarm));
         if let Some(before) = before.as_ref().and_then(Weak::upgrade) {
             self.node(&before).quit();
@@ -310,22 +314,22 @@ impl Gossip {
     }
 
     /// Removes a swarm that was left.
-    pub fn forget(&self, swarm: &Arc<Shared>) {
+    pub fn remove_swarm(&self, swarm: &Arc<SwarmState>) {
         let mut swarms = lock(&self.swarms);
         let here = swarms.get(&swarm.topic_id);
         if here.is_some_and(|here| here.as_ptr() == Arc::as_ptr(swarm)) {
             swarms.remove(&swarm.topic_id);
         }
-        self.admission.peers.forgive(swarm.id);
+        self.admission.peers.unblock_all(swarm.id);
     }
 
     /// Returns the swarm with this id, if it is joined.
-    pub fn swarm(&self, id: &TopicId) -> Option<Arc<Shared>> {
+    pub fn swarm(&self, id: &TopicId) -> Option<Arc<SwarmState>> {
         lock(&self.swarms).get(id)?.upgrade()
     }
 
     /// Waits until the swarm with this id is joined.
-    pub async fn entered(&self, id: &TopicId) -> Arc<Shared> {
+    pub async fn wait_for_swarm(&self, id: &TopicId) -> Arc<SwarmState> {
         loop {
             let mut entered = pin!(self.swarm_entered.notified());
             entered.as_mut().enable();
@@ -337,14 +341,14 @@ impl Gossip {
     }
 
     /// Returns all joined swarms.
-    pub fn swarms(&self) -> Vec<Arc<Shared>> {
+    pub fn swarms(&self) -> Vec<Arc<SwarmState>> {
         lock(&self.swarms)
             .values()
             .filter_map(Weak::upgrade)
             .collect()
     }
 
-    fn tell_swarms(self: &Arc<Self>, event: &InEvent<PublicKey>) {
+    fn notify_swarms(self: &Arc<Self>, event: &InEvent<PublicKey>) {
         for swarm in self.swarms() {
             self.node(&swarm).handle(event.clone());
         }
@@ -356,18 +360,18 @@ impl Gossip {
         swarms.iter().for_each(|swarm| swarm.leave());
         let left = async {
             for swarm in &swarms {
-                swarm.left().await;
+                swarm.wait_until_left().await;
             }
         };
         // A timeout is harmless: the endpoint closes every connection afterwards.
-        let _ = timeout(CLOSE_LIMIT, left).await;
+        let _ = timeout(CLOSE_TIMEOUT, left).await;
         let links: Vec<_> = lock(&self.links).values().cloned().collect();
         let flushed = async {
             for link in links.iter().filter(|link| link.is_connected()) {
                 link.flushed().await;
             }
         };
-        let _ = timeout(CLOSE_LIMIT, flushed).await;
+        let _ = timeout(CLOSE_TIMEOUT, flushed).await;
     }
 }
 
@@ -388,7 +392,7 @@ impl Host for Arc<Gossip> {
         *lock(&self.round_trip)
     }
 
-    fn send(&self, peer: PublicKey, topic: TopicId, message: Framed) -> bool {
+    fn send(&self, peer: PublicKey, topic: TopicId, message: FramedMessage) -> bool {
         let (kind, bytes) = (message.kind, message.bytes.len() as u64);
         if !self.link(peer).send(topic, message) {
             return false;
@@ -405,8 +409,8 @@ impl Host for Arc<Gossip> {
 
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
         if let Some(address) = message::decode_address(peer, data) {
-            let known = &mut lock(&self.places).from_swarms;
-            if known.len() >= LEARNT {
+            let known = &mut lock(&self.addresses).from_swarms;
+            if known.len() >= MAX_KNOWN_PEERS {
                 known.clear();
             }
             known.insert(peer, address);
@@ -415,7 +419,7 @@ impl Host for Arc<Gossip> {
 }
 
 /// Writes to a peer until no connection to it is left, and then notifies the swarms.
-async fn run_link(gossip: Arc<Gossip>, link: Arc<Link>) {
+async fn run_link(gossip: Arc<Gossip>, link: Arc<PeerLink>) {
     let mut newest = link.watch_connection();
     if newest.borrow().is_none() {
         tokio::select! {
@@ -433,7 +437,7 @@ async fn run_link(gossip: Arc<Gossip>, link: Arc<Link>) {
         }
     }
     link.clear();
-    gossip.disconnected(&link.peer);
+    gossip.on_disconnected(&link.peer);
 }
 
 /// Reads the streams of a connection until it ends.
@@ -461,7 +465,7 @@ async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStrea
         if let Some(frame) = decoder.next_frame().ok()? {
             return Some(frame);
         }
-        stream::fill(&mut stream, &mut decoder).await.ok()??;
+        stream::read_into(&mut stream, &mut decoder).await.ok()??;
     };
     let topic = TopicId::from_bytes(next().await?[..].try_into().ok()?);
     let mut turn = 0;
@@ -470,18 +474,18 @@ async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStrea
         let kind = Kind::of(&frame);
         gossip.count_in(kind, frame.len());
         let swarm = match kind {
-            Kind::Join => timeout(JOIN_WAIT, gossip.entered(&topic)).await.ok(),
+            Kind::Join => timeout(JOIN_WAIT, gossip.wait_for_swarm(&topic)).await.ok(),
             _ => gossip.swarm(&topic),
         };
         if let Some(swarm) = swarm {
             if kind == Kind::Payload {
-                gossip.room(&swarm, Some(&peer)).await;
+                gossip.wait_for_capacity(&swarm, Some(&peer)).await;
             }
             gossip
                 .node(&swarm)
-                .receive(peer, kind, message::decode(&frame)?);
+                .on_message(peer, kind, message::decode(&frame)?);
         }
-        turn = (turn + 1) % TURN;
+        turn = (turn + 1) % MESSAGES_PER_TURN;
         if turn == 0 {
             tokio::task::yield_now().await;
         }

@@ -15,26 +15,26 @@ use crate::wire::tree::Tree;
 
 /// How long a payload is cached to answer grafts. The default of 30 s would take 170 MB per swarm at 50,000 events/s of
 /// 256 B. Older gaps are repaired by stream.
-const KEEP_PAYLOADS: Duration = Duration::from_secs(5);
+const PAYLOAD_RETENTION: Duration = Duration::from_secs(5);
 
 /// How long a payload's id is remembered (the default is 90 s). It must outlast the caches and queues of slow members:
 /// with 15 s, on a machine overloaded fivefold, messages circulated again. At the rate above it takes 10 MB.
-const KEEP_IDS: Duration = Duration::from_secs(60);
+const ID_RETENTION: Duration = Duration::from_secs(60);
 
 /// How often expired payloads and ids are evicted.
-const EVICT: Duration = Duration::from_millis(500);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long announcements are collected into one packet. With the default of 5 ms, a member of a swarm of 50 sent four
 /// packets per delivery.
-const ANNOUNCE: Duration = Duration::from_millis(50);
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Sentinel delays for the timers of a first and of a further graft. They only identify those timers, whose types are
 /// private. [`Tree`] decides when they are due.
-pub const FIRST_GRAFT: Duration = Duration::from_nanos(1);
-pub const NEXT_GRAFT: Duration = Duration::from_nanos(2);
+pub const FIRST_GRAFT_DELAY: Duration = Duration::from_nanos(1);
+pub const NEXT_GRAFT_DELAY: Duration = Duration::from_nanos(2);
 
 /// How often members exchange peer lists. An exchange costs a new connection, so an idle swarm skips it.
-pub const SHUFFLE: Duration = Duration::from_secs(60);
+pub const SHUFFLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a peer may take to answer a neighbour request. The default of 500 ms is too short for a first dial.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,22 +63,22 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
                 false => defaults.active_view_capacity,
             },
             neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
-            shuffle_interval: SHUFFLE,
+            shuffle_interval: SHUFFLE_INTERVAL,
             shuffle_active_view_count: active,
             shuffle_passive_view_count: defaults.shuffle_passive_view_count.min(listed - active),
             ..defaults
         },
         broadcast: PlumtreeConfig {
-            message_cache_retention: KEEP_PAYLOADS,
-            message_id_retention: KEEP_IDS,
-            cache_evict_interval: EVICT,
-            dispatch_timeout: ANNOUNCE,
+            message_cache_retention: PAYLOAD_RETENTION,
+            message_id_retention: ID_RETENTION,
+            cache_evict_interval: EVICTION_INTERVAL,
+            dispatch_timeout: ANNOUNCE_DELAY,
             optimization_threshold: match hub_fed {
                 true => SHORTCUT_HOPS.into(),
                 false => PlumtreeConfig::default().optimization_threshold,
             },
-            graft_timeout_1: FIRST_GRAFT,
-            graft_timeout_2: NEXT_GRAFT,
+            graft_timeout_1: FIRST_GRAFT_DELAY,
+            graft_timeout_2: NEXT_GRAFT_DELAY,
         },
         max_message_size: message_bytes,
     }
@@ -109,7 +109,7 @@ pub struct Protocol {
     /// Whether a payload has passed since the last shuffle.
     pub busy: bool,
     /// The highest number of neighbours so far.
-    pub most_neighbours: usize,
+    pub peak_neighbours: usize,
     /// The current neighbours.
     pub neighbours: BTreeSet<PublicKey>,
     /// Payloads that `receive.rs` has not taken yet.
@@ -135,7 +135,7 @@ impl Protocol {
             alarm: None,
             shuffle: None,
             busy: false,
-            most_neighbours: 0,
+            peak_neighbours: 0,
             neighbours: BTreeSet::new(),
             received: VecDeque::new(),
             overrun: false,

@@ -10,39 +10,39 @@ use iroh::PublicKey;
 use tokio::time::Instant;
 
 use crate::gossip::protocol::Payload;
-use crate::gossip::swarm::Shared;
+use crate::gossip::swarm::SwarmState;
 use crate::net::core::Core;
-use crate::runtime::inbox::Told;
+use crate::runtime::inbox::SwarmItem;
 use crate::runtime::process::PerProcess;
-use crate::wire::batch::{HASH, Header, Kind, epoch_text};
+use crate::wire::batch::{HASH_BYTES, Header, Kind, format_epoch};
 use crate::wire::chain::{Chains, Verdict};
 use crate::wire::chunk::{self, EventId};
 use crate::wire::event::Template;
 use crate::wire::run::{self, Checked};
-use crate::wire::verify::{Fault, Item, Memory, Opened};
+use crate::wire::verify::{BatchCache, Fault, Item, Opened};
 
 /// Messages that are verified together before yielding to other tasks. A signature check takes 50 us, more than all
 /// other work. In a flood, one check also covers the preceding batches of the same hash chain.
-const TURN: usize = 16;
+const MESSAGES_PER_TURN: usize = 16;
 
 /// The factor by which a message may grow in the inbox, when the fields that a batch omits are restored.
-const GROWTH: usize = 4;
+const MAX_EXPANSION: usize = 4;
 
 /// A neighbour that originates more invalid messages than this within [`FAULT_WINDOW`] is blocked.
-const FAULTS: usize = 10;
+const MAX_FAULTS: usize = 10;
 
 /// The time after which a neighbour's count of invalid messages is reset.
-const FORGET: Duration = Duration::from_secs(10);
+const FAULT_WINDOW: Duration = Duration::from_secs(10);
 
 /// With this many tracked neighbours, expired counts are purged. A swarm has fewer neighbours than this.
-const SUSPECTS: usize = 64;
+const MAX_SUSPECTS: usize = 64;
 
 /// The batch cache of all swarms in the process. Only the runtime's thread uses it.
-static MEMORY: PerProcess<Mutex<Memory>> = PerProcess::new(Mutex::default);
+static BATCH_CACHE: PerProcess<Mutex<BatchCache>> = PerProcess::new(Mutex::default);
 
 /// Processes received payloads until the swarm is left.
-pub async fn run(core: &Core, shared: &Arc<Shared>) {
-    let mut hearing = Hearing {
+pub async fn run(core: &Core, shared: &Arc<SwarmState>) {
+    let mut receiver = Receiver {
         core,
         shared,
         chains: Chains::default(),
@@ -50,10 +50,10 @@ pub async fn run(core: &Core, shared: &Arc<Shared>) {
         neighbours: BTreeSet::new(),
     };
     tokio::select! {
-        () = hearing.run() => {}
-        () = shared.left() => {}
+        () = receiver.run() => {}
+        () = shared.wait_until_left() => {}
     }
-    hearing.tell_neighbours();
+    receiver.report_neighbour_changes();
 }
 
 /// Verifies the batches among the payloads together. The result has `None` for each chunk.
@@ -62,13 +62,13 @@ fn open_all(topic: &str, turn: &[Payload]) -> Vec<Option<Checked>> {
         .iter()
         .map(|payload| Some(&*payload.content).filter(|content| !chunk::is_chunk(content)))
         .collect();
-    let mut memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
-    run::open(topic, &data, &mut memory)
+    let mut cache = BATCH_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    run::open(topic, &data, &mut cache)
 }
 
-struct Hearing<'a> {
+struct Receiver<'a> {
     core: &'a Core,
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<SwarmState>,
     chains: Chains,
     /// For each neighbour that originated invalid messages: when its window began, and their count.
     suspects: HashMap<PublicKey, (Instant, usize)>,
@@ -76,21 +76,21 @@ struct Hearing<'a> {
     neighbours: BTreeSet<PublicKey>,
 }
 
-impl Hearing<'_> {
+impl Receiver<'_> {
     async fn run(&mut self) {
         let shared = self.shared;
         loop {
-            if shared.inbox.share.full() {
-                shared.inbox.share.room().await;
+            if shared.inbox.share.is_full() {
+                shared.inbox.share.wait_for_capacity().await;
             }
-            self.tell_neighbours();
+            self.report_neighbour_changes();
             let turn = self.take_turn();
             for (payload, batch) in turn.iter().zip(open_all(&shared.topic, &turn)) {
                 self.check(payload, batch);
             }
             match turn.len() {
                 0 => shared.arrived.notified().await,
-                TURN => tokio::task::yield_now().await,
+                MESSAGES_PER_TURN => tokio::task::yield_now().await,
                 _ => {}
             }
         }
@@ -98,24 +98,24 @@ impl Hearing<'_> {
 
     /// Takes the next waiting payloads, as far as the inbox has capacity for them.
     fn take_turn(&self) -> Vec<Payload> {
-        let mut room = (self.shared.inbox.share.left() / GROWTH).max(1);
+        let mut capacity = (self.shared.inbox.share.remaining() / MAX_EXPANSION).max(1);
         let mut protocol = self.shared.protocol();
-        if std::mem::take(&mut protocol.overrun) && self.shared.lag() {
-            self.shared.tell(self.core, Told::Lagged);
+        if std::mem::take(&mut protocol.overrun) && self.shared.record_overrun() {
+            self.shared.push_to_inbox(self.core, SwarmItem::Lagged);
         }
         let mut turn = Vec::new();
-        while turn.len() < TURN
-            && room > 0
+        while turn.len() < MESSAGES_PER_TURN
+            && capacity > 0
             && let Some(payload) = protocol.received.pop_front()
         {
-            room = room.saturating_sub(payload.content.len());
+            capacity = capacity.saturating_sub(payload.content.len());
             turn.push(payload);
         }
         turn
     }
 
     /// Reports the changes of the neighbours to Python.
-    fn tell_neighbours(&mut self) {
+    fn report_neighbour_changes(&mut self) {
         let protocol = self.shared.protocol();
         if protocol.neighbours == self.neighbours {
             return;
@@ -128,7 +128,8 @@ impl Hearing<'_> {
                 true => self.shared.totals.neighbours_up.inc(),
                 false => self.shared.totals.neighbours_down.inc(),
             }
-            self.shared.tell(self.core, Told::Neighbour { peer, up });
+            self.shared
+                .push_to_inbox(self.core, SwarmItem::Neighbour { peer, up });
         }
     }
 
@@ -137,9 +138,9 @@ impl Hearing<'_> {
         totals.bytes_in.add(payload.content.len() as u64);
         let checked = match batch {
             Some(Checked { opened, hash }) => {
-                opened.map(|opened| self.opened(opened, hash, &payload.content))
+                opened.map(|opened| self.on_batch(opened, hash, &payload.content))
             }
-            None => self.chunk(&payload.content),
+            None => self.on_chunk(&payload.content),
         };
         let Err(fault) = checked else { return };
         match fault {
@@ -150,15 +151,15 @@ impl Hearing<'_> {
         // Only the origin is blamed: a payload is forwarded before it is verified, so honest neighbours pass on
         // forgeries.
         if let Some(origin) = payload.origin {
-            self.suspect(origin);
+            self.record_fault(origin);
         }
     }
 
-    fn chunk(&self, content: &Bytes) -> Result<(), Fault> {
+    fn on_chunk(&self, content: &Bytes) -> Result<(), Fault> {
         let shared = self.shared;
         let chunk = chunk::open(&shared.topic, content)?;
         let id = chunk.event;
-        if !shared.rules().allow(&id.signer, &id.author) {
+        if !shared.rules().allow(&id.signer, &id.publisher) {
             shared.totals.not_allowed.inc();
             return Ok(());
         }
@@ -168,23 +169,26 @@ impl Hearing<'_> {
         if let Some(item) = whole.and_then(|event| self.large_event(&id, event)) {
             let header = Header {
                 signer: id.signer,
-                author: id.author,
+                publisher: id.publisher,
                 epoch: id.epoch,
                 first: id.seq,
                 started: 0,
-                previous: [0; HASH],
+                previous: [0; HASH_BYTES],
                 kind: Kind::Events,
             };
             let items = vec![item];
-            shared.tell(self.core, Told::Batch(Arc::new(Opened { header, items })));
+            shared.push_to_inbox(
+                self.core,
+                SwarmItem::Batch(Arc::new(Opened { header, items })),
+            );
         }
         Ok(())
     }
 
     /// Returns a reassembled event, unless its topic, publisher, epoch or sequence number contradicts its batch.
     fn large_event(&self, id: &EventId, event: Bytes) -> Option<Item> {
-        let (author, epoch) = (id.author.to_string(), epoch_text(id.epoch));
-        if Template::new(&self.shared.topic, author, epoch).fits(&event, id.seq) {
+        let (publisher, epoch) = (id.publisher.to_string(), format_epoch(id.epoch));
+        if Template::new(&self.shared.topic, publisher, epoch).matches(&event, id.seq) {
             return Some(Item::Message(event));
         }
         self.shared.totals.malformed.inc();
@@ -193,7 +197,7 @@ impl Hearing<'_> {
 
     /// Replaces the references of a batch by the events whose chunks have arrived.
     fn with_large_events(&self, opened: Arc<Opened>) -> Arc<Opened> {
-        if opened.items.iter().all(Item::is_here) {
+        if opened.items.iter().all(Item::is_inline) {
             return opened;
         }
         let Opened { header, mut items } = Arc::unwrap_or_clone(opened);
@@ -203,7 +207,7 @@ impl Hearing<'_> {
             };
             let id = EventId {
                 signer: header.signer,
-                author: header.author,
+                publisher: header.publisher,
                 epoch: header.epoch,
                 seq,
                 hash,
@@ -218,27 +222,28 @@ impl Hearing<'_> {
         Arc::new(Opened { header, items })
     }
 
-    fn suspect(&mut self, peer: PublicKey) {
+    fn record_fault(&mut self, peer: PublicKey) {
         let now = Instant::now();
-        if self.suspects.len() >= SUSPECTS {
-            self.suspects.retain(|_, (since, _)| now - *since < FORGET);
+        if self.suspects.len() >= MAX_SUSPECTS {
+            self.suspects
+                .retain(|_, (since, _)| now - *since < FAULT_WINDOW);
         }
         let (since, faults) = self.suspects.entry(peer).or_insert((now, 0));
-        if now - *since >= FORGET {
+        if now - *since >= FAULT_WINDOW {
             (*since, *faults) = (now, 0);
         }
         *faults += 1;
-        if *faults > FAULTS {
+        if *faults > MAX_FAULTS {
             self.suspects.remove(&peer);
-            self.core.admission.peers.shun(peer, self.shared.id);
+            self.core.admission.peers.block(peer, self.shared.id);
             self.core.counters.gossip_cut.inc();
         }
     }
 
-    fn opened(&mut self, opened: Arc<Opened>, hash: [u8; HASH], bytes: &Bytes) {
+    fn on_batch(&mut self, opened: Arc<Opened>, hash: [u8; HASH_BYTES], bytes: &Bytes) {
         let Opened { header, items } = &*opened;
         let totals = &self.shared.totals;
-        if !self.shared.rules().allow(&header.signer, &header.author) {
+        if !self.shared.rules().allow(&header.signer, &header.publisher) {
             totals.not_allowed.inc();
             return;
         }
@@ -257,23 +262,27 @@ impl Hearing<'_> {
     fn deliver(&self, opened: Arc<Opened>, bytes: &Bytes) {
         let totals = &self.shared.totals;
         let (header, count) = (&opened.header, opened.items.len() as u64);
-        let (author, epoch, first) = (header.author, header.epoch, header.first);
-        let told = match header.kind {
+        let (publisher, epoch, first) = (header.publisher, header.epoch, header.first);
+        let item = match header.kind {
             Kind::Head => {
                 totals.heads_in.inc();
                 let seq = first;
-                Told::Head { author, epoch, seq }
+                SwarmItem::Head {
+                    publisher,
+                    epoch,
+                    seq,
+                }
             }
             Kind::Events => {
                 totals.batches_in.inc();
                 totals.events_in.add(count);
                 let last = first + count - 1;
                 self.shared
-                    .kept()
-                    .push(author, epoch, first, last, bytes.clone());
-                Told::Batch(self.with_large_events(opened))
+                    .repair_cache()
+                    .push(publisher, epoch, first, last, bytes.clone());
+                SwarmItem::Batch(self.with_large_events(opened))
             }
         };
-        self.shared.tell(self.core, told);
+        self.shared.push_to_inbox(self.core, item);
     }
 }

@@ -11,7 +11,7 @@ const BATCH_COST: usize = 128;
 
 #[derive(Debug)]
 struct Batch {
-    author: PublicKey,
+    publisher: PublicKey,
     epoch: u64,
     first: u64,
     last: u64,
@@ -20,13 +20,13 @@ struct Batch {
 
 /// A first-in, first-out cache of signed batches.
 #[derive(Debug)]
-pub struct Kept {
+pub struct RepairCache {
     batches: VecDeque<Batch>,
     bytes: usize,
     limit: usize,
 }
 
-impl Kept {
+impl RepairCache {
     /// Creates a cache that holds at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self {
@@ -42,10 +42,10 @@ impl Kept {
     }
 
     /// Adds the batch that holds the events `first..=last`, and evicts the oldest batches if necessary.
-    pub fn push(&mut self, author: PublicKey, epoch: u64, first: u64, last: u64, bytes: Bytes) {
+    pub fn push(&mut self, publisher: PublicKey, epoch: u64, first: u64, last: u64, bytes: Bytes) {
         self.bytes += bytes.len() + BATCH_COST;
         self.batches.push_back(Batch {
-            author,
+            publisher,
             epoch,
             first,
             last,
@@ -62,14 +62,14 @@ impl Kept {
     /// batch. Batches that add nothing are skipped, since an event may be both in its publisher's batch and in a hub's.
     pub fn range(
         &self,
-        author: &PublicKey,
+        publisher: &PublicKey,
         epoch: u64,
         first: u64,
         last: u64,
         max_bytes: usize,
     ) -> Vec<Bytes> {
         let wanted = |batch: &&Batch| {
-            batch.author == *author
+            batch.publisher == *publisher
                 && batch.epoch == epoch
                 && batch.first <= last
                 && batch.last >= first

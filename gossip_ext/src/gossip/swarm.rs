@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use crate::gossip::lock;
 use crate::gossip::protocol::Protocol;
-use crate::gossip::repair_cache::Kept;
+use crate::gossip::repair_cache::RepairCache;
 use crate::net::core::Core;
-use crate::runtime::counters::Totals;
+use crate::runtime::counters::SwarmCounters;
 use crate::runtime::executor::{self, Writer};
-use crate::runtime::inbox::{FRAME_COST, InboxShare, Item, SwarmInbox, Telling, Told};
+use crate::runtime::inbox::{EventFormat, FRAME_COST, InboxShare, Item, SwarmInbox, SwarmItem};
 use crate::wire::batch;
 use crate::wire::chunk::Reassembly;
 use crate::wire::event;
@@ -25,14 +25,14 @@ use crate::wire::verify;
 
 /// The capacity of the publish queue in bytes, in addition to the neighbours' queues: a few milliseconds of a flood. An
 /// empty queue accepts a publish of any size.
-const QUEUE_BYTES: usize = 1024 * 1024;
+const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 
 /// The capacity of the publish queue in events.
-const QUEUE_EVENTS: usize = 4096;
+const MAX_QUEUE_EVENTS: usize = 4096;
 
 /// The range of the limit on payloads that wait to be verified. Within it, the limit is the number of messages that fit
 /// `inbox_bytes`. Beyond the limit, the oldest are dropped and Python receives `LAGGED`.
-const RECEIVED: std::ops::RangeInclusive<usize> = 384..=1280;
+const MAX_RECEIVED_RANGE: std::ops::RangeInclusive<usize> = 384..=1280;
 
 /// The NodeIds that may sign and publish in a swarm.
 #[derive(Debug)]
@@ -40,18 +40,18 @@ pub struct Rules {
     /// The hubs, which may sign on behalf of other publishers.
     pub hubs: HashSet<PublicKey>,
     /// The NodeIds that may publish in addition to the hubs; `None` allows every member.
-    pub authors: Option<HashSet<PublicKey>>,
+    pub publishers: Option<HashSet<PublicKey>>,
 }
 
 impl Rules {
     /// Returns whether this signer may sign events of this publisher, and the publisher may publish.
-    pub fn allow(&self, signer: &PublicKey, author: &PublicKey) -> bool {
-        let signs = signer == author || self.hubs.contains(signer);
+    pub fn allow(&self, signer: &PublicKey, publisher: &PublicKey) -> bool {
+        let signs = signer == publisher || self.hubs.contains(signer);
         let publishes = self
-            .authors
+            .publishers
             .as_ref()
-            .is_none_or(|authors| authors.contains(author));
-        signs && (publishes || self.hubs.contains(author))
+            .is_none_or(|publishers| publishers.contains(publisher));
+        signs && (publishes || self.hubs.contains(publisher))
     }
 }
 
@@ -61,7 +61,7 @@ pub enum Outgoing {
     /// Consecutive events.
     Events {
         /// The publisher's NodeId.
-        author: PublicKey,
+        publisher: PublicKey,
         /// The publisher's epoch.
         epoch: u64,
         /// The sequence number of the first event.
@@ -72,7 +72,7 @@ pub enum Outgoing {
     /// A publisher's latest sequence number.
     Head {
         /// The publisher's NodeId.
-        author: PublicKey,
+        publisher: PublicKey,
         /// The publisher's epoch.
         epoch: u64,
         /// The latest sequence number.
@@ -94,7 +94,7 @@ struct Queue {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
 pub enum Phase {
     /// The swarm is joined.
-    In,
+    Joined,
     /// The swarm is being left, and its queue is still being sent.
     Leaving,
     /// The swarm has been left.
@@ -115,14 +115,14 @@ pub struct SwarmOptions {
     /// The size of the repair cache in bytes.
     pub keep_bytes: usize,
     /// The form in which Python receives events.
-    pub events: Telling,
+    pub events: EventFormat,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
 }
 
 /// The state of one swarm.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SwarmState {
     /// The swarm's id in inbox items, unique among the connections and swarms of its endpoint.
     pub id: u64,
     /// The topic name.
@@ -144,18 +144,18 @@ pub struct Shared {
     /// The swarm's share of the inbox, and what is needed to convert its items.
     pub inbox: Arc<SwarmInbox>,
     /// The swarm's counters.
-    pub totals: Totals,
+    pub totals: SwarmCounters,
     phase: watch::Sender<Phase>,
     rules: RwLock<Rules>,
     protocol: Mutex<Protocol>,
     reassembly: Mutex<Reassembly>,
-    kept: Mutex<Kept>,
+    repair_cache: Mutex<RepairCache>,
     queue: Mutex<Queue>,
     dirty: AtomicBool,
     queued: Notify,
 }
 
-impl Shared {
+impl SwarmState {
     /// Creates the state of a swarm whose tasks have not started yet.
     pub fn new(id: u64, options: SwarmOptions, message_bytes: usize, protocol: Protocol) -> Self {
         let fit = options.inbox_bytes / message_bytes;
@@ -171,17 +171,17 @@ impl Shared {
             }),
             topic: options.topic,
             topic_id: options.topic_id,
-            payload_bytes: batch::usable(message_bytes),
-            max_received: fit.clamp(*RECEIVED.start(), *RECEIVED.end()),
+            payload_bytes: batch::max_payload_bytes(message_bytes),
+            max_received: fit.clamp(*MAX_RECEIVED_RANGE.start(), *MAX_RECEIVED_RANGE.end()),
             chunks: options.chunks,
             began: Instant::now(),
             arrived: Notify::new(),
             timers_changed: Notify::new(),
-            totals: Totals::default(),
-            phase: watch::Sender::new(Phase::In),
+            totals: SwarmCounters::default(),
+            phase: watch::Sender::new(Phase::Joined),
             rules: RwLock::new(options.rules),
             reassembly: Mutex::default(),
-            kept: Mutex::new(Kept::new(options.keep_bytes)),
+            repair_cache: Mutex::new(RepairCache::new(options.keep_bytes)),
             queue: Mutex::default(),
             dirty: AtomicBool::new(false),
             queued: Notify::new(),
@@ -204,8 +204,8 @@ impl Shared {
     }
 
     /// Locks the repair cache.
-    pub fn kept(&self) -> MutexGuard<'_, Kept> {
-        lock(&self.kept)
+    pub fn repair_cache(&self) -> MutexGuard<'_, RepairCache> {
+        lock(&self.repair_cache)
     }
 
     /// Locks the state of iroh-gossip's protocol.
@@ -224,14 +224,14 @@ impl Shared {
     }
 
     /// Waits until the membership has reached or passed this phase.
-    pub async fn reached(&self, phase: Phase) {
+    pub async fn wait_for_phase(&self, phase: Phase) {
         // This fails only if the sender was dropped, and `self` owns the sender.
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
     /// Waits until the swarm has been left.
-    pub async fn left(&self) {
-        self.reached(Phase::Left).await;
+    pub async fn wait_until_left(&self) {
+        self.wait_for_phase(Phase::Left).await;
     }
 
     fn advance(&self, phase: Phase) -> bool {
@@ -260,32 +260,34 @@ impl Shared {
     }
 
     /// Waits until the publish queue may have entries.
-    pub async fn work(&self) {
+    pub async fn wait_for_outgoing(&self) {
         self.queued.notified().await;
     }
 
     /// Releases the queue capacity of events that were broadcast. Returns true if a refused publish should now be
     /// retried.
-    pub fn taken(&self, events: usize, bytes: usize) -> bool {
+    pub fn release_queued(&self, events: usize, bytes: usize) -> bool {
         let mut queue = lock(&self.queue);
         queue.events -= events;
         queue.bytes -= bytes;
         // Wait for half the capacity, so that a program that publishes singly is not notified of every free slot.
-        let room = queue.events <= QUEUE_EVENTS / 2 && queue.bytes <= QUEUE_BYTES / 2;
-        room && std::mem::take(&mut queue.refused)
+        let has_capacity =
+            queue.events <= MAX_QUEUE_EVENTS / 2 && queue.bytes <= MAX_QUEUE_BYTES / 2;
+        has_capacity && std::mem::take(&mut queue.refused)
     }
 
     /// Queues events for broadcast. Returns false if the queue is full.
     pub fn push(
         self: &Arc<Self>,
-        author: PublicKey,
+        publisher: PublicKey,
         epoch: u64,
         first: u64,
         frames: VecDeque<Bytes>,
     ) -> bool {
         let bytes: usize = frames.iter().map(Bytes::len).sum();
         let mut queue = lock(&self.queue);
-        let full = queue.events + frames.len() > QUEUE_EVENTS || queue.bytes + bytes > QUEUE_BYTES;
+        let full =
+            queue.events + frames.len() > MAX_QUEUE_EVENTS || queue.bytes + bytes > MAX_QUEUE_BYTES;
         if full && queue.events > 0 {
             queue.refused = true;
             self.totals.publish_full.inc();
@@ -295,58 +297,65 @@ impl Shared {
         queue.bytes += bytes;
         match queue.waiting.back_mut() {
             Some(Outgoing::Events {
-                author: whose,
-                epoch: of,
+                publisher: queued_publisher,
+                epoch: queued_epoch,
                 first: from,
-                frames: here,
-            }) if *whose == author && *of == epoch && *from + here.len() as u64 == first => {
-                here.extend(frames);
+                frames: queued_frames,
+            }) if *queued_publisher == publisher
+                && *queued_epoch == epoch
+                && *from + queued_frames.len() as u64 == first =>
+            {
+                queued_frames.extend(frames);
             }
             _ => queue.waiting.push_back(Outgoing::Events {
-                author,
+                publisher,
                 epoch,
                 first,
                 frames,
             }),
         }
         drop(queue);
-        executor::kick(self);
+        executor::schedule_write(self);
         true
     }
 
     /// Queues a head with a publisher's latest sequence number.
-    pub fn push_head(self: &Arc<Self>, author: PublicKey, epoch: u64, seq: u64) {
+    pub fn push_head(self: &Arc<Self>, publisher: PublicKey, epoch: u64, seq: u64) {
         let mut queue = lock(&self.queue);
         // This head supersedes a waiting one of the same sequence. That also keeps heads from filling the queue.
         queue.waiting.retain(|waiting| {
-            !matches!(waiting, Outgoing::Head { author: whose, epoch: of, .. } if *whose == author && *of == epoch)
+            !matches!(waiting, Outgoing::Head { publisher: queued_publisher, epoch: queued_epoch, .. } if *queued_publisher == publisher && *queued_epoch == epoch)
         });
-        queue
-            .waiting
-            .push_back(Outgoing::Head { author, epoch, seq });
+        queue.waiting.push_back(Outgoing::Head {
+            publisher,
+            epoch,
+            seq,
+        });
         drop(queue);
-        executor::kick(self);
+        executor::schedule_write(self);
     }
 
     /// Counts an overrun. Returns true if `LAGGED` must be put into the inbox because none is waiting there.
-    pub fn lag(&self) -> bool {
+    pub fn record_overrun(&self) -> bool {
         self.totals.lagged.inc();
         !self.inbox.lag_pending.swap(true, Ordering::AcqRel)
     }
 
     /// Returns the memory to charge for an event, including its expansion when Python receives it.
     fn cost(&self, seq: u64, item: &verify::Item) -> usize {
-        let comes_back = match item.parts() {
-            Some(_) if self.inbox.events == Telling::Frames => event::left_out(&self.topic, seq),
+        let restored = match item.parts() {
+            Some(_) if self.inbox.events == EventFormat::Frames => {
+                event::omitted_bytes(&self.topic, seq)
+            }
             _ => 0,
         };
-        item.bytes() + comes_back + FRAME_COST
+        item.bytes() + restored + FRAME_COST
     }
 
     /// Puts an item into the endpoint's inbox, and charges it to this swarm's share.
-    pub fn tell(&self, core: &Core, told: Told) {
-        let frames = match &told {
-            Told::Batch(opened) => (opened.header.first..)
+    pub fn push_to_inbox(&self, core: &Core, item: SwarmItem) {
+        let frames = match &item {
+            SwarmItem::Batch(opened) => (opened.header.first..)
                 .zip(&opened.items)
                 .map(|(seq, item)| self.cost(seq, item))
                 .sum(),
@@ -356,13 +365,13 @@ impl Shared {
         self.inbox.share.add(cost);
         core.inbox.push(Item::Swarm {
             swarm: self.inbox.clone(),
-            told,
+            item,
             cost,
         });
     }
 }
 
-impl Writer for Shared {
+impl Writer for SwarmState {
     fn mark_dirty(&self) -> bool {
         !self.dirty.swap(true, Ordering::AcqRel)
     }

@@ -8,12 +8,17 @@ use crate::gossip::broadcast;
 use crate::gossip::node;
 use crate::gossip::overlay::Gossip;
 use crate::gossip::receive;
-use crate::gossip::swarm::{Phase, Shared};
+use crate::gossip::swarm::{Phase, SwarmState};
 use crate::net::core::Core;
 
 /// Joins through `peers`, sends and receives until the swarm is left, and then removes the swarm.
-pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peers: Vec<PublicKey>) {
-    ask(&gossip, &shared, peers);
+pub async fn run(
+    core: Arc<Core>,
+    gossip: Arc<Gossip>,
+    shared: Arc<SwarmState>,
+    peers: Vec<PublicKey>,
+) {
+    join_through(&gossip, &shared, peers);
     let sending = async {
         tokio::select! {
             () = broadcast::run(&core, &gossip, &shared) => {}
@@ -23,11 +28,11 @@ pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<Shared>, peer
         shared.set_left();
     };
     tokio::join!(sending, receive::run(&core, &shared));
-    gossip.forget(&shared);
+    gossip.remove_swarm(&shared);
 }
 
 /// Connects to each peer in the background and sends it a join request.
-pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
+pub fn join_through(gossip: &Arc<Gossip>, shared: &Arc<SwarmState>, peers: Vec<PublicKey>) {
     for peer in peers {
         let (gossip, shared) = (gossip.clone(), shared.clone());
         tokio::spawn(async move {
@@ -38,7 +43,7 @@ pub fn ask(gossip: &Arc<Gossip>, shared: &Arc<Shared>, peers: Vec<PublicKey>) {
             };
             tokio::select! {
                 () = joining => {}
-                () = shared.reached(Phase::Leaving) => {}
+                () = shared.wait_for_phase(Phase::Leaving) => {}
             }
         });
     }

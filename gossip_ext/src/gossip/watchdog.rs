@@ -8,34 +8,34 @@ use std::time::Duration;
 use iroh::PublicKey;
 use tokio::time::Instant;
 
-use crate::gossip::overlay::{DIRECT_LIMIT, Gossip};
-use crate::net::gossip_peers::Live;
+use crate::gossip::overlay::{DIRECT_PATH_TIMEOUT, Gossip};
+use crate::net::gossip_peers::PeerConnection;
 use crate::wire::close;
 
 /// The time between two checks.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a peer may leave frames unacknowledged before it counts as dead. Programs commonly pause for 2 s.
-const GONE: Duration = Duration::from_secs(3);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a connection that has been superseded by a newer one may stay idle before it is closed.
-const UNUSED: Duration = Duration::from_secs(30);
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A peer that is no neighbour in any swarm for this many consecutive checks (2 s) has its connections closed, even if
 /// they are in use. Becoming a neighbour takes one round trip, and a slower peer dials again.
-const STRANGE: u32 = 4;
+const MAX_NON_NEIGHBOUR_CHECKS: u32 = 4;
 
 /// Runs the checks until `current` returns `None`, which it does once the endpoint has closed.
 pub async fn run(current: impl Fn() -> Option<Arc<Gossip>>) {
-    let mut strangers = Strangers::default();
+    let mut non_neighbours = NonNeighbours::default();
     let mut last = Instant::now();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(gossip) = current() else { return };
         let now = Instant::now();
-        let pause = (now - last).saturating_sub(LOOK);
+        let pause = (now - last).saturating_sub(CHECK_INTERVAL);
         last = now;
-        let live = gossip.admission.peers.look(now, pause);
+        let live = gossip.admission.peers.observe(now, pause);
         let (swarms, mut neighbours) = (gossip.swarms(), HashSet::new());
         for swarm in &swarms {
             neighbours.extend(&swarm.protocol().neighbours);
@@ -45,14 +45,14 @@ pub async fn run(current: impl Fn() -> Option<Arc<Gossip>>) {
             gossip.update_own_address();
         }
         measure_round_trip(&gossip, &live);
-        strangers.update(&neighbours, &live);
+        non_neighbours.update(&neighbours, &live);
         for one in &live {
-            check(&gossip, one, &live, &strangers, now);
+            check(&gossip, one, &live, &non_neighbours, now);
         }
     }
 }
 
-fn measure_round_trip(gossip: &Gossip, live: &[Live]) {
+fn measure_round_trip(gossip: &Gossip, live: &[PeerConnection]) {
     let mut round_trips: Vec<_> = live.iter().map(|live| live.round_trip).collect();
     round_trips.sort();
     if let Some(median) = round_trips.get(round_trips.len() / 2) {
@@ -61,19 +61,31 @@ fn measure_round_trip(gossip: &Gossip, live: &[Live]) {
 }
 
 /// Closes a connection if it is dead, relayed without permission, or unused.
-fn check(gossip: &Gossip, one: &Live, live: &[Live], strangers: &Strangers, now: Instant) {
+fn check(
+    gossip: &Gossip,
+    one: &PeerConnection,
+    live: &[PeerConnection],
+    non_neighbours: &NonNeighbours,
+    now: Instant,
+) {
     let Some(connection) = one.connection() else {
         return;
     };
     let (age, idle) = (now - one.opened, now - one.read.at.max(one.written.at));
-    if one.unanswered.is_some_and(|since| now - since >= GONE) {
+    if one
+        .unanswered_since
+        .is_some_and(|since| now - since >= DEAD_PEER_TIMEOUT)
+    {
         gossip.counters.gossip_stalled.inc();
-        one.close(&close::stalled(now - one.heard.at));
-    } else if age > DIRECT_LIMIT && idle <= LOOK && gossip.is_forbidden_relay(&connection) {
+        one.close(&close::stalled(now - one.received.at));
+    } else if age > DIRECT_PATH_TIMEOUT
+        && idle <= CHECK_INTERVAL
+        && gossip.is_forbidden_relay(&connection)
+    {
         // An idle relayed connection is left open: it costs the relay nothing, and may find a direct path again.
         gossip.close_relayed(&connection);
-    } else if (idle >= UNUSED && superseded(one, live))
-        || (age >= STRANGE * LOOK && strangers.contains(&one.peer))
+    } else if (idle >= UNUSED_TIMEOUT && is_superseded(one, live))
+        || (age >= MAX_NON_NEIGHBOUR_CHECKS * CHECK_INTERVAL && non_neighbours.contains(&one.peer))
     {
         gossip.counters.gossip_unused.inc();
         one.close(&close::unused());
@@ -82,27 +94,30 @@ fn check(gossip: &Gossip, one: &Live, live: &[Live], strangers: &Strangers, now:
 
 /// The connected peers that are not neighbours, with the number of consecutive checks at which that was so.
 #[derive(Default)]
-struct Strangers(HashMap<PublicKey, u32>);
+struct NonNeighbours(HashMap<PublicKey, u32>);
 
-impl Strangers {
-    fn update(&mut self, neighbours: &HashSet<PublicKey>, live: &[Live]) {
+impl NonNeighbours {
+    fn update(&mut self, neighbours: &HashSet<PublicKey>, live: &[PeerConnection]) {
         // A connection that still waits for a direct path has had no chance to become a neighbour.
-        let waits = |live: &Live| live.relayed && live.opened.elapsed() < DIRECT_LIMIT;
-        let tried = |live: &&Live| !neighbours.contains(&live.peer) && !waits(live);
-        let looks = |peer| (peer, self.0.get(&peer).map_or(1, |looks| looks + 1));
+        let waits =
+            |live: &PeerConnection| live.relayed && live.opened.elapsed() < DIRECT_PATH_TIMEOUT;
+        let tried = |live: &&PeerConnection| !neighbours.contains(&live.peer) && !waits(live);
+        let checks = |peer| (peer, self.0.get(&peer).map_or(1, |checks| checks + 1));
         self.0 = (live.iter().filter(tried))
-            .map(|live| looks(live.peer))
+            .map(|live| checks(live.peer))
             .collect();
     }
 
     fn contains(&self, peer: &PublicKey) -> bool {
-        self.0.get(peer).is_some_and(|looks| *looks >= STRANGE)
+        self.0
+            .get(peer)
+            .is_some_and(|checks| *checks >= MAX_NON_NEIGHBOUR_CHECKS)
     }
 }
 
 /// Returns whether both directions have moved to other connections with the same peer. When both ends dialled at once,
 /// each may keep sending on its own connection.
-fn superseded(one: &Live, live: &[Live]) -> bool {
+fn is_superseded(one: &PeerConnection, live: &[PeerConnection]) -> bool {
     let others = || live.iter().filter(|other| other.peer == one.peer);
     others().any(|other| other.read.at > one.read.at)
         && others().any(|other| other.written.at > one.written.at)

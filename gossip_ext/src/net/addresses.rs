@@ -9,69 +9,71 @@ use std::sync::{Mutex, PoisonError};
 use iroh::{RelayUrl, TransportAddr};
 
 /// The most addresses that every reader of a registration accepts.
-const MOST: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// A lookup record holds 1,000 bytes: this many IPv6 addresses and one relay.
-const MOST_PUBLISHED: usize = 12;
+const MAX_PUBLISHED_ADDRESSES: usize = 12;
 
 /// How likely an address is to be reachable from other machines. The most likely sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
+enum AddressScope {
     /// On an interface with a default route or gateway, or on no local interface, in which case a relay observed it.
-    Outside,
+    External,
     /// On any other interface, except a bridge.
-    Inside,
+    Internal,
     /// On a bridge for local containers or virtual machines. Docker creates one per network, so there can be hundreds.
     Bridge,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct Cache {
     found: Vec<SocketAddr>,
-    told: Vec<SocketAddr>,
+    shared: Vec<SocketAddr>,
 }
 
 /// The addresses at which one endpoint tells others to dial it.
 #[derive(Debug, Default)]
-pub struct Whereabouts {
+pub struct OwnAddresses {
     /// The configured addresses, which are listed before all discovered ones.
     pub advertised: Vec<SocketAddr>,
-    known: Mutex<Known>,
+    cache: Mutex<Cache>,
 }
 
-impl Whereabouts {
+impl OwnAddresses {
     /// Creates the list with the addresses to advertise.
     pub fn new(advertised: Vec<SocketAddr>) -> Self {
         Self {
             advertised,
-            known: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
     /// Returns the addresses to share, given the discovered ones. Interfaces are queried only when those have changed.
-    pub fn told(&self, found: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    pub fn shared(&self, found: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if found.is_empty() {
             return found; // the endpoint is closed
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.found != found {
-            known.told = self.ordered(&found).take(MOST).collect();
-            known.found = found;
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.found != found {
+            cache.shared = self.ordered(&found).take(MAX_ADDRESSES).collect();
+            cache.found = found;
         }
-        known.told.clone()
+        cache.shared.clone()
     }
 
     /// Returns the addresses for a lookup record, including the relay under its configured URL.
-    pub fn published(&self, places: &[TransportAddr]) -> Vec<TransportAddr> {
+    pub fn published(&self, addresses: &[TransportAddr]) -> Vec<TransportAddr> {
         let (mut relays, mut found) = (Vec::new(), Vec::new());
-        for place in places {
-            match place {
+        for address in addresses {
+            match address {
                 TransportAddr::Ip(addr) => found.push(*addr),
-                TransportAddr::Relay(url) => relays.push(TransportAddr::Relay(plain(url))),
+                TransportAddr::Relay(url) => {
+                    relays.push(TransportAddr::Relay(without_fragment(url)))
+                }
                 _ => {}
             }
         }
-        let direct = self.ordered(&found).take(MOST_PUBLISHED);
+        let direct = self.ordered(&found).take(MAX_PUBLISHED_ADDRESSES);
         relays.extend(direct.map(TransportAddr::Ip));
         relays
     }
@@ -80,26 +82,26 @@ impl Whereabouts {
         let others = found.iter().filter(|addr| !self.advertised.contains(addr));
         let mut others: Vec<_> = others.copied().collect();
         if others.len() > 1 {
-            let standings = standings();
-            let standing = |ip| *standings.get(&ip).unwrap_or(&Standing::Outside);
-            others.sort_by_key(|addr| (standing(addr.ip()), *addr));
+            let address_scopes = address_scopes();
+            let scope = |ip| *address_scopes.get(&ip).unwrap_or(&AddressScope::External);
+            others.sort_by_key(|addr| (scope(addr.ip()), *addr));
         }
         self.advertised.iter().copied().chain(others)
     }
 }
 
 /// Classifies the addresses of this machine's interfaces.
-fn standings() -> HashMap<IpAddr, Standing> {
+fn address_scopes() -> HashMap<IpAddr, AddressScope> {
     let mut found = HashMap::new();
     for interface in netdev::get_interfaces() {
-        let standing = if interface.default || interface.gateway.is_some() {
-            Standing::Outside
+        let scope = if interface.default || interface.gateway.is_some() {
+            AddressScope::External
         } else if is_bridge(&interface.name) {
-            Standing::Bridge
+            AddressScope::Bridge
         } else {
-            Standing::Inside
+            AddressScope::Internal
         };
-        found.extend(interface.ip_addrs().into_iter().map(|ip| (ip, standing)));
+        found.extend(interface.ip_addrs().into_iter().map(|ip| (ip, scope)));
     }
     found
 }
@@ -111,7 +113,7 @@ fn is_bridge(interface: &str) -> bool {
 }
 
 /// Returns a relay's URL without the fragment that the relay client adds when it renews a connection.
-pub fn plain(url: &RelayUrl) -> RelayUrl {
+pub fn without_fragment(url: &RelayUrl) -> RelayUrl {
     if url.fragment().is_none() {
         return url.clone();
     }
@@ -121,10 +123,10 @@ pub fn plain(url: &RelayUrl) -> RelayUrl {
 }
 
 /// Formats a direct address or relay URL for display.
-pub fn shown(addr: &TransportAddr) -> String {
+pub fn format_address(addr: &TransportAddr) -> String {
     match addr {
         TransportAddr::Ip(addr) => addr.to_string(),
-        TransportAddr::Relay(url) => plain(url).to_string(),
+        TransportAddr::Relay(url) => without_fragment(url).to_string(),
         other => format!("{other:?}"),
     }
 }

@@ -8,20 +8,20 @@ use iroh::endpoint::{
 };
 use iroh::{EndpointAddr, PublicKey};
 
-use crate::net::gossip_peers::Peers;
+use crate::net::gossip_peers::GossipPeers;
 use crate::net::keys;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
-use crate::wire::alpn::{GOSSIP, PROBE};
+use crate::wire::alpn::{GOSSIP_ALPN, PROBE_ALPN};
 use crate::wire::close;
-use crate::wire::token::unhex;
+use crate::wire::token::decode_hex;
 
 /// The most refused peers that are remembered until Python takes them. Further ones are only counted.
 const MAX_REFUSED: usize = 64;
 
 /// The rules for who may connect. `deny` takes precedence over `allow` and `open`.
 #[derive(Debug, Default)]
-pub struct Sets {
+pub struct AccessLists {
     /// Whether every peer that is not denied may connect.
     pub open: bool,
     /// The peers that may connect.
@@ -35,9 +35,9 @@ pub struct Sets {
 /// The admission state of one endpoint.
 #[derive(Debug)]
 pub struct Admission {
-    sets: RwLock<Sets>,
+    lists: RwLock<AccessLists>,
     /// The peers that may gossip, unless they are denied.
-    pub peers: Peers,
+    pub peers: GossipPeers,
     /// The NodeId of this endpoint's own relay prober; `None` refuses all probes.
     prober: Option<PublicKey>,
     counters: Arc<Counters>,
@@ -47,10 +47,10 @@ pub struct Admission {
 
 impl Admission {
     /// Creates the admission state with its initial lists.
-    pub fn new(sets: Sets, counters: Arc<Counters>, prober: Option<PublicKey>) -> Self {
+    pub fn new(lists: AccessLists, counters: Arc<Counters>, prober: Option<PublicKey>) -> Self {
         Self {
-            sets: RwLock::new(sets),
-            peers: Peers::default(),
+            lists: RwLock::new(lists),
+            peers: GossipPeers::default(),
             prober,
             counters,
             refused: Mutex::default(),
@@ -58,17 +58,17 @@ impl Admission {
     }
 
     /// Replaces the access lists.
-    pub fn replace(&self, sets: Sets) {
-        *self.sets.write().unwrap_or_else(PoisonError::into_inner) = sets;
+    pub fn replace(&self, lists: AccessLists) {
+        *self.lists.write().unwrap_or_else(PoisonError::into_inner) = lists;
     }
 
     /// Parses NodeIds. Keys that are already listed are not validated again, which would dominate the time for a long
     /// list.
     pub fn keys(&self, ids: &[String]) -> Result<HashSet<PublicKey>> {
-        let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
+        let lists = self.lists.read().unwrap_or_else(PoisonError::into_inner);
         let known = |id: &String| {
-            let bytes: [u8; 32] = unhex(id)?.try_into().ok()?;
-            sets.allow.get(&bytes).or(sets.deny.get(&bytes)).copied()
+            let bytes: [u8; 32] = decode_hex(id)?.try_into().ok()?;
+            lists.allow.get(&bytes).or(lists.deny.get(&bytes)).copied()
         };
         ids.iter()
             .map(|id| known(id).map_or_else(|| keys::public(id), Ok))
@@ -76,27 +76,27 @@ impl Admission {
     }
 
     /// Returns the close for a peer that is on the deny list, which applies to every ALPN.
-    pub fn denial(&self, peer: &PublicKey) -> Option<close::Close> {
-        let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
-        sets.deny.contains(peer).then(close::banned)
+    pub fn deny_list_refusal(&self, peer: &PublicKey) -> Option<close::Close> {
+        let lists = self.lists.read().unwrap_or_else(PoisonError::into_inner);
+        lists.deny.contains(peer).then(close::banned)
     }
 
     /// Returns the close with which this peer is refused on `alkhub/1`, or `None` if it is admitted.
     pub fn refusal(&self, peer: &PublicKey, incoming: bool) -> Option<close::Close> {
-        let sets = self.sets.read().unwrap_or_else(PoisonError::into_inner);
-        if sets.deny.contains(peer) {
+        let lists = self.lists.read().unwrap_or_else(PoisonError::into_inner);
+        if lists.deny.contains(peer) {
             return Some(close::banned());
         }
         let admitted =
-            !incoming || sets.open || sets.allow.contains(peer) || self.peers.framed(peer);
-        (!admitted).then(|| match sets.draining {
+            !incoming || lists.open || lists.allow.contains(peer) || self.peers.allows_framed(peer);
+        (!admitted).then(|| match lists.draining {
             true => close::going_away(),
             false => close::not_admitted(peer),
         })
     }
 
     /// Returns the close for any peer on the probe ALPN other than this endpoint's own prober.
-    fn strange(&self, peer: &PublicKey) -> Option<close::Close> {
+    fn probe_refusal(&self, peer: &PublicKey) -> Option<close::Close> {
         (Some(*peer) != self.prober).then(|| close::not_admitted(peer))
     }
 
@@ -134,9 +134,9 @@ impl EndpointHooks for Hook {
         remote: &'a EndpointAddr,
         alpn: &'a [u8],
     ) -> BeforeConnectOutcome {
-        let denied = self.0.denial(&remote.id).is_some();
+        let denied = self.0.deny_list_refusal(&remote.id).is_some();
         // On `alkhub/1`, any peer that is not denied may be dialled.
-        let may = !denied && (alpn != GOSSIP || self.0.peers.refusal(&remote.id).is_none());
+        let may = !denied && (alpn != GOSSIP_ALPN || self.0.peers.refusal(&remote.id).is_none());
         match may {
             true => BeforeConnectOutcome::Accept,
             false => BeforeConnectOutcome::Reject,
@@ -147,8 +147,11 @@ impl EndpointHooks for Hook {
         let incoming = conn.side() == Side::Server;
         let peer = conn.remote_id();
         let refusal = match conn.alpn() {
-            GOSSIP => self.0.peers.enter(conn, || self.0.denial(&peer)),
-            PROBE => self.0.strange(&peer),
+            GOSSIP_ALPN => self
+                .0
+                .peers
+                .register(conn, || self.0.deny_list_refusal(&peer)),
+            PROBE_ALPN => self.0.probe_refusal(&peer),
             _ => self.0.refusal(&peer, incoming),
         };
         let Some(refusal) = refusal else {
@@ -156,7 +159,7 @@ impl EndpointHooks for Hook {
         };
         if incoming {
             self.0.count(&refusal);
-            if conn.alpn() != GOSSIP && conn.alpn() != PROBE {
+            if conn.alpn() != GOSSIP_ALPN && conn.alpn() != PROBE_ALPN {
                 self.0.remember(peer, &refusal);
             }
         }

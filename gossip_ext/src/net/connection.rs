@@ -16,15 +16,15 @@ use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::executor::{self, Writer};
 use crate::runtime::inbox::InboxShare;
 use crate::wire::close::Close;
-use crate::wire::outbox::{Outbox, Push, Shared};
+use crate::wire::outbox::{Outbox, Push, SharedFrames};
 
 /// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
 /// distant relay 300 ms. A peer that does not read must not keep the connection open for longer.
-const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of queueing frames on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sent {
+pub enum SendOutcome {
     /// The frames were queued.
     Queued,
     /// The lane is full.
@@ -35,9 +35,9 @@ pub enum Sent {
 
 /// The local result of sending a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flown {
+pub enum DatagramOutcome {
     /// QUIC accepted the datagram and will send it once.
-    Handed,
+    Accepted,
     /// QUIC's datagram buffer is full. Sending anyway would silently drop the oldest datagram.
     Full,
     /// The datagram exceeds the size limit of the connection's path.
@@ -66,7 +66,7 @@ pub struct Link {
     /// Whether received frames are only counted and then dropped, for benchmarks.
     pub count_only: AtomicBool,
     /// Whether the peer tolerates any number of small unread writes, so that writes are never delayed.
-    pub at_once: AtomicBool,
+    pub skip_write_throttle: AtomicBool,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
     /// The number of frames read.
@@ -79,13 +79,13 @@ pub struct Link {
     written: Notify,
     dirty: AtomicBool,
     gone: AtomicBool,
-    ending: OnceLock<Close>,
+    local_close: OnceLock<Close>,
     flushed: Notify,
 }
 
 /// The size limits of one connection, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct BufferLimits {
     /// The capacity of the `CALLS` lane.
     pub calls: usize,
     /// The capacity of the `TOPICS` lane.
@@ -103,7 +103,7 @@ impl Link {
         socket: u64,
         quic: Connection,
         incoming: bool,
-        bounds: Bounds,
+        bounds: BufferLimits,
     ) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -113,7 +113,7 @@ impl Link {
             quic,
             inbox: Arc::new(InboxShare::new(bounds.inbox)),
             count_only: AtomicBool::new(false),
-            at_once: AtomicBool::new(false),
+            skip_write_throttle: AtomicBool::new(false),
             receive_limit: AtomicUsize::new(bounds.frame),
             frames_in: Counter::default(),
             frames_out: Counter::default(),
@@ -122,7 +122,7 @@ impl Link {
             written: Notify::new(),
             dirty: AtomicBool::new(false),
             gone: AtomicBool::new(false),
-            ending: OnceLock::new(),
+            local_close: OnceLock::new(),
             flushed: Notify::new(),
         })
     }
@@ -132,20 +132,20 @@ impl Link {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn queue(self: &Arc<Self>, push: impl FnOnce(&mut Outbox) -> Push) -> Sent {
+    fn queue(self: &Arc<Self>, push: impl FnOnce(&mut Outbox) -> Push) -> SendOutcome {
         let pushed = {
             let mut outbox = self.outbox();
             if outbox.closing || self.is_gone() {
-                return Sent::Gone;
+                return SendOutcome::Gone;
             }
             push(&mut outbox)
         };
         match pushed {
             Push::Queued => {
-                executor::kick(self);
-                Sent::Queued
+                executor::schedule_write(self);
+                SendOutcome::Queued
             }
-            Push::Full => Sent::Full,
+            Push::Full => SendOutcome::Full,
         }
     }
 
@@ -154,27 +154,27 @@ impl Link {
         self: &Arc<Self>,
         lane: usize,
         payloads: impl Iterator<Item = &'a [u8]> + Clone,
-    ) -> Sent {
+    ) -> SendOutcome {
         self.queue(|outbox| outbox.push(lane, payloads))
     }
 
     /// Queues shared frames on a lane, all or none.
-    pub fn send_shared(self: &Arc<Self>, lane: usize, shared: &Shared) -> Sent {
+    pub fn send_shared(self: &Arc<Self>, lane: usize, shared: &SharedFrames) -> SendOutcome {
         self.queue(|outbox| outbox.push_shared(lane, shared))
     }
 
     /// Hands a datagram to QUIC, or counts the reason why that failed.
-    pub fn send_datagram(&self, counters: &Counters, payload: Bytes) -> Flown {
+    pub fn send_datagram(&self, counters: &Counters, payload: Bytes) -> DatagramOutcome {
         if self.is_gone() || self.outbox().closing {
-            return Flown::Gone;
+            return DatagramOutcome::Gone;
         }
         let Some(limit) = self.quic.max_datagram_size() else {
             counters.datagrams_unsupported.inc();
-            return Flown::Unsupported;
+            return DatagramOutcome::Unsupported;
         };
         if payload.len() > limit {
             counters.datagrams_too_large.inc();
-            return Flown::TooLarge;
+            return DatagramOutcome::TooLarge;
         }
         // Poll the waiting variant once. `send_datagram` would drop the oldest datagram to make space, and
         // `datagram_send_buffer_space` ignores the overhead of each queued datagram.
@@ -182,32 +182,32 @@ impl Link {
         match waiting.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(())) => {
                 counters.datagrams_out.inc();
-                Flown::Handed
+                DatagramOutcome::Accepted
             }
             Poll::Pending => {
                 counters.datagrams_full.inc();
-                Flown::Full
+                DatagramOutcome::Full
             }
-            Poll::Ready(Err(SendDatagramError::ConnectionLost(_))) => Flown::Gone,
+            Poll::Ready(Err(SendDatagramError::ConnectionLost(_))) => DatagramOutcome::Gone,
             // The path's limit has shrunk since the check above.
             Poll::Ready(Err(SendDatagramError::TooLarge)) => {
                 counters.datagrams_too_large.inc();
-                Flown::TooLarge
+                DatagramOutcome::TooLarge
             }
             Poll::Ready(Err(_)) => {
                 counters.datagrams_unsupported.inc();
-                Flown::Unsupported
+                DatagramOutcome::Unsupported
             }
         }
     }
 
     /// Waits until the lanes may have data to write.
-    pub async fn writable(&self) {
+    pub async fn wait_for_data(&self) {
         self.written.notified().await;
     }
 
     /// Signals that the peer has acknowledged everything that was in the `CALLS` lane.
-    pub fn tell_flushed(&self) {
+    pub fn notify_flushed(&self) {
         self.flushed.notify_one();
     }
 
@@ -222,13 +222,13 @@ impl Link {
     }
 
     /// Returns the close that this side sent, if any.
-    pub fn ending(&self) -> Option<&Close> {
-        self.ending.get()
+    pub fn local_close(&self) -> Option<&Close> {
+        self.local_close.get()
     }
 
     /// Closes the connection immediately. Only the first close takes effect.
     pub fn abort(&self, close: Close) {
-        let close = self.ending.get_or_init(|| close);
+        let close = self.local_close.get_or_init(|| close);
         self.quic.close(close.code.into(), close.reason.as_bytes());
     }
 
@@ -238,7 +238,7 @@ impl Link {
         self.outbox().closing = true;
         self.wake_writer();
         // A timeout is harmless: the connection is closed either way.
-        let _ = tokio::time::timeout(FLUSH_LIMIT, self.flushed.notified()).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.flushed.notified()).await;
         self.abort(close);
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use iroh::PublicKey;
 
 use crate::net::admission::Admission;
-use crate::net::connection::{Bounds, Link};
+use crate::net::connection::{BufferLimits, Link};
 use crate::net::sockets::Sockets;
-use crate::net::stats::{Quic, Reading};
+use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::counters::Counters;
 use crate::runtime::inbox::Inbox;
-use crate::runtime::process::Home;
+use crate::runtime::process::OwningProcess;
 
 /// The limits and timeouts of an endpoint's framed connections.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ pub struct Options {
     /// The largest payload that may be sent.
     pub max_frame_bytes: usize,
     /// The size limits of each connection.
-    pub bounds: Bounds,
+    pub bounds: BufferLimits,
     /// The time within which an accepted connection must open its stream and send the first frame header.
     pub open_timeout: Duration,
     /// How long a partly received frame may stall.
@@ -46,17 +46,17 @@ pub struct Core {
     /// The limits and timeouts of connections.
     pub options: Options,
     /// The process that bound the endpoint.
-    pub home: Home,
+    pub process: OwningProcess,
     /// Whether closing has begun.
     pub closed: AtomicBool,
     links: Mutex<HashMap<u64, Arc<Link>>>,
     /// The QUIC totals of connections that have left `links`. Only updated while `links` is locked.
-    ended: Mutex<Quic>,
+    ended: Mutex<QuicTotals>,
     /// The totals that were last reported, for framed and for gossip connections.
-    pub shown: Mutex<[Quic; 2]>,
+    pub reported: Mutex<[QuicTotals; 2]>,
     next_id: AtomicU64,
     /// The number of accepted connections that have not sent a frame header yet.
-    pub silent: AtomicUsize,
+    pub pending_connections: AtomicUsize,
 }
 
 impl Core {
@@ -76,13 +76,13 @@ impl Core {
             inbox,
             counters,
             admission,
-            home: Home::here(),
+            process: OwningProcess::current(),
             closed: AtomicBool::new(false),
             links: Mutex::default(),
             ended: Mutex::default(),
-            shown: Mutex::default(),
+            reported: Mutex::default(),
             next_id: AtomicU64::new(1),
-            silent: AtomicUsize::new(0),
+            pending_connections: AtomicUsize::new(0),
         }
     }
 
@@ -111,7 +111,7 @@ impl Core {
     }
 
     /// Returns all open connections, and the QUIC totals of those that have ended.
-    pub fn links_and_ended(&self) -> (Vec<Arc<Link>>, Quic) {
+    pub fn links_and_ended(&self) -> (Vec<Arc<Link>>, QuicTotals) {
         let links = self.lock();
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         (links.values().cloned().collect(), *ended)
@@ -129,8 +129,8 @@ impl Core {
     }
 
     /// Removes a connection that has ended, and keeps its QUIC totals.
-    pub fn forget(&self, link: &Link) {
-        let last = Reading::of(&link.quic, &link.congestion).quic;
+    pub fn unregister(&self, link: &Link) {
+        let last = ConnectionSnapshot::take(&link.quic, &link.congestion).quic;
         let mut links = self.lock();
         if links.remove(&link.id).is_some() {
             let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);

@@ -10,27 +10,27 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, WeakConnectionHandle};
 use tokio::time::Instant;
 
-use crate::net::stats::{Quic, Reading};
+use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::wire::close::{self, Close};
 
 /// The most open gossip connections with one peer. Two are common when both sides dial at once, and a new dial leaves
 /// the older connection behind. A peer that opens more loses its oldest.
-const CONNECTIONS_A_PEER: usize = 4;
+const MAX_CONNECTIONS_PER_PEER: usize = 4;
 
 /// The last observed value of one of a connection's QUIC counters, and when it changed.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen {
+pub struct ObservedCounter {
     count: u64,
     /// When the counter was last seen to change.
     pub at: Instant,
 }
 
-impl Seen {
+impl ObservedCounter {
     fn new(at: Instant) -> Self {
         Self { count: 0, at }
     }
 
-    fn look(&mut self, count: u64, now: Instant) {
+    fn observe(&mut self, count: u64, now: Instant) {
         if count != self.count {
             *self = Self { count, at: now };
         }
@@ -40,7 +40,7 @@ impl Seen {
 /// One gossip connection and its observed activity. The handle is weak so that the connection ends when its link drops
 /// it.
 #[derive(Debug, Clone)]
-pub struct Live {
+pub struct PeerConnection {
     /// A weak handle to the connection.
     pub handle: WeakConnectionHandle,
     /// The peer's NodeId.
@@ -48,39 +48,39 @@ pub struct Live {
     /// When the handshake completed.
     pub opened: Instant,
     /// Frames sent that the peer's QUIC must acknowledge: stream data and pings.
-    pub asked: Seen,
+    pub ack_eliciting: ObservedCounter,
     /// Since when such frames have gone unacknowledged.
-    pub unanswered: Option<Instant>,
+    pub unanswered_since: Option<Instant>,
     /// UDP datagrams received, which show that the peer is alive.
-    pub heard: Seen,
+    pub received: ObservedCounter,
     /// Stream frames sent, which show that the peer is reading.
-    pub written: Seen,
+    pub written: ObservedCounter,
     /// Stream frames received.
-    pub read: Seen,
+    pub read: ObservedCounter,
     /// The round-trip time of the current path.
     pub round_trip: Duration,
     /// Whether the current path is not direct.
     pub relayed: bool,
     /// The QUIC totals at the last snapshot.
-    quic: Quic,
+    quic: QuicTotals,
     congestion: Arc<AtomicU64>,
 }
 
-impl Live {
+impl PeerConnection {
     fn new(connection: &Connection) -> Self {
         let now = Instant::now();
         Self {
             handle: connection.weak_handle(),
             peer: connection.remote_id(),
             opened: now,
-            asked: Seen::new(now),
-            unanswered: None,
-            heard: Seen::new(now),
-            written: Seen::new(now),
-            read: Seen::new(now),
+            ack_eliciting: ObservedCounter::new(now),
+            unanswered_since: None,
+            received: ObservedCounter::new(now),
+            written: ObservedCounter::new(now),
+            read: ObservedCounter::new(now),
             round_trip: Duration::ZERO,
             relayed: false,
-            quic: Quic::default(),
+            quic: QuicTotals::default(),
             congestion: Arc::default(),
         }
     }
@@ -93,15 +93,15 @@ impl Live {
     }
 
     /// Takes a snapshot of the connection. Returns `None` if the connection has been dropped.
-    fn reading(&mut self) -> Option<Reading> {
-        let reading = Reading::of(&self.handle.upgrade()?, &self.congestion);
-        self.quic = reading.quic;
-        Some(reading)
+    fn snapshot(&mut self) -> Option<ConnectionSnapshot> {
+        let snapshot = ConnectionSnapshot::take(&self.handle.upgrade()?, &self.congestion);
+        self.quic = snapshot.quic;
+        Some(snapshot)
     }
 
     /// Adds the connection's QUIC totals to `ended`. Always returns false, for use in `retain`.
-    fn retire(&mut self, ended: &mut Quic) -> bool {
-        self.reading();
+    fn retire(&mut self, ended: &mut QuicTotals) -> bool {
+        self.snapshot();
         ended.add(&self.quic);
         false
     }
@@ -114,28 +114,28 @@ impl Live {
     }
 
     /// Updates the observed activity from QUIC's counters. Returns false if the connection has ended.
-    fn look(&mut self, now: Instant, pause: Duration) -> bool {
+    fn observe(&mut self, now: Instant, pause: Duration) -> bool {
         let Some(connection) = self.connection() else {
             return false;
         };
         let stats = connection.stats();
-        let reading = Reading::of(&connection, &self.congestion);
-        (self.quic, self.round_trip) = (reading.quic, reading.rtt);
-        self.relayed = reading.path != "direct";
+        let snapshot = ConnectionSnapshot::take(&connection, &self.congestion);
+        (self.quic, self.round_trip) = (snapshot.quic, snapshot.rtt);
+        self.relayed = snapshot.path != "direct";
         // Pure acknowledgements are never acknowledged, so they are not counted. Other frames are resent until they
         // are.
-        let asked = stats.frame_tx.stream + stats.frame_tx.ping;
-        self.asked.look(asked, now);
-        self.heard.look(stats.udp_rx.datagrams, now);
-        if self.heard.at == now {
-            self.unanswered = None;
-        } else if let Some(since) = &mut self.unanswered {
+        let ack_eliciting = stats.frame_tx.stream + stats.frame_tx.ping;
+        self.ack_eliciting.observe(ack_eliciting, now);
+        self.received.observe(stats.udp_rx.datagrams, now);
+        if self.received.at == now {
+            self.unanswered_since = None;
+        } else if let Some(since) = &mut self.unanswered_since {
             *since = (*since + pause).min(now);
-        } else if self.asked.at == now {
-            self.unanswered = Some(now);
+        } else if self.ack_eliciting.at == now {
+            self.unanswered_since = Some(now);
         }
-        self.written.look(stats.frame_tx.stream, now);
-        self.read.look(stats.frame_rx.stream, now);
+        self.written.observe(stats.frame_tx.stream, now);
+        self.read.observe(stats.frame_rx.stream, now);
         true
     }
 }
@@ -146,21 +146,21 @@ struct State {
     /// Whether the allowed peers may also connect on `alkhub/1`.
     framed: bool,
     /// The peers that are blocked for invalid messages, each with the ids of the swarms that blocked it.
-    shunned: HashMap<PublicKey, HashSet<u64>>,
-    live: HashMap<PublicKey, Vec<Live>>,
+    blocked: HashMap<PublicKey, HashSet<u64>>,
+    live: HashMap<PublicKey, Vec<PeerConnection>>,
     /// The QUIC totals of connections that have left `live`.
-    ended: Quic,
+    ended: QuicTotals,
 }
 
 impl State {
     fn refusal(&self, peer: &PublicKey) -> Option<Close> {
-        if self.shunned.contains_key(peer) {
-            return Some(close::shunned());
+        if self.blocked.contains_key(peer) {
+            return Some(close::blocked());
         }
-        (!self.allowed.contains(peer)).then(|| close::no_peer(peer))
+        (!self.allowed.contains(peer)).then(|| close::not_a_gossip_peer(peer))
     }
 
-    fn cut(&mut self, peer: &PublicKey, close: &Close) -> usize {
+    fn disconnect(&mut self, peer: &PublicKey, close: &Close) -> usize {
         let mut live = self.live.remove(peer).unwrap_or_default();
         for live in &mut live {
             live.close(close);
@@ -172,9 +172,9 @@ impl State {
 
 /// The gossip peers of one endpoint.
 #[derive(Debug, Default)]
-pub struct Peers(Mutex<State>);
+pub struct GossipPeers(Mutex<State>);
 
-impl Peers {
+impl GossipPeers {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,19 +185,19 @@ impl Peers {
     }
 
     /// Sets whether gossip peers may also connect on `alkhub/1`.
-    pub fn frame(&self, framed: bool) {
+    pub fn set_framed(&self, framed: bool) {
         self.lock().framed = framed;
     }
 
     /// Returns whether this peer may connect on `alkhub/1` because it is a gossip peer.
-    pub fn framed(&self, peer: &PublicKey) -> bool {
+    pub fn allows_framed(&self, peer: &PublicKey) -> bool {
         let state = self.lock();
         state.framed && state.refusal(peer).is_none()
     }
 
     /// Registers a connection, or returns the close with which this list or `denied` refuses it. `denied` is called
     /// under the lock, so a concurrent change of the lists either refuses the connection here or finds it afterwards.
-    pub fn enter(
+    pub fn register(
         &self,
         connection: &Connection,
         denied: impl FnOnce() -> Option<Close>,
@@ -210,12 +210,12 @@ impl Peers {
         let State { live, ended, .. } = &mut *state;
         let live = live.entry(peer).or_default();
         live.retain_mut(|live| live.connection().is_some() || live.retire(ended));
-        if live.len() >= CONNECTIONS_A_PEER {
+        if live.len() >= MAX_CONNECTIONS_PER_PEER {
             let mut oldest = live.remove(0);
             oldest.close(&close::unused());
             oldest.retire(ended);
         }
-        live.push(Live::new(connection));
+        live.push(PeerConnection::new(connection));
         None
     }
 
@@ -233,35 +233,35 @@ impl Peers {
             state.allowed.remove(peer);
         });
         gone.iter()
-            .map(|peer| state.cut(peer, &close::unpeered()))
+            .map(|peer| state.disconnect(peer, &close::removed_peer()))
             .sum()
     }
 
     /// Closes the connections of every peer for which `denied` returns a close. Returns their number.
-    pub fn cut_denied(&self, denied: impl Fn(&PublicKey) -> Option<Close>) -> usize {
+    pub fn disconnect_denied(&self, denied: impl Fn(&PublicKey) -> Option<Close>) -> usize {
         let mut state = self.lock();
         let peers: Vec<_> = state.live.keys().copied().collect();
-        let cut = |peer: &PublicKey| denied(peer).map_or(0, |close| state.cut(peer, &close));
+        let cut = |peer: &PublicKey| denied(peer).map_or(0, |close| state.disconnect(peer, &close));
         peers.iter().map(cut).sum()
     }
 
     /// Disconnects a peer and refuses it until this swarm is left.
-    pub fn shun(&self, peer: PublicKey, swarm: u64) {
+    pub fn block(&self, peer: PublicKey, swarm: u64) {
         let mut state = self.lock();
-        state.shunned.entry(peer).or_default().insert(swarm);
-        state.cut(&peer, &close::shunned());
+        state.blocked.entry(peer).or_default().insert(swarm);
+        state.disconnect(&peer, &close::blocked());
     }
 
     /// Lifts the blocks that a swarm has imposed. Call it when the swarm is left.
-    pub fn forgive(&self, swarm: u64) {
-        self.lock().shunned.retain(|_, swarms| {
+    pub fn unblock_all(&self, swarm: u64) {
+        self.lock().blocked.retain(|_, swarms| {
             swarms.remove(&swarm);
             !swarms.is_empty()
         });
     }
 
     /// Returns whether the peer has an open connection that satisfies `fresh`.
-    pub fn connected(&self, peer: &PublicKey, fresh: impl Fn(&Live) -> bool) -> bool {
+    pub fn connected(&self, peer: &PublicKey, fresh: impl Fn(&PeerConnection) -> bool) -> bool {
         let state = self.lock();
         let live = state.live.get(peer);
         live.is_some_and(|live| {
@@ -272,11 +272,11 @@ impl Peers {
 
     /// Updates the activity of every connection, removes those that have ended, and returns the others, oldest first
     /// for each peer. `pause` is the time for which the runtime did not run, which is not counted against the peers.
-    pub fn look(&self, now: Instant, pause: Duration) -> Vec<Live> {
+    pub fn observe(&self, now: Instant, pause: Duration) -> Vec<PeerConnection> {
         let mut state = self.lock();
         let State { live, ended, .. } = &mut *state;
         live.retain(|_, live| {
-            live.retain_mut(|live| live.look(now, pause) || live.retire(ended));
+            live.retain_mut(|live| live.observe(now, pause) || live.retire(ended));
             !live.is_empty()
         });
         live.values().flatten().cloned().collect()
@@ -284,17 +284,17 @@ impl Peers {
 
     /// Returns a snapshot of each connection, and the QUIC totals of those that have ended. The totals miss what a
     /// connection did after its last snapshot, which covers half a second at most.
-    pub fn readings(&self) -> (Vec<Reading>, Quic) {
+    pub fn snapshots(&self) -> (Vec<ConnectionSnapshot>, QuicTotals) {
         let mut state = self.lock();
         let mut ended = state.ended;
-        let mut readings = Vec::new();
+        let mut snapshots = Vec::new();
         for live in state.live.values_mut().flatten() {
-            match live.reading() {
-                Some(reading) => readings.push(reading),
+            match live.snapshot() {
+                Some(snapshot) => snapshots.push(snapshot),
                 None => ended.add(&live.quic),
             }
         }
-        (readings, ended)
+        (snapshots, ended)
     }
 
     /// Returns the number of open gossip connections.

@@ -12,12 +12,12 @@ use crate::net::paths;
 use crate::net::stream;
 use crate::runtime::inbox::Item;
 use crate::wire::close::{self, Close};
-use crate::wire::frame::{Decoder, HEADER};
+use crate::wire::frame::{Decoder, HEADER_BYTES};
 
 /// The most connections that may have completed the handshake without sending anything. Each costs 90 KiB and runs no
 /// Python. Spokes send their first frame one round trip after the handshake, so even a restarting hub with 10,000
 /// spokes has few such connections at a time.
-const SILENT_LIMIT: usize = 1024;
+const MAX_PENDING_CONNECTIONS: usize = 1024;
 
 /// Registers a new connection, reports it to Python and starts its tasks. `token` is that of the dial, or `None`
 /// for an incoming connection. Returns false if the endpoint has closed in the meantime.
@@ -54,7 +54,7 @@ pub fn open(
 
 /// Waits for the peer's stream and first frame header. Python learns of the connection only after that.
 async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), Close> {
-    if core.inbox.crowded() {
+    if core.inbox.is_overloaded() {
         return Err(Close::new(
             close::NO_STREAM,
             "busy: this node is behind with its work",
@@ -68,12 +68,12 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
         let (send, mut recv) = quic.accept_bi().await.map_err(|_| gone())?;
         what = "first frame";
         let mut decoder = Decoder::new(core.options.bounds.frame);
-        while decoder.held() < HEADER {
-            match stream::fill(&mut recv, &mut decoder).await {
+        while decoder.buffered() < HEADER_BYTES {
+            match stream::read_into(&mut recv, &mut decoder).await {
                 Ok(Some(count)) => core.counters.bytes_in.add(count as u64),
                 Ok(None) => {
                     core.counters.bad_frames.inc();
-                    return Err(close::cut_short(decoder.held(), None));
+                    return Err(close::cut_short(decoder.buffered(), None));
                 }
                 Err(_) => return Err(gone()),
             }
@@ -100,22 +100,24 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
 
 /// The handler of `alkhub/1` for an iroh router.
 #[derive(Debug)]
-pub struct Framed {
+pub struct FramedHandler {
     /// The endpoint that the connections belong to.
     pub core: Arc<Core>,
     /// The number of the socket on which they arrive.
     pub socket: u64,
 }
 
-impl ProtocolHandler for Framed {
+impl ProtocolHandler for FramedHandler {
     async fn accept(&self, quic: Connection) -> Result<(), AcceptError> {
         let core = &self.core;
-        let waiting = Silent::enter(&core.silent);
-        let outcome = if waiting.count > SILENT_LIMIT {
+        let waiting = PendingGuard::enter(&core.pending_connections);
+        let outcome = if waiting.count > MAX_PENDING_CONNECTIONS {
             core.counters.stream_timeouts.inc();
             Err(Close::new(
                 close::NO_STREAM,
-                format!("busy: {SILENT_LIMIT} connections have not opened their stream yet"),
+                format!(
+                    "busy: {MAX_PENDING_CONNECTIONS} connections have not opened their stream yet"
+                ),
             ))
         } else {
             accept(core, self.socket, &quic).await
@@ -128,19 +130,19 @@ impl ProtocolHandler for Framed {
 }
 
 /// Counts one connection that has sent nothing yet. It is a guard because the router may drop the future that holds it.
-struct Silent<'a> {
+struct PendingGuard<'a> {
     counter: &'a AtomicUsize,
     count: usize,
 }
 
-impl<'a> Silent<'a> {
+impl<'a> PendingGuard<'a> {
     fn enter(counter: &'a AtomicUsize) -> Self {
         let count = counter.fetch_add(1, Ordering::AcqRel) + 1;
         Self { counter, count }
     }
 }
 
-impl Drop for Silent<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.counter.fetch_sub(1, Ordering::AcqRel);
     }

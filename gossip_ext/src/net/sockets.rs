@@ -11,7 +11,7 @@ use iroh::metrics::SocketMetrics;
 use iroh::protocol::Router;
 
 /// The number of the first socket.
-pub const FIRST: u64 = 0;
+pub const FIRST_SOCKET: u64 = 0;
 
 /// One iroh endpoint.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ fn add(sum: &mut Totals, more: &Totals) {
 }
 
 #[derive(Debug)]
-struct Served {
+struct ServedSocket {
     socket: Socket,
     /// `None` until the socket is served. Until then it accepts no connections.
     router: Option<Router>,
@@ -72,28 +72,34 @@ struct Served {
 /// The sockets of an endpoint. Closing empties the table, because a UDP socket closes only when the last clone of its
 /// iroh endpoint is dropped, and Python may hold the rest of the endpoint for longer.
 #[derive(Debug)]
-struct Held {
-    first: Option<Served>,
-    stand_in: Option<Served>,
+struct SocketTable {
+    first: Option<ServedSocket>,
+    replacement: Option<ServedSocket>,
     /// Replaced sockets that have not closed yet.
-    leaving: Vec<Served>,
+    leaving: Vec<ServedSocket>,
     /// The totals of the sockets that have closed.
     ended: Totals,
 }
 
-impl Held {
-    fn served(&self) -> impl Iterator<Item = &Served> {
-        self.first.iter().chain(&self.stand_in).chain(&self.leaving)
+impl SocketTable {
+    fn served(&self) -> impl Iterator<Item = &ServedSocket> {
+        self.first
+            .iter()
+            .chain(&self.replacement)
+            .chain(&self.leaving)
     }
 
-    fn take(&mut self, number: u64) -> Option<Served> {
-        let it = |served: &mut Served| served.socket.number == number;
-        let staying = self.first.take_if(it).or_else(|| self.stand_in.take_if(it));
-        staying.or_else(|| self.leaving.extract_if(.., it).next())
+    fn take(&mut self, number: u64) -> Option<ServedSocket> {
+        let matches = |served: &mut ServedSocket| served.socket.number == number;
+        let active = self
+            .first
+            .take_if(matches)
+            .or_else(|| self.replacement.take_if(matches));
+        active.or_else(|| self.leaving.extract_if(.., matches).next())
     }
 
-    fn current(&self) -> Option<&Served> {
-        self.stand_in.as_ref().or(self.first.as_ref())
+    fn current(&self) -> Option<&ServedSocket> {
+        self.replacement.as_ref().or(self.first.as_ref())
     }
 
     fn totals(&self) -> Totals {
@@ -106,23 +112,23 @@ impl Held {
 
 /// All sockets of one endpoint.
 #[derive(Debug)]
-pub struct Sockets(Mutex<Held>);
+pub struct Sockets(Mutex<SocketTable>);
 
 impl Sockets {
     /// Creates the table with the endpoint's first socket.
     pub fn new(first: Socket) -> Self {
-        Self(Mutex::new(Held {
+        Self(Mutex::new(SocketTable {
             ended: first.metrics().map(|(name, _)| (name, 0)),
-            first: Some(Served {
+            first: Some(ServedSocket {
                 socket: first,
                 router: None,
             }),
-            stand_in: None,
+            replacement: None,
             leaving: Vec::new(),
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
+    fn lock(&self) -> MutexGuard<'_, SocketTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,33 +145,33 @@ impl Sockets {
     }
 
     /// Returns the sockets that are not being closed: the first, then its replacement.
-    pub fn staying(&self) -> Vec<Socket> {
-        let held = self.lock();
-        let staying = held.first.iter().chain(&held.stand_in);
-        staying.map(|served| served.socket.clone()).collect()
+    pub fn active(&self) -> Vec<Socket> {
+        let table = self.lock();
+        let active = table.first.iter().chain(&table.replacement);
+        active.map(|served| served.socket.clone()).collect()
     }
 
     /// Makes `socket` the current one, and returns the socket that it retires. The first socket stays open. The caller
     /// must close a retired replacement, and then call [`Self::remove`].
-    pub fn stand_in(&self, socket: Socket, router: Router) -> Option<(Socket, Router)> {
-        let mut held = self.lock();
-        let before = held.current().map(|served| {
+    pub fn replace(&self, socket: Socket, router: Router) -> Option<(Socket, Router)> {
+        let mut table = self.lock();
+        let before = table.current().map(|served| {
             served.socket.retired.store(true, Ordering::Release);
             (served.socket.clone(), served.router.clone())
         });
-        let replaced = held.stand_in.replace(Served {
+        let replaced = table.replacement.replace(ServedSocket {
             socket,
             router: Some(router),
         });
-        held.leaving.extend(replaced);
+        table.leaving.extend(replaced);
         before.and_then(|(socket, router)| Some((socket, router?)))
     }
 
     /// Removes a socket that has closed, and keeps its totals.
-    pub fn closed(&self, number: u64) {
-        let mut held = self.lock();
-        if let Some(served) = held.take(number) {
-            add(&mut held.ended, &served.socket.metrics());
+    pub fn remove(&self, number: u64) {
+        let mut table = self.lock();
+        if let Some(served) = table.take(number) {
+            add(&mut table.ended, &served.socket.metrics());
         }
     }
 
@@ -183,8 +189,8 @@ impl Sockets {
 
     /// Returns the local addresses of all sockets.
     pub fn bound(&self) -> Vec<SocketAddr> {
-        let held = self.lock();
-        let bound = held
+        let table = self.lock();
+        let bound = table
             .served()
             .flat_map(|served| served.socket.iroh.bound_sockets());
         bound.collect()
@@ -194,14 +200,14 @@ impl Sockets {
     /// port. After a replacement, the public addresses that relays observe are those of the replacement, which alone
     /// asks them.
     pub fn addrs(&self) -> Vec<SocketAddr> {
-        let staying = self.staying();
-        let Some((first, others)) = staying.split_first() else {
+        let active = self.active();
+        let Some((first, others)) = active.split_first() else {
             return Vec::new();
         };
-        let mut found = reached_at(first);
+        let mut found = reachable_addrs(first);
         let interfaces: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
-        for other in others.iter().filter(|_| any_address(first)) {
-            let learned = reached_at(other);
+        for other in others.iter().filter(|_| is_wildcard(first)) {
+            let learned = reachable_addrs(other);
             found.extend(learned.iter().filter(|at| !interfaces.contains(&at.ip())));
         }
         found.sort_unstable();
@@ -211,8 +217,8 @@ impl Sockets {
 
     /// Returns the number, the local addresses and the router of each socket.
     pub fn served(&self) -> Vec<(u64, Vec<SocketAddr>, Option<Router>)> {
-        let held = self.lock();
-        let served = held.served().map(|served| {
+        let table = self.lock();
+        let served = table.served().map(|served| {
             let socket = &served.socket;
             (
                 socket.number,
@@ -225,23 +231,23 @@ impl Sockets {
 
     /// Drops all sockets, and keeps their totals.
     pub fn release(&self) {
-        let mut held = self.lock();
-        *held = Held {
+        let mut table = self.lock();
+        *table = SocketTable {
             first: None,
-            stand_in: None,
+            replacement: None,
             leaving: Vec::new(),
-            ended: held.totals(),
+            ended: table.totals(),
         };
     }
 }
 
-fn any_address(socket: &Socket) -> bool {
+fn is_wildcard(socket: &Socket) -> bool {
     let bound = socket.iroh.bound_sockets();
     bound.iter().any(|bound| bound.ip().is_unspecified())
 }
 
-fn reached_at(socket: &Socket) -> Vec<SocketAddr> {
-    match any_address(socket) {
+fn reachable_addrs(socket: &Socket) -> Vec<SocketAddr> {
+    match is_wildcard(socket) {
         true => socket.iroh.addr().ip_addrs().copied().collect(),
         false => socket.iroh.bound_sockets(),
     }

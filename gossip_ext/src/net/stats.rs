@@ -9,10 +9,10 @@ use iroh::endpoint::Connection;
 
 use crate::net::paths;
 
-const KINDS: usize = 8;
+const COUNTER_COUNT: usize = 8;
 
 /// The names of the values in [`QuicTotals`], in order.
-const NAMES: [&str; KINDS] = [
+const NAMES: [&str; COUNTER_COUNT] = [
     "datagrams_in",
     "datagrams_out",
     "bytes_in",
@@ -25,9 +25,9 @@ const NAMES: [&str; KINDS] = [
 
 /// QUIC's counters for one connection, or their sums over several.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Quic([u64; KINDS]);
+pub struct QuicTotals([u64; COUNTER_COUNT]);
 
-impl Quic {
+impl QuicTotals {
     /// Adds the counters of `other`.
     pub fn add(&mut self, other: &Self) {
         self.0
@@ -37,22 +37,22 @@ impl Quic {
     }
 
     /// Raises each counter to the value in `other`, if that is larger.
-    pub fn most(&mut self, other: &Self) {
+    pub fn merge_max(&mut self, other: &Self) {
         self.0
             .iter_mut()
             .zip(other.0)
-            .for_each(|(most, n)| *most = n.max(*most));
+            .for_each(|(max, n)| *max = n.max(*max));
     }
 
     /// Returns the counters by name.
-    pub fn named(&self) -> HashMap<&'static str, u64> {
+    pub fn by_name(&self) -> HashMap<&'static str, u64> {
         NAMES.into_iter().zip(self.0).collect()
     }
 }
 
 /// A connection's current path and round-trip time, and its QUIC counters.
 #[derive(Debug)]
-pub struct Reading {
+pub struct ConnectionSnapshot {
     /// `direct`, `relay`, `mixed` or `none`, see [`paths::kind`].
     pub path: &'static str,
     /// The peer's address on the path in use; `None` without a path.
@@ -60,13 +60,13 @@ pub struct Reading {
     /// The round-trip time of the path in use.
     pub rtt: Duration,
     /// The counters since the connection opened.
-    pub quic: Quic,
+    pub quic: QuicTotals,
 }
 
-impl Reading {
+impl ConnectionSnapshot {
     /// Takes a snapshot. `congestion` holds the highest count of congestion events seen so far, because QUIC counts
     /// them per path and forgets a path that has closed.
-    pub fn of(connection: &Connection, congestion: &AtomicU64) -> Self {
+    pub fn take(connection: &Connection, congestion: &AtomicU64) -> Self {
         let paths = connection.paths();
         let mut events = 0;
         let (mut remote, mut rtt) = (None, Duration::ZERO);
@@ -84,7 +84,7 @@ impl Reading {
             path: paths::kind(&paths),
             remote,
             rtt,
-            quic: Quic([
+            quic: QuicTotals([
                 stats.udp_rx.datagrams,
                 stats.udp_tx.datagrams,
                 stats.udp_rx.bytes,

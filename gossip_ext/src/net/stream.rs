@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use crate::net::connection::Link;
 use crate::net::core::Core;
 use crate::runtime::inbox::{FRAME_COST, Item};
-use crate::wire::close::{self, Close, Ended};
+use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::frame::Decoder;
-use crate::wire::pace::Unread;
+use crate::wire::pace::WriteThrottle;
 
 /// The most chunks, each one packet's payload, that one read takes: about 150 KiB, a tenth of the stream's window.
-const PIECES: usize = 128;
+const MAX_CHUNKS_PER_READ: usize = 128;
 
 /// How long to wait for the peer's close code after it has finished its stream. This implementation finishes the stream
 /// first, so that nothing is lost, and closes when that is acknowledged, one round trip later.
@@ -44,7 +44,7 @@ pub async fn run(
     };
     link.set_gone();
     writer.abort();
-    core.forget(&link);
+    core.unregister(&link);
     core.inbox.push(Item::Closed {
         conn: link.id,
         ended,
@@ -52,20 +52,20 @@ pub async fn run(
 }
 
 /// Closes the connection because the peer violated the protocol.
-fn refuse(link: &Link, close: Close) -> Ended {
-    let ended = Ended::here(&close);
+fn refuse(link: &Link, close: Close) -> CloseInfo {
+    let ended = CloseInfo::local(&close);
     link.abort(close);
     ended
 }
 
 /// Feeds the available stream data to the decoder. Returns the number of bytes, or `None` at the end of the stream. The
 /// chunk array lives on the stack for one poll, so that it does not enlarge the task of every idle connection.
-pub async fn fill(
+pub async fn read_into(
     recv: &mut RecvStream,
     decoder: &mut Decoder,
 ) -> Result<Option<usize>, ReadError> {
     std::future::poll_fn(|context| {
-        let mut pieces = [const { Bytes::new() }; PIECES];
+        let mut pieces = [const { Bytes::new() }; MAX_CHUNKS_PER_READ];
         let read = pin!(recv.read_many_chunks(&mut pieces)).poll(context);
         read.map_ok(|count| {
             count.map(|count| {
@@ -78,7 +78,12 @@ pub async fn fill(
     .await
 }
 
-async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: Decoder) -> Ended {
+async fn read(
+    core: &Core,
+    link: &Arc<Link>,
+    mut recv: RecvStream,
+    mut decoder: Decoder,
+) -> CloseInfo {
     // When the incomplete frame began. Time during which this side paused reading is not counted against the peer.
     let mut began = None;
     loop {
@@ -93,30 +98,31 @@ async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: 
         };
         if !frames.is_empty() {
             began = None;
-            take(core, link, frames);
+            deliver(core, link, frames);
         }
         if let Some(fault) = fault {
             core.counters.bad_frames.inc();
             return refuse(link, close::bad_frame(fault));
         }
-        if decoder.held() > 0 {
+        if decoder.buffered() > 0 {
             began.get_or_insert_with(Instant::now);
         }
-        if link.inbox.full() {
+        if link.inbox.is_full() {
             let paused = Instant::now();
-            link.inbox.room().await;
+            link.inbox.wait_for_capacity().await;
             began = began.map(|began| began + paused.elapsed());
         }
         let read = match began {
-            None => fill(&mut recv, &mut decoder).await,
+            None => read_into(&mut recv, &mut decoder).await,
             Some(began) => {
-                let earned = Duration::from_millis(decoder.held() as u64 * 1_000 / MIN_FRAME_RATE);
+                let earned =
+                    Duration::from_millis(decoder.buffered() as u64 * 1_000 / MIN_FRAME_RATE);
                 let deadline = (began + earned).min(Instant::now()) + core.options.frame_timeout;
-                match tokio::time::timeout_at(deadline, fill(&mut recv, &mut decoder)).await {
+                match tokio::time::timeout_at(deadline, read_into(&mut recv, &mut decoder)).await {
                     Ok(read) => read,
                     Err(_) => {
                         core.counters.frame_timeouts.inc();
-                        let (held, announced) = (decoder.held(), decoder.announced());
+                        let (held, announced) = (decoder.buffered(), decoder.announced_length());
                         let limit = core.options.frame_timeout;
                         return refuse(link, close::slow_frame(held, announced, limit));
                     }
@@ -125,17 +131,20 @@ async fn read(core: &Core, link: &Arc<Link>, mut recv: RecvStream, mut decoder: 
         };
         match read {
             Ok(Some(count)) => core.counters.bytes_in.add(count as u64),
-            Ok(None) if decoder.held() > 0 => {
+            Ok(None) if decoder.buffered() > 0 => {
                 core.counters.bad_frames.inc();
-                return refuse(link, close::cut_short(decoder.held(), decoder.announced()));
+                return refuse(
+                    link,
+                    close::cut_short(decoder.buffered(), decoder.announced_length()),
+                );
             }
-            Ok(None) => return finished(link).await,
-            Err(error) => return lost(link, &error).await,
+            Ok(None) => return on_stream_finished(link).await,
+            Err(error) => return on_read_error(link, &error).await,
         }
     }
 }
 
-fn take(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
+fn deliver(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
     link.frames_in.add(frames.len() as u64);
     core.counters.frames_in.add(frames.len() as u64);
     if !link.count_only.load(Ordering::Relaxed) {
@@ -144,23 +153,23 @@ fn take(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
 }
 
 /// Handles a stream that finished at a frame boundary. A peer that runs this implementation sends a close code next.
-async fn finished(link: &Link) -> Ended {
+async fn on_stream_finished(link: &Link) -> CloseInfo {
     match tokio::time::timeout(CLOSE_GRACE, link.quic.closed()).await {
-        Ok(error) => ended(link, &error),
+        Ok(error) => describe_end(link, &error),
         Err(_) => {
             link.abort(Close::new(close::NORMAL, ""));
-            Ended::finished()
+            CloseInfo::finished()
         }
     }
 }
 
-async fn lost(link: &Link, error: &ReadError) -> Ended {
+async fn on_read_error(link: &Link, error: &ReadError) -> CloseInfo {
     match error {
-        ReadError::ConnectionLost(error) => ended(link, error),
+        ReadError::ConnectionLost(error) => describe_end(link, error),
         ReadError::Reset(code) => {
             let reason = format!("the peer reset the stream (code {code})");
             link.abort(Close::new(close::NORMAL, reason.clone()));
-            Ended {
+            CloseInfo {
                 code: None,
                 reason,
                 remote: true,
@@ -168,7 +177,7 @@ async fn lost(link: &Link, error: &ReadError) -> Ended {
         }
         other => {
             link.abort(Close::new(close::NORMAL, ""));
-            Ended {
+            CloseInfo {
                 code: None,
                 reason: other.to_string(),
                 remote: false,
@@ -177,10 +186,10 @@ async fn lost(link: &Link, error: &ReadError) -> Ended {
     }
 }
 
-fn ended(link: &Link, error: &iroh::endpoint::ConnectionError) -> Ended {
-    match (error, link.ending()) {
-        (iroh::endpoint::ConnectionError::LocallyClosed, Some(close)) => Ended::here(close),
-        _ => Ended::lost(error),
+fn describe_end(link: &Link, error: &iroh::endpoint::ConnectionError) -> CloseInfo {
+    match (error, link.local_close()) {
+        (iroh::endpoint::ConnectionError::LocallyClosed, Some(close)) => CloseInfo::local(close),
+        _ => CloseInfo::lost(error),
     }
 }
 
@@ -190,16 +199,16 @@ async fn guard(core: &Core, link: &Arc<Link>) -> Close {
         Ok(_) = link.quic.accept_bi() => "bidirectional",
         Ok(_) = link.quic.accept_uni() => "unidirectional",
         // The reader notices the end of the connection and reports it.
-        () = datagrams(core, link) => return std::future::pending().await,
+        () = receive_datagrams(core, link) => return std::future::pending().await,
         else => return std::future::pending().await,
     };
     core.counters.second_streams.inc();
     close::second_stream(second)
 }
 
-async fn datagrams(core: &Core, link: &Arc<Link>) {
+async fn receive_datagrams(core: &Core, link: &Arc<Link>) {
     while let Ok(payload) = link.quic.read_datagram().await {
-        if link.inbox.full() || core.inbox.crowded() {
+        if link.inbox.is_full() || core.inbox.is_overloaded() {
             core.counters.datagrams_dropped.inc();
             continue;
         }
@@ -214,12 +223,12 @@ async fn datagrams(core: &Core, link: &Arc<Link>) {
 }
 
 async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
-    let (began, mut unread) = (Instant::now(), Unread::default());
+    let (began, mut throttle) = (Instant::now(), WriteThrottle::default());
     loop {
-        if !link.at_once.load(Ordering::Relaxed) {
+        if !link.skip_write_throttle.load(Ordering::Relaxed) {
             let queued = link.outbox().queued().0;
             if queued > 0
-                && let Some(pause) = unread.wait(began.elapsed(), queued)
+                && let Some(pause) = throttle.delay(began.elapsed(), queued)
             {
                 tokio::time::sleep(pause).await;
             }
@@ -235,11 +244,11 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
                     link.set_gone();
                     return;
                 }
-                unread.wrote(began.elapsed(), link.frames_in.get());
+                throttle.record_write(began.elapsed(), link.frames_in.get());
                 link.frames_out.add(batch.frames());
                 core.counters.frames_out.add(batch.frames());
                 core.counters.bytes_out.add(batch.bytes());
-                if link.outbox().written(&batch) {
+                if link.outbox().mark_written(&batch) {
                     core.inbox.push(Item::Drained { conn: link.id });
                 }
             }
@@ -248,10 +257,10 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
                 if send.finish().is_ok() {
                     let _ = send.stopped().await;
                 }
-                link.tell_flushed();
+                link.notify_flushed();
                 return;
             }
-            None => link.writable().await,
+            None => link.wait_for_data().await,
         }
     }
 }

@@ -43,7 +43,7 @@ pub fn event_hash<'py>(py: Python<'py>, message: &[u8]) -> Bound<'py, PyBytes> {
 }
 
 /// Converts a batch's events to a list: `bytes` for a message, and `(size, hash)` for a reference.
-pub fn frames<'py>(
+pub fn to_frames<'py>(
     py: Python<'py>,
     template: &Template,
     first: u64,
@@ -68,23 +68,23 @@ pub fn frames<'py>(
 
 /// Converts a batch's events to their number and one JSON list. For each event, the list holds the detail and then an
 /// object with the extra `meta` members. Returns `None` unless all events are split into parts.
-pub fn parts<'py>(
+pub fn to_parts<'py>(
     py: Python<'py>,
     items: &[Item],
 ) -> Option<PyResult<(usize, Bound<'py, PyBytes>)>> {
-    let told: Vec<(&[u8], &[u8])> = items
+    let split: Vec<(&[u8], &[u8])> = items
         .iter()
         .map(|item| {
             item.parts()
-                .map(|(detail, tail)| (detail, event::added(tail)))
+                .map(|(detail, tail)| (detail, event::extra_members(tail)))
         })
         .collect::<Option<_>>()?;
-    let size = 1 + told
+    let size = 1 + split
         .iter()
         .map(|(detail, added)| detail.len() + added.len() + 4)
         .sum::<usize>();
     let text = PyBytes::new_with(py, size, |mut out| {
-        for (at, (detail, added)) in told.iter().enumerate() {
+        for (at, (detail, added)) in split.iter().enumerate() {
             for part in [
                 if at == 0 { b"[" } else { b"," },
                 *detail,
@@ -118,19 +118,19 @@ pub fn open_batch<'py>(
     if header.kind == Kind::Head {
         return Err(Error::value("malformed: it is a head, and holds no events"));
     }
-    if header.signer != header.author && !hubs.contains(&header.signer) {
+    if header.signer != header.publisher && !hubs.contains(&header.signer) {
         return Err(Error::value(
             "not_allowed: its signer is neither its author nor a hub",
         ));
     }
     let template = verify::template(topic, &header);
-    let frames = frames(py, &template, header.first, &opened.items).map_err(Error::value)?;
-    let epoch = batch::epoch_text(header.epoch);
-    Ok((header.author.to_string(), epoch, header.first, frames))
+    let frames = to_frames(py, &template, header.first, &opened.items).map_err(Error::value)?;
+    let epoch = batch::format_epoch(header.epoch);
+    Ok((header.publisher.to_string(), epoch, header.first, frames))
 }
 
 /// Above this frame size in bytes, decoding a frame on its own in Python costs no more than splitting it here.
-const RUN_FRAME_BYTES: usize = 16_384;
+const MAX_SPLIT_FRAME_BYTES: usize = 16_384;
 
 /// Does for frames that arrived by stream what [`to_parts`] does for a batch. It converts the longest prefix of
 /// `frames[start:stop]` that holds consecutive events of `sequence`, numbered from `first`.
@@ -143,26 +143,26 @@ pub fn run_parts<'py>(
     sequence: (String, String, String),
     first: u64,
 ) -> PyResult<(usize, Bound<'py, PyBytes>)> {
-    let (topic, author, epoch) = sequence;
-    let template = Template::new(&topic, author, epoch);
+    let (topic, publisher, epoch) = sequence;
+    let template = Template::new(&topic, publisher, epoch);
     let (mut count, mut text) = (0, vec![b'[']);
     for (at, seq) in (start..stop.min(frames.len())).zip(first..u64::MAX) {
         let item = frames.get_item(at)?;
         let frame: &[u8] = item.extract()?;
-        if frame.len() > RUN_FRAME_BYTES {
+        if frame.len() > MAX_SPLIT_FRAME_BYTES {
             break;
         }
         let Some((detail, tail)) = template.split(frame, seq) else {
             break;
         };
         let (detail, tail) = (&frame[detail], &frame[tail]);
-        if !event::parts(detail, tail) {
+        if !event::are_safe_parts(detail, tail) {
             break;
         }
         if count > 0 {
             text.push(b',');
         }
-        for part in [detail, b",{", event::added(tail), b"}"] {
+        for part in [detail, b",{", event::extra_members(tail), b"}"] {
             text.extend_from_slice(part);
         }
         count += 1;

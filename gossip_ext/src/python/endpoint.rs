@@ -17,9 +17,9 @@ use crate::endpoint::factory::Settings;
 use crate::endpoint::lifecycle;
 use crate::endpoint::rebuild;
 use crate::endpoint::state::EndpointState;
-use crate::gossip::overlay::MESSAGE_BYTES;
-use crate::net::admission::Sets;
-use crate::net::connection::{Bounds, Flown, Link, Sent};
+use crate::gossip::overlay::MESSAGE_BYTES_RANGE;
+use crate::net::admission::AccessLists;
+use crate::net::connection::{BufferLimits, DatagramOutcome, Link, SendOutcome};
 use crate::net::core::{Core, Options};
 use crate::net::keys;
 use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
@@ -29,35 +29,39 @@ use crate::python::overview::Overview;
 use crate::python::stats::ConnectionStats;
 use crate::python::swarm::{Join, Swarm};
 use crate::relay::client::{self, Relays};
-use crate::relay::tls::Authorities;
+use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
-use crate::runtime::inbox::Telling;
+use crate::runtime::inbox::EventFormat;
 use crate::runtime::spin;
 use crate::wire::close::{self, Close};
-use crate::wire::outbox::{CALLS, Shared, TOPICS};
+use crate::wire::outbox::{CALLS, SharedFrames, TOPICS};
 
-fn relay(url: &str) -> Result<RelayUrl> {
+fn parse_relay_url(url: &str) -> Result<RelayUrl> {
     RelayUrl::from_str(url)
         .map_err(|error| Error::Value(format!("not a relay URL: {url:?} ({error})")))
 }
 
 /// Parses a peer's NodeId, direct addresses and relay URLs into an address to dial.
-fn address(node_id: &str, addrs: &[String], relay_urls: &[String]) -> Result<EndpointAddr> {
+fn parse_peer_address(
+    node_id: &str,
+    addrs: &[String],
+    relay_urls: &[String],
+) -> Result<EndpointAddr> {
     let ips = parse_all("ip:port", addrs)?
         .into_iter()
         .map(TransportAddr::Ip);
     let relays = parse_all::<RelayUrl>("a relay URL", relay_urls)?;
-    let places = ips.chain(relays.into_iter().map(TransportAddr::Relay));
-    Ok(EndpointAddr::from_parts(keys::public(node_id)?, places))
+    let transports = ips.chain(relays.into_iter().map(TransportAddr::Relay));
+    Ok(EndpointAddr::from_parts(keys::public(node_id)?, transports))
 }
 
 /// Parses the `events` argument of `Endpoint.join`.
-fn parse_event_format(name: &str) -> Result<Telling> {
+fn parse_event_format(name: &str) -> Result<EventFormat> {
     match name {
-        "frames" => Ok(Telling::Frames),
-        "parts" => Ok(Telling::Parts),
-        "count" => Ok(Telling::Count),
+        "frames" => Ok(EventFormat::Frames),
+        "parts" => Ok(EventFormat::Parts),
+        "count" => Ok(EventFormat::Count),
         _ => Err(Error::Value(format!(
             "events are told as frames, parts or count, not {name:?}"
         ))),
@@ -134,11 +138,11 @@ impl Endpoint {
             return Err(Error::value("max_frame_bytes must be 1 to 4294967295"));
         }
         let gossips = gossip_message_bytes != 0;
-        if gossips && !MESSAGE_BYTES.contains(&gossip_message_bytes) {
+        if gossips && !MESSAGE_BYTES_RANGE.contains(&gossip_message_bytes) {
             return Err(Error::Value(format!(
                 "gossip_message_bytes must be 0 or {} to {}, not {gossip_message_bytes}",
-                MESSAGE_BYTES.start(),
-                MESSAGE_BYTES.end()
+                MESSAGE_BYTES_RANGE.start(),
+                MESSAGE_BYTES_RANGE.end()
             )));
         }
         let bind = bind.addresses()?;
@@ -149,14 +153,14 @@ impl Endpoint {
             advertise: parse_all("ip:port to advertise", &advertise)?,
             relay_urls: parse_all("a relay URL", &relay_urls)?,
             relay_quic_port: Some(relay_quic_port).filter(|port| *port != 0),
-            relay_ca: Authorities::new(relay_ca)?,
+            relay_ca: TrustRoots::new(relay_ca)?,
             lookup: Some(lookup.to_owned()).filter(|url| !url.is_empty()),
             accept,
             open,
             idle_timeout: seconds("idle_timeout", idle_timeout)?,
             options: Options {
                 max_frame_bytes,
-                bounds: Bounds {
+                bounds: BufferLimits {
                     calls: calls_queue_bytes,
                     topics: topics_queue_bytes,
                     inbox: inbox_bytes,
@@ -178,19 +182,19 @@ impl Endpoint {
     }
 
     fn addrs(&self) -> Vec<String> {
-        let told = self
+        let addresses = self
             .state
-            .recipe
-            .whereabouts
-            .told(self.core.sockets.addrs());
-        told.iter().map(ToString::to_string).collect()
+            .factory
+            .own_addresses
+            .shared(self.core.sockets.addrs());
+        addresses.iter().map(ToString::to_string).collect()
     }
 
     fn relay_urls(&self) -> Vec<String> {
         let (Some(endpoint), Some(relays)) = (self.core.endpoint(), &self.state.relays) else {
             return Vec::new();
         };
-        let urls = match client::home(&endpoint) {
+        let urls = match client::home_status(&endpoint) {
             Some((url, ..)) => vec![url],
             None => relays.urls(),
         };
@@ -199,22 +203,22 @@ impl Endpoint {
 
     fn home_relay(&self) -> Option<(String, bool, Option<String>, bool)> {
         let endpoint = self.core.endpoint()?;
-        let (url, connected, trouble, denied) = client::home(&endpoint)?;
-        Some((url.to_string(), connected, trouble, denied))
+        let (url, connected, error, denied) = client::home_status(&endpoint)?;
+        Some((url.to_string(), connected, error, denied))
     }
 
     fn insert_relay(&self, url: &str) -> Result<()> {
-        let url = relay(url)?;
+        let url = parse_relay_url(url)?;
         self.with_relays(|relays, endpoint| async move { relays.insert(&endpoint, url).await })
     }
 
     fn remove_relay(&self, url: &str) -> Result<()> {
-        let url = relay(url)?;
+        let url = parse_relay_url(url)?;
         self.with_relays(|relays, endpoint| async move { relays.remove(&endpoint, &url).await })
     }
 
     fn renew_relay(&self, url: &str) -> Result<()> {
-        let url = relay(url)?;
+        let url = parse_relay_url(url)?;
         self.with_relays(|relays, endpoint| async move { relays.renew(&endpoint, &url).await })
     }
 
@@ -231,17 +235,17 @@ impl Endpoint {
 
     fn rebuild(&self) -> Result<()> {
         let relays = self.relays()?;
-        executor::runtime()?.spawn(rebuild::make(self.state.clone(), relays));
+        executor::runtime()?.spawn(rebuild::run(self.state.clone(), relays));
         Ok(())
     }
 
     fn rebuilt(&self) -> Option<String> {
-        let made = self.state.relays.as_ref()?.rebuilt()?;
+        let made = self.state.relays.as_ref()?.take_rebuild_result()?;
         Some(made.unwrap_or_default())
     }
 
     fn lost_relays(&self) -> Vec<String> {
-        let lost = self.state.relays.as_ref().map(|relays| relays.lost());
+        let lost = self.state.relays.as_ref().map(|relays| relays.take_lost());
         let lost = lost.unwrap_or_default();
         lost.iter().map(ToString::to_string).collect()
     }
@@ -249,7 +253,7 @@ impl Endpoint {
     #[pyo3(signature = (url, timeout))]
     fn probe(&self, url: &str, timeout: f64) -> Result<()> {
         let limit = seconds("timeout", timeout)?;
-        let url = relay(url)?;
+        let url = parse_relay_url(url)?;
         let relays = self.relays()?;
         let core = self.core.clone();
         executor::runtime()?.spawn(async move {
@@ -261,12 +265,12 @@ impl Endpoint {
     }
 
     fn probed(&self) -> Option<(&'static str, f64, String)> {
-        let probed = self.state.relays.as_ref()?.probed()?;
+        let probed = self.state.relays.as_ref()?.take_probe_result()?;
         Some((probed.kind, probed.seconds, probed.message))
     }
 
     fn network_change(&self) -> Result<()> {
-        for socket in self.core.sockets.staying() {
+        for socket in self.core.sockets.active() {
             executor::runtime()?.spawn(async move { socket.iroh.network_change().await });
         }
         Ok(())
@@ -293,7 +297,7 @@ impl Endpoint {
         relay_urls: Vec<String>,
         timeout: f64,
     ) -> Result<()> {
-        let addr = address(node_id, &addrs, &relay_urls)?;
+        let addr = parse_peer_address(node_id, &addrs, &relay_urls)?;
         let limit = seconds("timeout", timeout)?;
         self.check_open()?;
         executor::runtime()?.spawn(dial::dial(self.state.clone(), token, addr, limit));
@@ -302,12 +306,12 @@ impl Endpoint {
 
     #[pyo3(signature = (conn, frames, lane=CALLS))]
     fn send(&self, conn: u64, frames: &Bound<'_, PyAny>, lane: usize) -> PyResult<bool> {
-        self.core.home.check()?;
+        self.core.process.check()?;
         if lane > TOPICS {
             return Err(Error::Value(format!("lane must be CALLS or TOPICS, not {lane}")).into());
         }
         if lane == CALLS {
-            spin::expect();
+            spin::expect_reply();
         }
         let options = &self.core.options;
         // Fast path for the most common case: one payload, not in a list.
@@ -333,7 +337,7 @@ impl Endpoint {
     fn pack(&self, frames: &Bound<'_, PyAny>) -> PyResult<Frames> {
         let frames = payloads(frames, &self.core.options)?;
         let payloads = frames.iter().map(|frame| frame.as_bytes());
-        Ok(Frames(Shared::encode(payloads)))
+        Ok(Frames(SharedFrames::encode(payloads)))
     }
 
     fn send_datagram(&self, conn: u64, payload: &[u8]) -> Result<bool> {
@@ -341,9 +345,9 @@ impl Endpoint {
             return Ok(false);
         };
         match link.send_datagram(&self.core.counters, Bytes::copy_from_slice(payload)) {
-            Flown::Handed => Ok(true),
-            Flown::Full | Flown::Gone => Ok(false),
-            Flown::TooLarge | Flown::Unsupported => Err(Error::Datagram {
+            DatagramOutcome::Accepted => Ok(true),
+            DatagramOutcome::Full | DatagramOutcome::Gone => Ok(false),
+            DatagramOutcome::TooLarge | DatagramOutcome::Unsupported => Err(Error::Datagram {
                 size: payload.len(),
                 limit: link.quic.max_datagram_size().unwrap_or(0),
             }),
@@ -377,7 +381,7 @@ impl Endpoint {
 
     fn write_at_once(&self, conn: u64) {
         if let Some(link) = self.core.link(conn) {
-            link.at_once.store(true, Ordering::Relaxed);
+            link.skip_write_throttle.store(true, Ordering::Relaxed);
         }
     }
 
@@ -398,14 +402,14 @@ impl Endpoint {
             return Vec::new();
         };
         let paths = link.quic.paths();
-        let told = paths.iter().map(|path| {
+        let rows = paths.iter().map(|path| {
             (
                 path.id().to_string(),
                 path.is_relay(),
                 path.stats().udp_rx.datagrams,
             )
         });
-        told.collect()
+        rows.collect()
     }
 
     fn queued(&self) -> Vec<(u64, usize)> {
@@ -424,13 +428,15 @@ impl Endpoint {
     ) -> Result<Vec<u64>> {
         let admission = &self.core.admission;
         let (allow, deny) = (admission.keys(&allow)?, admission.keys(&deny)?);
-        admission.replace(Sets {
+        admission.replace(AccessLists {
             open,
             allow,
             deny,
             draining,
         });
-        let cut = admission.peers.cut_denied(|peer| admission.denial(peer));
+        let cut = admission
+            .peers
+            .disconnect_denied(|peer| admission.deny_list_refusal(peer));
         self.core.counters.gossip_cut.add(cut as u64);
         let mut ended = Vec::new();
         for link in self.core.links() {
@@ -457,7 +463,7 @@ impl Endpoint {
         framed: bool,
     ) -> Result<()> {
         let (add, remove) = (public_set(&add)?, public_set(&remove)?);
-        self.core.admission.peers.frame(framed);
+        self.core.admission.peers.set_framed(framed);
         let cut = self.core.admission.peers.admit(add, &remove, full);
         self.core.counters.gossip_cut.add(cut as u64);
         Ok(())
@@ -465,9 +471,9 @@ impl Endpoint {
 
     #[pyo3(signature = (node_id, addrs, relay_urls=Vec::new()))]
     fn learn(&self, node_id: &str, addrs: Vec<String>, relay_urls: Vec<String>) -> Result<()> {
-        let addr = address(node_id, &addrs, &relay_urls)?;
+        let addr = parse_peer_address(node_id, &addrs, &relay_urls)?;
         if let Some(gossip) = self.state.gossip() {
-            gossip.learn(self.state.translate(addr));
+            gossip.learn(self.state.with_current_relay_urls(addr));
         }
         Ok(())
     }
@@ -535,7 +541,7 @@ impl Endpoint {
     #[pyo3(signature = (timeout=2.0))]
     fn close(&self, py: Python<'_>, timeout: f64) -> Result<()> {
         let limit = seconds("timeout", timeout)?;
-        if self.core.home.is_here() && self.begin_close() {
+        if self.core.process.is_current() && self.begin_close() {
             let state = self.state.clone();
             py.detach(|| {
                 executor::block_on(async {
@@ -577,7 +583,7 @@ impl Endpoint {
     ) -> Result<()> {
         let (core, relays) = (self.core.clone(), self.relays()?);
         executor::runtime()?.spawn(async move {
-            let _turn = relays.turn().await;
+            let _updates = relays.lock_updates().await;
             if let Some(endpoint) = core.endpoint() {
                 work(relays.clone(), endpoint).await;
             }
@@ -586,18 +592,22 @@ impl Endpoint {
     }
 
     fn check_open(&self) -> Result<()> {
-        self.core.home.check()?;
+        self.core.process.check()?;
         match self.core.closed.load(Ordering::Acquire) {
             true => Err(Error::Closed),
             false => Ok(()),
         }
     }
 
-    fn queue(&self, conn: u64, send: impl FnOnce(&Arc<Link>) -> Sent) -> bool {
-        match self.core.link(conn).map_or(Sent::Gone, |link| send(&link)) {
-            Sent::Queued => true,
-            Sent::Gone => false,
-            Sent::Full => {
+    fn queue(&self, conn: u64, send: impl FnOnce(&Arc<Link>) -> SendOutcome) -> bool {
+        match self
+            .core
+            .link(conn)
+            .map_or(SendOutcome::Gone, |link| send(&link))
+        {
+            SendOutcome::Queued => true,
+            SendOutcome::Gone => false,
+            SendOutcome::Full => {
                 self.core.counters.lane_full.inc();
                 false
             }
@@ -612,12 +622,12 @@ impl Endpoint {
 
 impl Drop for Endpoint {
     fn drop(&mut self) {
-        if !self.core.home.is_here() {
+        if !self.core.process.is_current() {
             std::mem::forget(self.state.clone()); // a forked child must never drop the parent's sockets
             return;
         }
         if let (true, Ok(runtime)) = (self.begin_close(), executor::runtime()) {
-            self.core.inbox.shut();
+            self.core.inbox.shut_down();
             for link in self.core.links() {
                 link.abort(close::going_away());
             }

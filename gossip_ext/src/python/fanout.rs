@@ -7,18 +7,18 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::net::connection::{Flown, Link, Sent};
+use crate::net::connection::{DatagramOutcome, Link, SendOutcome};
 use crate::net::core::Core;
 use crate::python::args::payloads;
-use crate::wire::outbox::{Shared, TOPICS};
+use crate::wire::outbox::{SharedFrames, TOPICS};
 
 /// From this many members on, the GIL is released during fan-out. With fewer, reacquiring it costs more than the loop.
-const DETACH_FROM: usize = 64;
+const MIN_MEMBERS_TO_RELEASE_GIL: usize = 64;
 
 /// Payloads that have been framed once. All connections to which they are sent share the buffer.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
-pub struct Frames(pub Shared);
+pub struct Frames(pub SharedFrames);
 
 /// The connections of a fan-out set by id. The references are weak because a connection keeps its endpoint's port open,
 /// and Python objects may outlive both.
@@ -42,7 +42,7 @@ impl Group {
     }
 
     /// Locks the members, after removing the connections that have ended.
-    fn live(&self) -> MutexGuard<'_, Members> {
+    fn live_members(&self) -> MutexGuard<'_, Members> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members.retain(|_, link| link.upgrade().is_some_and(|link| !link.is_gone()));
         members
@@ -55,28 +55,30 @@ impl Group {
     }
 
     /// Sends a datagram to every member. Returns how many QUIC accepted and how many it did not. No member is removed.
-    fn fly(&self, payload: &Bytes) -> (usize, usize) {
-        let (mut handed, mut left) = (0, 0);
-        for link in self.live().values().filter_map(Weak::upgrade) {
+    fn send_datagram_to_all(&self, payload: &Bytes) -> (usize, usize) {
+        let (mut accepted, mut skipped) = (0, 0);
+        for link in self.live_members().values().filter_map(Weak::upgrade) {
             match link.send_datagram(&self.core.counters, payload.clone()) {
-                Flown::Handed => handed += 1,
-                Flown::Gone => {}
-                Flown::Full | Flown::TooLarge | Flown::Unsupported => left += 1,
+                DatagramOutcome::Accepted => accepted += 1,
+                DatagramOutcome::Gone => {}
+                DatagramOutcome::Full
+                | DatagramOutcome::TooLarge
+                | DatagramOutcome::Unsupported => skipped += 1,
             }
         }
-        (handed, left)
+        (accepted, skipped)
     }
 
     /// Queues frames for every member. Removes and returns the members whose lane was full.
-    fn spread(&self, shared: &Shared) -> Vec<u64> {
+    fn send_to_all(&self, shared: &SharedFrames) -> Vec<u64> {
         let mut full = Vec::new();
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members.retain(|&id, link| {
             let sent = link.upgrade().map(|link| link.send_shared(TOPICS, shared));
-            if sent == Some(Sent::Full) {
+            if sent == Some(SendOutcome::Full) {
                 full.push(id);
             }
-            sent == Some(Sent::Queued)
+            sent == Some(SendOutcome::Queued)
         });
         drop(members);
         self.core.counters.lane_full.add(full.len() as u64);
@@ -89,7 +91,7 @@ impl Group {
     fn add(&self, conn: u64) -> bool {
         match self.core.link(conn) {
             Some(link) if !link.is_gone() => {
-                self.live().insert(conn, Arc::downgrade(&link));
+                self.live_members().insert(conn, Arc::downgrade(&link));
                 true
             }
             _ => false,
@@ -97,41 +99,41 @@ impl Group {
     }
 
     fn remove(&self, conn: u64) -> bool {
-        self.live().remove(&conn).is_some()
+        self.live_members().remove(&conn).is_some()
     }
 
     fn members(&self) -> Vec<u64> {
-        self.live().keys().copied().collect()
+        self.live_members().keys().copied().collect()
     }
 
     fn __len__(&self) -> usize {
-        self.live().len()
+        self.live_members().len()
     }
 
     fn __contains__(&self, conn: u64) -> bool {
-        self.live().contains_key(&conn)
+        self.live_members().contains_key(&conn)
     }
 
     fn datagram(&self, py: Python<'_>, payload: &[u8]) -> (usize, usize) {
         let payload = Bytes::copy_from_slice(payload);
-        if self.count() < DETACH_FROM {
-            self.fly(&payload)
+        if self.count() < MIN_MEMBERS_TO_RELEASE_GIL {
+            self.send_datagram_to_all(&payload)
         } else {
-            py.detach(|| self.fly(&payload))
+            py.detach(|| self.send_datagram_to_all(&payload))
         }
     }
 
     fn send(&self, py: Python<'_>, frames: &Bound<'_, PyAny>) -> PyResult<Vec<u64>> {
-        self.core.home.check()?;
+        self.core.process.check()?;
         let frames: Vec<Bound<'_, PyBytes>> = payloads(frames, &self.core.options)?;
         if frames.is_empty() {
             return Ok(Vec::new());
         }
-        let shared = Shared::encode(frames.iter().map(|frame| frame.as_bytes()));
-        Ok(if self.count() < DETACH_FROM {
-            self.spread(&shared)
+        let shared = SharedFrames::encode(frames.iter().map(|frame| frame.as_bytes()));
+        Ok(if self.count() < MIN_MEMBERS_TO_RELEASE_GIL {
+            self.send_to_all(&shared)
         } else {
-            py.detach(|| self.spread(&shared))
+            py.detach(|| self.send_to_all(&shared))
         })
     }
 }

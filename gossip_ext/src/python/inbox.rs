@@ -6,8 +6,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyTuple};
 
 use crate::python::batch;
-use crate::runtime::inbox::{FRAME_COST, Inbox, Item, SwarmInbox, Telling, Told};
-use crate::wire::batch::epoch_text;
+use crate::runtime::inbox::{EventFormat, FRAME_COST, Inbox, Item, SwarmInbox, SwarmItem};
+use crate::wire::batch::format_epoch;
 use crate::wire::event::Template;
 use crate::wire::verify;
 
@@ -80,48 +80,52 @@ fn convert(py: Python<'_>, item: Item) -> PyResult<Bound<'_, PyTuple>> {
             share.release(payload.len() + FRAME_COST);
             (DATAGRAM, conn, PyBytes::new(py, &payload)).into_pyobject(py)
         }
-        Item::Swarm { swarm, told, cost } => {
-            let tuple = convert_told(py, &swarm, told);
+        Item::Swarm { swarm, item, cost } => {
+            let tuple = convert_swarm_item(py, &swarm, item);
             swarm.share.release(cost);
             tuple
         }
     }
 }
 
-fn convert_told<'py>(
+fn convert_swarm_item<'py>(
     py: Python<'py>,
     swarm: &SwarmInbox,
-    told: Told,
+    item: SwarmItem,
 ) -> PyResult<Bound<'py, PyTuple>> {
     let id = swarm.id;
-    match told {
-        Told::Neighbour { peer, up } => (NEIGHBOUR, id, peer.to_string(), up).into_pyobject(py),
-        Told::Batch(opened) => {
+    match item {
+        SwarmItem::Neighbour { peer, up } => {
+            (NEIGHBOUR, id, peer.to_string(), up).into_pyobject(py)
+        }
+        SwarmItem::Batch(opened) => {
             let verify::Opened { header, items } = &*opened;
-            let (author, epoch) = (header.author.to_string(), epoch_text(header.epoch));
+            let (publisher, epoch) = (header.publisher.to_string(), format_epoch(header.epoch));
             let first = header.first;
             match swarm.events {
-                Telling::Parts => {
-                    if let Some(parts) = batch::parts(py, items) {
-                        return (BATCH, id, author, epoch, first, parts?).into_pyobject(py);
+                EventFormat::Parts => {
+                    if let Some(parts) = batch::to_parts(py, items) {
+                        return (BATCH, id, publisher, epoch, first, parts?).into_pyobject(py);
                     }
                 }
-                Telling::Count if items.iter().all(verify::Item::is_here) => {
-                    return (BATCH, id, author, epoch, first, items.len()).into_pyobject(py);
+                EventFormat::Count if items.iter().all(verify::Item::is_inline) => {
+                    return (BATCH, id, publisher, epoch, first, items.len()).into_pyobject(py);
                 }
-                Telling::Count | Telling::Frames => {}
+                EventFormat::Count | EventFormat::Frames => {}
             }
-            let template = Template::new(&swarm.topic, author.clone(), epoch.clone());
-            let frames = batch::frames(py, &template, first, items)?;
-            (BATCH, id, author, epoch, first, frames).into_pyobject(py)
+            let template = Template::new(&swarm.topic, publisher.clone(), epoch.clone());
+            let frames = batch::to_frames(py, &template, first, items)?;
+            (BATCH, id, publisher, epoch, first, frames).into_pyobject(py)
         }
-        Told::Head { author, epoch, seq } => {
-            (HEAD, id, author.to_string(), epoch_text(epoch), seq).into_pyobject(py)
-        }
-        Told::Lagged => {
+        SwarmItem::Head {
+            publisher,
+            epoch,
+            seq,
+        } => (HEAD, id, publisher.to_string(), format_epoch(epoch), seq).into_pyobject(py),
+        SwarmItem::Lagged => {
             swarm.lag_pending.store(false, Ordering::Release);
             (LAGGED, id).into_pyobject(py)
         }
-        Told::Drained => (SWARM_DRAINED, id).into_pyobject(py),
+        SwarmItem::Drained => (SWARM_DRAINED, id).into_pyobject(py),
     }
 }

@@ -7,27 +7,27 @@ use std::sync::PoisonError;
 use pyo3::prelude::*;
 
 use crate::net::core::Core;
-use crate::net::stats::{Quic, Reading};
-use crate::wire::alpn::{ALPN, GOSSIP};
+use crate::net::stats::{ConnectionSnapshot, QuicTotals};
+use crate::wire::alpn::{FRAMED_ALPN, GOSSIP_ALPN};
 
 /// A histogram of round-trip times: the count in each bucket (not cumulative, with the overflow bucket last), and the
 /// sum in seconds.
-type Trips = (Vec<u64>, f64);
+type RttHistogram = (Vec<u64>, f64);
 
 /// The statistics of all connections that use one ALPN.
 #[derive(Default)]
 struct Protocol {
-    quic: Quic,
-    trips: HashMap<&'static str, Trips>,
+    quic: QuicTotals,
+    rtt: HashMap<&'static str, RttHistogram>,
 }
 
 impl Protocol {
-    fn count(&mut self, reading: &Reading, bounds: &[f64]) {
-        self.quic.add(&reading.quic);
-        let rtt = reading.rtt.as_secs_f64();
+    fn count(&mut self, snapshot: &ConnectionSnapshot, bounds: &[f64]) {
+        self.quic.add(&snapshot.quic);
+        let rtt = snapshot.rtt.as_secs_f64();
         let (counts, sum) = self
-            .trips
-            .entry(reading.path)
+            .rtt
+            .entry(snapshot.path)
             .or_insert_with(|| (vec![0; bounds.len() + 1], 0.0));
         counts[bounds.partition_point(|bound| *bound < rtt)] += 1;
         *sum += rtt;
@@ -39,7 +39,7 @@ impl Protocol {
 #[derive(Debug)]
 pub struct Overview {
     quic: HashMap<&'static str, HashMap<&'static str, u64>>,
-    rtt: HashMap<&'static str, HashMap<&'static str, Trips>>,
+    rtt: HashMap<&'static str, HashMap<&'static str, RttHistogram>>,
     paths: Vec<(u64, &'static str)>,
     queued_bytes: usize,
     queued_frames: usize,
@@ -57,35 +57,38 @@ impl Overview {
         };
         let (mut paths, mut queued, mut inbox_bytes) = (Vec::with_capacity(links.len()), (0, 0), 0);
         for link in &links {
-            let reading = Reading::of(&link.quic, &link.congestion);
-            framed.count(&reading, bounds);
-            paths.push((link.id, reading.path));
+            let snapshot = ConnectionSnapshot::take(&link.quic, &link.congestion);
+            framed.count(&snapshot, bounds);
+            paths.push((link.id, snapshot.path));
             let (bytes, frames) = link.outbox().queued();
             queued = (queued.0 + bytes, queued.1 + frames);
             inbox_bytes += link.inbox.bytes();
         }
-        let (live, ended) = core.admission.peers.readings();
+        let (live, ended) = core.admission.peers.snapshots();
         let mut gossip = Protocol {
             quic: ended,
             ..Protocol::default()
         };
         live.iter()
-            .for_each(|reading| gossip.count(reading, bounds));
+            .for_each(|snapshot| gossip.count(snapshot, bounds));
         {
             // Totals must never decrease, even if a connection ends while they are being read.
-            let mut shown = core.shown.lock().unwrap_or_else(PoisonError::into_inner);
-            for (protocol, shown) in [&mut framed, &mut gossip].into_iter().zip(shown.iter_mut()) {
-                shown.most(&protocol.quic);
-                protocol.quic = *shown;
+            let mut reported = core.reported.lock().unwrap_or_else(PoisonError::into_inner);
+            for (protocol, reported) in [&mut framed, &mut gossip]
+                .into_iter()
+                .zip(reported.iter_mut())
+            {
+                reported.merge_max(&protocol.quic);
+                protocol.quic = *reported;
             }
         }
-        let alpns = [ALPN, GOSSIP].map(|alpn| std::str::from_utf8(alpn).unwrap_or("?"));
+        let alpns = [FRAMED_ALPN, GOSSIP_ALPN].map(|alpn| std::str::from_utf8(alpn).unwrap_or("?"));
         Self {
             quic: HashMap::from([
-                (alpns[0], framed.quic.named()),
-                (alpns[1], gossip.quic.named()),
+                (alpns[0], framed.quic.by_name()),
+                (alpns[1], gossip.quic.by_name()),
             ]),
-            rtt: HashMap::from([(alpns[0], framed.trips), (alpns[1], gossip.trips)]),
+            rtt: HashMap::from([(alpns[0], framed.rtt), (alpns[1], gossip.rtt)]),
             paths,
             queued_bytes: queued.0,
             queued_frames: queued.1,

@@ -33,7 +33,7 @@ pub fn forget(fd: RawFd) {
 #[pyfunction]
 #[pyo3(signature = (fd, timeout, keep=false))]
 pub fn drive(py: Python<'_>, fd: RawFd, timeout: Option<f64>, keep: bool) -> PyResult<bool> {
-    let timeout = timeout.map(wait_limit).transpose()?;
+    let timeout = timeout.map(parse_timeout).transpose()?;
     let runtime = executor::runtime()?;
     executor::begin_drive()?;
     let result = drive_once(py, runtime, fd, timeout, keep);
@@ -50,18 +50,20 @@ fn drive_once(
 ) -> PyResult<bool> {
     if timeout != Some(Duration::ZERO) {
         let _inside = runtime.enter();
-        if !signal::listen(py)? {
-            timeout = Some(timeout.map_or(signal::RENEW, |limit| limit.min(signal::RENEW)));
+        if !signal::install_wakeup_fd(py)? {
+            timeout = Some(timeout.map_or(signal::RECHECK_INTERVAL, |limit| {
+                limit.min(signal::RECHECK_INTERVAL)
+            }));
         }
     }
-    let readable = py.detach(|| runtime.block_on(executor::turn(fd, timeout, keep)))?;
+    let readable = py.detach(|| runtime.block_on(executor::run_turn(fd, timeout, keep)))?;
     py.check_signals()?;
     Ok(readable)
 }
 
 /// Converts a timeout to a duration. asyncio may pass a negative one for an overdue timer. (`f64::max` is avoided
 /// because it would turn NaN into 0.)
-fn wait_limit(seconds: f64) -> Result<Duration> {
+fn parse_timeout(seconds: f64) -> Result<Duration> {
     if seconds <= 0.0 {
         return Ok(Duration::ZERO);
     }

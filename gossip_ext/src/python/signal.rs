@@ -11,13 +11,13 @@ use crate::runtime::signal::wakeup_fd;
 
 /// How often the wake-up descriptor is reinstalled. In the rare case that it was displaced, this is the longest delay
 /// of Ctrl-C.
-pub const RENEW: Duration = Duration::from_secs(1);
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// Whether this thread may set the wake-up descriptor. Only the main thread may, and only it handles signals.
-    static MAIN: Cell<bool> = const { Cell::new(true) };
+    static IS_MAIN_THREAD: Cell<bool> = const { Cell::new(true) };
     /// When the wake-up descriptor was last installed.
-    static LISTENED: Cell<Option<Instant>> = const { Cell::new(None) };
+    static LAST_INSTALLED: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// Installs our wake-up descriptor unless another one is installed, which the descriptor passed to `drive` then covers.
@@ -25,13 +25,15 @@ thread_local! {
 /// asyncio installs and removes its own as handlers come and go, so the check is repeated, but at most once per
 /// [`RECHECK_INTERVAL`], because Python makes two system calls for it. Returns false if the check was skipped; the
 /// caller must then wait no longer than that interval.
-pub fn listen(py: Python<'_>) -> PyResult<bool> {
+pub fn install_wakeup_fd(py: Python<'_>) -> PyResult<bool> {
     static SET: PyOnceLock<(Py<PyAny>, Py<PyDict>)> = PyOnceLock::new();
-    let fresh = LISTENED.get().is_some_and(|asked| asked.elapsed() < RENEW);
-    if !MAIN.get() || fresh {
-        return Ok(!MAIN.get());
+    let fresh = LAST_INSTALLED
+        .get()
+        .is_some_and(|asked| asked.elapsed() < RECHECK_INTERVAL);
+    if !IS_MAIN_THREAD.get() || fresh {
+        return Ok(!IS_MAIN_THREAD.get());
     }
-    LISTENED.set(Some(Instant::now()));
+    LAST_INSTALLED.set(Some(Instant::now()));
     let fd = wakeup_fd()?;
     let (set, options) = SET.get_or_try_init(py, || {
         let set = py.import("signal")?.getattr("set_wakeup_fd")?.unbind();
@@ -48,15 +50,15 @@ pub fn listen(py: Python<'_>) -> PyResult<bool> {
                 set(before)?;
             }
         }
-        Err(_) => MAIN.set(false),
+        Err(_) => IS_MAIN_THREAD.set(false),
     }
     Ok(true)
 }
 
 /// Stops a forked child from writing its signals to the parent's socket. Call it on the child's only thread.
-pub fn forked(py: Python<'_>) {
-    MAIN.set(true);
-    LISTENED.set(None);
+pub fn on_fork(py: Python<'_>) {
+    IS_MAIN_THREAD.set(true);
+    LAST_INSTALLED.set(None);
     // This fails if that thread is not the interpreter's main thread, and then Python has no handlers either.
     let _ = py
         .import("signal")

@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 
 use crate::net::addresses;
 use crate::net::connection::Link;
-use crate::net::stats::Reading;
+use crate::net::stats::ConnectionSnapshot;
 
 /// A snapshot of one connection's statistics.
 #[pyclass(frozen, get_all, module = "broker._gossip_ext")]
@@ -27,16 +27,16 @@ impl ConnectionStats {
     /// Takes a snapshot of a connection.
     pub fn read(link: &Link) -> Self {
         let quic = link.quic.stats();
-        let reading = Reading::of(&link.quic, &link.congestion);
+        let snapshot = ConnectionSnapshot::take(&link.quic, &link.congestion);
         let (queued_bytes, queued_frames) = link.outbox().queued();
         Self {
-            path: reading.path,
-            remote_addr: reading
+            path: snapshot.path,
+            remote_addr: snapshot
                 .remote
                 .as_ref()
-                .map(addresses::shown)
+                .map(addresses::format_address)
                 .unwrap_or_default(),
-            rtt: reading.rtt.as_secs_f64(),
+            rtt: snapshot.rtt.as_secs_f64(),
             bytes_sent: quic.udp_tx.bytes,
             bytes_received: quic.udp_rx.bytes,
             lost_packets: quic.lost_packets,

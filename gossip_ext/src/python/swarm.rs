@@ -14,22 +14,22 @@ use crate::endpoint::state::EndpointState;
 use crate::gossip::broadcast;
 use crate::gossip::overlay::Gossip;
 use crate::gossip::protocol::Protocol;
-use crate::gossip::swarm::{Phase, Rules, Shared, SwarmOptions};
+use crate::gossip::swarm::{Phase, Rules, SwarmOptions, SwarmState};
 use crate::gossip::tasks;
 use crate::net::core::Core;
 use crate::net::keys;
 use crate::python::args::public_set;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
-use crate::runtime::inbox::Telling;
+use crate::runtime::inbox::EventFormat;
 use crate::wire::batch::{self, MAX_SEQ};
 use crate::wire::chunk;
 
 /// The longest topic name in bytes. Its length takes one byte on the wire.
-const TOPIC_BYTES: usize = 255;
+const MAX_TOPIC_BYTES: usize = 255;
 
-fn epoch_number(epoch: &str) -> Result<u64> {
-    batch::epoch_of(epoch).ok_or_else(|| {
+fn parse_epoch(epoch: &str) -> Result<u64> {
+    batch::parse_epoch(epoch).ok_or_else(|| {
         Error::Value(format!(
             "not an epoch (16 lower-case hex digits): {epoch:?}"
         ))
@@ -56,7 +56,7 @@ pub struct Join {
     /// The size of the repair cache in bytes.
     pub keep_bytes: usize,
     /// The form in which Python receives events.
-    pub events: Telling,
+    pub events: EventFormat,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
     /// Whether messages are expected to start at the hub alone.
@@ -68,17 +68,17 @@ pub struct Join {
 #[derive(Debug)]
 pub struct Swarm {
     endpoint: Arc<EndpointState>,
-    shared: Arc<Shared>,
+    shared: Arc<SwarmState>,
 }
 
 fn parse_rules(hubs: &[String], authors: Option<&[String]>) -> Result<Rules> {
     Ok(Rules {
         hubs: public_set(hubs)?,
-        authors: authors.map(public_set).transpose()?,
+        publishers: authors.map(public_set).transpose()?,
     })
 }
 
-fn peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
+fn parse_peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
     let mut peers = ids
         .iter()
         .map(|id| keys::public(id))
@@ -95,9 +95,9 @@ impl Swarm {
             join.id.as_slice().try_into().map_err(|_| {
                 Error::Value(format!("a swarm id has 32 bytes, not {}", join.id.len()))
             })?;
-        if join.topic.is_empty() || join.topic.len() > TOPIC_BYTES {
+        if join.topic.is_empty() || join.topic.len() > MAX_TOPIC_BYTES {
             return Err(Error::Value(format!(
-                "a topic has 1 to {TOPIC_BYTES} bytes, not {}",
+                "a topic has 1 to {MAX_TOPIC_BYTES} bytes, not {}",
                 join.topic.len()
             )));
         }
@@ -121,15 +121,18 @@ impl Swarm {
             events: join.events,
             chunks: join.chunks,
         };
-        let shared = Arc::new(Shared::new(
+        let shared = Arc::new(SwarmState::new(
             core.next_id(),
             options,
             message_bytes,
             protocol,
         ));
-        let (peers, candidates) = (peers(core, &join.peers)?, peers(core, &join.candidates)?);
-        gossip.enter(&shared);
-        gossip.node(&shared).approach(&candidates);
+        let (peers, candidates) = (
+            parse_peers(core, &join.peers)?,
+            parse_peers(core, &join.candidates)?,
+        );
+        gossip.add_swarm(&shared);
+        gossip.node(&shared).join_candidates(&candidates);
         executor::runtime()?.spawn(tasks::run(core.clone(), gossip, shared.clone(), peers));
         Ok(Self {
             endpoint: endpoint.clone(),
@@ -158,7 +161,7 @@ impl Swarm {
         frames: &Bound<'_, PyAny>,
         author: Option<&str>,
     ) -> PyResult<bool> {
-        let (author, epoch) = (self.author(author)?, epoch_number(epoch)?);
+        let (author, epoch) = (self.parse_publisher(author)?, parse_epoch(epoch)?);
         let mut out = VecDeque::new();
         for frame in frames.try_iter()? {
             let frame = frame?.cast_into::<PyBytes>()?;
@@ -172,33 +175,33 @@ impl Swarm {
                 Error::Value(format!("first_seq must be 1 to 2**53, not {first_seq}")).into(),
             );
         }
-        self.check_in()?;
+        self.check_joined()?;
         Ok(out.is_empty() || self.shared.push(author, epoch, first_seq, out))
     }
 
     #[pyo3(signature = (epoch, seq, *, author=None))]
     fn head(&self, epoch: &str, seq: u64, author: Option<&str>) -> Result<()> {
-        let (author, epoch) = (self.author(author)?, epoch_number(epoch)?);
-        self.check_in()?;
+        let (author, epoch) = (self.parse_publisher(author)?, parse_epoch(epoch)?);
+        self.check_joined()?;
         self.shared.push_head(author, epoch, seq);
         Ok(())
     }
 
     fn join_peers(&self, peers: Vec<String>) -> Result<()> {
-        let peers = self::peers(&self.endpoint.core, &peers)?;
-        self.check_in()?;
+        let peers = self::parse_peers(&self.endpoint.core, &peers)?;
+        self.check_joined()?;
         let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
         let _inside = executor::runtime()?.enter();
-        tasks::ask(&gossip, &self.shared, peers);
+        tasks::join_through(&gossip, &self.shared, peers);
         Ok(())
     }
 
     fn relay(&self, py: Python<'_>, message: Vec<u8>) -> Result<()> {
-        self.check_in()?;
+        self.check_joined()?;
         let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
         py.detach(|| {
             executor::block_on(async {
-                gossip.room(&self.shared, None).await;
+                gossip.wait_for_capacity(&self.shared, None).await;
                 gossip.node(&self.shared).broadcast(message.into());
             })
         })?;
@@ -221,8 +224,11 @@ impl Swarm {
         b: u64,
         max_bytes: usize,
     ) -> Result<Vec<Bound<'py, PyBytes>>> {
-        let (author, epoch) = (keys::public(author)?, epoch_number(epoch)?);
-        let found = self.shared.kept().range(&author, epoch, a, b, max_bytes);
+        let (author, epoch) = (keys::public(author)?, parse_epoch(epoch)?);
+        let found = self
+            .shared
+            .repair_cache()
+            .range(&author, epoch, a, b, max_bytes);
         Ok(found.iter().map(|batch| PyBytes::new(py, batch)).collect())
     }
 
@@ -232,7 +238,7 @@ impl Swarm {
     }
 
     fn message_bytes(&self) -> usize {
-        broadcast::event_bytes(&self.shared)
+        broadcast::max_inline_event_bytes(&self.shared)
     }
 
     fn max_event_bytes(&self) -> usize {
@@ -245,8 +251,13 @@ impl Swarm {
     fn arriving(&self, within: f64) -> Result<Vec<(String, String, u64)>> {
         let within = Duration::try_from_secs_f64(within).map_err(Error::value)?;
         let since = self.shared.began.elapsed().saturating_sub(within);
-        let row =
-            |id: &chunk::EventId| (id.author.to_string(), batch::epoch_text(id.epoch), id.seq);
+        let row = |id: &chunk::EventId| {
+            (
+                id.publisher.to_string(),
+                batch::format_epoch(id.epoch),
+                id.seq,
+            )
+        };
         Ok(self.shared.reassembly().arriving(since).map(row).collect())
     }
 
@@ -261,27 +272,27 @@ impl Swarm {
             ("chunks_dropped", dropped),
             ("chunk_bytes", held as u64),
             ("queued_events", self.shared.queued_events() as u64),
-            ("kept_bytes", self.shared.kept().bytes() as u64),
+            ("kept_bytes", self.shared.repair_cache().bytes() as u64),
         ]);
         totals
     }
 
     fn leave(&self) {
-        if self.endpoint.core.home.is_here() {
+        if self.endpoint.core.process.is_current() {
             self.shared.leave();
         }
     }
 }
 
 impl Swarm {
-    fn author(&self, author: Option<&str>) -> Result<PublicKey> {
+    fn parse_publisher(&self, author: Option<&str>) -> Result<PublicKey> {
         author.map_or(Ok(self.endpoint.core.id), keys::public)
     }
 
-    fn check_in(&self) -> Result<()> {
-        self.endpoint.core.home.check()?;
+    fn check_joined(&self) -> Result<()> {
+        self.endpoint.core.process.check()?;
         match self.shared.phase() {
-            Phase::In => Ok(()),
+            Phase::Joined => Ok(()),
             _ => Err(Error::Closed),
         }
     }

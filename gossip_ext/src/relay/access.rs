@@ -23,19 +23,19 @@ struct State {
 }
 
 impl State {
-    fn listed(&self, id: &PublicKey) -> bool {
+    fn is_listed(&self, id: &PublicKey) -> bool {
         self.open || self.allow.contains(id)
     }
 
     fn admits(&self, id: &PublicKey) -> bool {
         let sponsor = self.guests.get(id);
-        self.listed(id) || sponsor.is_some_and(|sponsor| self.listed(sponsor))
+        self.is_listed(id) || sponsor.is_some_and(|sponsor| self.is_listed(sponsor))
     }
 
     fn enter(&mut self, id: PublicKey, token: Option<String>) -> bool {
         if !self.admits(&id) {
             let sponsor = token.and_then(|token| token::sponsor(&token, &id));
-            let Some(sponsor) = sponsor.filter(|sponsor| self.listed(sponsor)) else {
+            let Some(sponsor) = sponsor.filter(|sponsor| self.is_listed(sponsor)) else {
                 return false;
             };
             self.guests.insert(id, sponsor);
@@ -57,7 +57,7 @@ impl State {
 
 /// The allow list of one relay. It can be replaced while the relay runs.
 #[derive(Debug, Default)]
-pub struct Admitted {
+pub struct AllowList {
     state: Mutex<State>,
     /// Connections that were admitted.
     pub accepted: Counter,
@@ -67,7 +67,7 @@ pub struct Admitted {
     pub cut: Counter,
 }
 
-impl Admitted {
+impl AllowList {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,20 +80,20 @@ impl Admitted {
     }
 
     /// Returns the connected NodeIds that are no longer admitted.
-    pub fn unwanted(&self) -> Vec<PublicKey> {
+    pub fn no_longer_admitted(&self) -> Vec<PublicKey> {
         let state = self.lock();
         let live = state.live.keys();
         live.filter(|id| !state.admits(id)).copied().collect()
     }
 
     /// Returns the number of connected NodeIds and the number of their connections.
-    pub fn live(&self) -> (usize, usize) {
+    pub fn connection_counts(&self) -> (usize, usize) {
         let state = self.lock();
         (state.live.len(), state.live.values().sum())
     }
 }
 
-impl AccessControl for Admitted {
+impl AccessControl for AllowList {
     async fn on_connect(&self, request: &ClientRequest) -> Access {
         let id = request.endpoint_id();
         if self.lock().enter(id, request.auth_token()) {

@@ -11,17 +11,17 @@ use iroh::{
 use iroh_relay::RelayQuicConfig;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
 
-use crate::net::addresses::plain;
-use crate::relay::probe::{Probed, Prober};
-use crate::relay::tls::Authorities;
-use crate::wire::alpn::PROBE;
+use crate::net::addresses::without_fragment;
+use crate::relay::probe::{ProbeResult, Prober};
+use crate::relay::tls::TrustRoots;
+use crate::wire::alpn::PROBE_ALPN;
 
 /// How long the dummy dial lasts that makes iroh connect to a relay. It only has to send one packet.
-const TOUCH: Duration = Duration::from_millis(500);
+const DUMMY_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the configuration of iroh's network reports. Relay latency is also measured over HTTPS, the only option
 /// where UDP is blocked. There is no check for a captive portal.
-pub fn reports() -> NetReportConfig {
+pub fn net_report_config() -> NetReportConfig {
     let mut config = NetReportConfig::minimal();
     config.https_probes = true;
     config
@@ -36,30 +36,30 @@ pub struct Relays {
     /// one port, or iroh's default if the URL has none.
     quic_port: Option<u16>,
     /// The relays by their URL without a fragment.
-    known: Mutex<HashMap<RelayUrl, Known>>,
+    known: Mutex<HashMap<RelayUrl, RelayEntry>>,
     /// Serialises changes to iroh's relay configuration, so that each is applied completely to one socket.
-    turn: tokio::sync::Mutex<()>,
+    updates: tokio::sync::Mutex<()>,
     /// The relays that were lost, until Python takes them.
     lost: Mutex<HashSet<RelayUrl>>,
     /// The result of the last socket replacement (the error, if any), until Python takes it.
-    made: Mutex<Option<Option<String>>>,
+    rebuild_result: Mutex<Option<Option<String>>>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct RelayEntry {
     /// The URL, with its fragment, under which iroh currently knows the relay.
-    spelled: RelayUrl,
+    current_url: RelayUrl,
     renewals: u64,
     /// Whether the relay may be chosen as the home relay.
-    chosen: bool,
+    enabled: bool,
 }
 
-impl Known {
+impl RelayEntry {
     fn new(url: RelayUrl) -> Self {
         Self {
-            spelled: url,
+            current_url: url,
             renewals: 0,
-            chosen: true,
+            enabled: true,
         }
     }
 }
@@ -72,18 +72,21 @@ impl Relays {
     /// Creates the client with its initial relays.
     pub fn new(
         secret: &SecretKey,
-        authorities: Authorities,
+        trust_roots: TrustRoots,
         urls: &[RelayUrl],
         quic_port: Option<u16>,
     ) -> Self {
-        let urls = urls.iter().map(plain);
+        let urls = urls.iter().map(without_fragment);
         Self {
             quic_port,
-            prober: Arc::new(Prober::new(secret, authorities)),
-            known: Mutex::new(urls.map(|url| (url.clone(), Known::new(url))).collect()),
-            turn: tokio::sync::Mutex::default(),
+            prober: Arc::new(Prober::new(secret, trust_roots)),
+            known: Mutex::new(
+                urls.map(|url| (url.clone(), RelayEntry::new(url)))
+                    .collect(),
+            ),
+            updates: tokio::sync::Mutex::default(),
             lost: Mutex::default(),
-            made: Mutex::default(),
+            rebuild_result: Mutex::default(),
         }
     }
 
@@ -95,8 +98,8 @@ impl Relays {
     }
 
     /// Acquires the lock that serialises changes to the relay configuration.
-    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.turn.lock().await
+    pub async fn lock_updates(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.updates.lock().await
     }
 
     /// Returns the URLs of all relays, without fragments.
@@ -105,18 +108,18 @@ impl Relays {
     }
 
     /// Returns the URLs of the relays that may be chosen as the home relay.
-    pub fn chosen(&self) -> Vec<RelayUrl> {
+    pub fn enabled(&self) -> Vec<RelayUrl> {
         let known = lock(&self.known);
-        let chosen = known.iter().filter(|(_, known)| known.chosen);
-        chosen.map(|(url, _)| url.clone()).collect()
+        let enabled = known.iter().filter(|(_, known)| known.enabled);
+        enabled.map(|(url, _)| url.clone()).collect()
     }
 
     /// Returns the enabled relays in the form that iroh's builder takes.
     pub fn map(&self) -> RelayMap {
         let known = lock(&self.known);
-        let chosen = known.values().filter(|known| known.chosen);
-        chosen
-            .map(|known| self.config(known.spelled.clone()))
+        let enabled = known.values().filter(|known| known.enabled);
+        enabled
+            .map(|known| self.config(known.current_url.clone()))
             .collect()
     }
 
@@ -126,31 +129,37 @@ impl Relays {
     }
 
     fn current(&self, url: &RelayUrl) -> RelayUrl {
-        let url = plain(url);
+        let url = without_fragment(url);
         let known = lock(&self.known);
-        known.get(&url).map_or(url, |known| known.spelled.clone())
+        known
+            .get(&url)
+            .map_or(url, |known| known.current_url.clone())
     }
 
     /// Rewrites the relay URLs of an address to those under which iroh currently knows the relays.
-    pub fn translate(&self, addr: EndpointAddr) -> EndpointAddr {
-        let places = addr.addrs.into_iter().map(|place| match place {
+    pub fn with_current_relay_urls(&self, addr: EndpointAddr) -> EndpointAddr {
+        let transports = addr.addrs.into_iter().map(|transport| match transport {
             TransportAddr::Relay(url) => TransportAddr::Relay(self.current(&url)),
             other => other,
         });
-        EndpointAddr::from_parts(addr.id, places.collect::<Vec<_>>())
+        EndpointAddr::from_parts(addr.id, transports.collect::<Vec<_>>())
     }
 
-    fn choose<T>(&self, url: &RelayUrl, change: impl FnOnce(&mut Known) -> T) -> T {
+    fn update_entry<T>(&self, url: &RelayUrl, change: impl FnOnce(&mut RelayEntry) -> T) -> T {
         let mut known = lock(&self.known);
-        let url = plain(url);
-        change(known.entry(url.clone()).or_insert_with(|| Known::new(url)))
+        let url = without_fragment(url);
+        change(
+            known
+                .entry(url.clone())
+                .or_insert_with(|| RelayEntry::new(url)),
+        )
     }
 
     /// Allows the relay to be chosen as the home relay.
     pub async fn insert(&self, endpoint: &iroh::Endpoint, url: RelayUrl) {
-        let current = self.choose(&url, |known| {
-            known.chosen = true;
-            known.spelled.clone()
+        let current = self.update_entry(&url, |known| {
+            known.enabled = true;
+            known.current_url.clone()
         });
         let config = self.config(current.clone());
         endpoint.insert_relay(current, config).await;
@@ -158,21 +167,21 @@ impl Relays {
 
     /// Stops the relay from being chosen as the home relay, so that iroh picks another.
     pub async fn remove(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
-        let current = self.choose(url, |known| {
-            known.chosen = false;
-            known.spelled.clone()
+        let current = self.update_entry(url, |known| {
+            known.enabled = false;
+            known.current_url.clone()
         });
         endpoint.remove_relay(&current).await;
     }
 
     /// Replaces the connection to the relay with a new one.
     pub async fn renew(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
-        let (before, now) = self.choose(url, |known| {
+        let (before, now) = self.update_entry(url, |known| {
             known.renewals += 1;
-            let mut now = (*plain(url)).clone();
+            let mut now = (*without_fragment(url)).clone();
             now.set_fragment(Some(&known.renewals.to_string()));
-            let before = std::mem::replace(&mut known.spelled, now.into());
-            (before, known.spelled.clone())
+            let before = std::mem::replace(&mut known.current_url, now.into());
+            (before, known.current_url.clone())
         });
         let config = self.config(now.clone());
         endpoint.insert_relay(now, config).await;
@@ -180,39 +189,43 @@ impl Relays {
     }
 
     /// Removes all relays from a socket that has been replaced.
-    pub async fn leave(&self, endpoint: &iroh::Endpoint) {
+    pub async fn remove_all(&self, endpoint: &iroh::Endpoint) {
         for url in self.urls() {
             endpoint.remove_relay(&self.current(&url)).await;
         }
     }
 
     /// Records that the connection to a relay has ended and that the relay accepts no new one.
-    pub fn lose(&self, url: RelayUrl) {
+    pub fn record_lost(&self, url: RelayUrl) {
         lock(&self.lost).insert(url);
     }
 
     /// Returns and clears the relays that were recorded as lost.
-    pub fn lost(&self) -> HashSet<RelayUrl> {
+    pub fn take_lost(&self) -> HashSet<RelayUrl> {
         std::mem::take(&mut *lock(&self.lost))
     }
 
     /// Records the result of a socket replacement: `None` for success, or the error.
-    pub fn made(&self, error: Option<String>) {
-        *lock(&self.made) = Some(error);
+    pub fn set_rebuild_result(&self, error: Option<String>) {
+        *lock(&self.rebuild_result) = Some(error);
     }
 
     /// Returns and clears the result of the last socket replacement.
-    pub fn rebuilt(&self) -> Option<Option<String>> {
-        lock(&self.made).take()
+    pub fn take_rebuild_result(&self) -> Option<Option<String>> {
+        lock(&self.rebuild_result).take()
     }
 
     /// Describes what is wrong with any of these relays, as far as that can be found out within two seconds.
-    pub async fn why(&self, endpoint: &iroh::Endpoint, urls: Vec<RelayUrl>) -> Option<String> {
-        let connected = home(endpoint).filter(|(_, connected, ..)| *connected);
+    pub async fn diagnose_failure(
+        &self,
+        endpoint: &iroh::Endpoint,
+        urls: Vec<RelayUrl>,
+    ) -> Option<String> {
+        let connected = home_status(endpoint).filter(|(_, connected, ..)| *connected);
         let home = connected.map(|(url, ..)| url);
         // The connected home relay evidently works.
         let others = urls.iter().filter(|url| Some(*url) != home.as_ref());
-        let asked = others.map(|url| self.prober.why(url));
+        let asked = others.map(|url| self.prober.diagnose_failure(url));
         let found = n0_future::join_all(asked).await;
         let found: Vec<_> = found.into_iter().flatten().collect();
         (!found.is_empty()).then(|| found.join("; "))
@@ -221,41 +234,43 @@ impl Relays {
     /// Probes this endpoint through a relay. If that fails, it connects to the other relays, to be reachable there
     /// soon.
     pub async fn probe(&self, endpoint: &iroh::Endpoint, url: RelayUrl, limit: Duration) {
-        let url = plain(&url);
+        let url = without_fragment(&url);
         if !self.prober.clone().probe(url.clone(), limit).await {
             let others = self.urls().into_iter().filter(|other| *other != url);
-            self.touch(endpoint, others.collect());
+            self.connect_to(endpoint, others.collect());
         }
     }
 
     /// Makes iroh connect to these relays, which then stay connected for a minute. iroh connects to a relay only when
     /// it has something to send there, so this dials a random NodeId. Packets for a real one could go to another relay
     /// at which it was seen.
-    pub fn touch(&self, endpoint: &iroh::Endpoint, urls: Vec<RelayUrl>) {
+    pub fn connect_to(&self, endpoint: &iroh::Endpoint, urls: Vec<RelayUrl>) {
         for url in urls {
-            let place = TransportAddr::Relay(self.current(&url));
-            let nobody = EndpointAddr::from_parts(SecretKey::generate().public(), [place]);
+            let transport = TransportAddr::Relay(self.current(&url));
+            let dummy = EndpointAddr::from_parts(SecretKey::generate().public(), [transport]);
             let endpoint = endpoint.clone();
             tokio::spawn(async move {
-                let _ = tokio::time::timeout(TOUCH, endpoint.connect(nobody, PROBE)).await;
+                let _ =
+                    tokio::time::timeout(DUMMY_DIAL_TIMEOUT, endpoint.connect(dummy, PROBE_ALPN))
+                        .await;
             });
         }
     }
 
     /// Returns and clears the result of the last probe.
-    pub fn probed(&self) -> Option<Probed> {
+    pub fn take_probe_result(&self) -> Option<ProbeResult> {
         self.prober.take()
     }
 }
 
 /// Returns the home relay's URL, whether it is connected, its last error, and whether it refuses this NodeId.
-pub fn home(endpoint: &iroh::Endpoint) -> Option<(RelayUrl, bool, Option<String>, bool)> {
+pub fn home_status(endpoint: &iroh::Endpoint) -> Option<(RelayUrl, bool, Option<String>, bool)> {
     let status = endpoint.home_relay_status().get().into_iter().next()?;
     let denied = status.auth_denied_reason().map(ToOwned::to_owned);
     let error = status.last_error().map(|error| format!("{error:#}"));
     let refused = denied.is_some();
     Some((
-        plain(status.url()),
+        without_fragment(status.url()),
         status.is_connected(),
         denied.or(error),
         refused,

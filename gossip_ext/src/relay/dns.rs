@@ -9,10 +9,10 @@ use crate::net::core::Core;
 use crate::runtime::process::PerProcess;
 
 /// The system's DNS configuration.
-const SETTINGS: &str = "/etc/resolv.conf";
+const DNS_CONFIG_PATH: &str = "/etc/resolv.conf";
 
 /// How often that file is checked for changes.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The resolver is shared so that all its users benefit when iroh reloads its configuration after a network change.
 static RESOLVER: PerProcess<DnsResolver> = PerProcess::new(|| {
@@ -29,11 +29,11 @@ pub fn resolver() -> DnsResolver {
 
 /// Reloads the DNS configuration whenever the file changes, for as long as the endpoint exists. During boot, the file
 /// may be written after the network is up.
-pub async fn follow_settings(core: Weak<Core>) {
-    let written = || std::fs::metadata(SETTINGS).and_then(|file| file.modified());
+pub async fn watch_dns_config(core: Weak<Core>) {
+    let written = || std::fs::metadata(DNS_CONFIG_PATH).and_then(|file| file.modified());
     let mut before = written().ok();
     while core.strong_count() > 0 {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = written().ok();
         if now != before {
             resolver().reset();

@@ -17,7 +17,7 @@ use crate::relay::client::Relays;
 use crate::wire::close;
 
 /// How often iroh's count of lost relay connections is polled. A change of the home relay is noticed immediately.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Watches for lost relays until the endpoint closes.
 pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
@@ -31,7 +31,7 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
     loop {
         // A change and a timeout both lead to a check. The watcher ends with its socket; by then the socket has been
         // replaced or the endpoint closed.
-        let _ = tokio::time::timeout(LOOK, home.updated()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, home.updated()).await;
         let Some(core) = core.upgrade() else { return };
         let Some(socket) = core.sockets.current() else {
             return;
@@ -48,18 +48,18 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
         if urls.len() < 2 {
             continue;
         }
-        relays.touch(&socket.iroh, urls.clone());
+        relays.connect_to(&socket.iroh, urls.clone());
         drop(socket); // holding it would keep the socket open
         let links = core.links();
-        let asked = urls.iter().map(|url| relays.prober().why(url));
+        let asked = urls.iter().map(|url| relays.prober().diagnose_failure(url));
         let answers = n0_future::join_all(asked).await;
-        for (url, why) in urls.iter().zip(answers) {
-            let Some(why) = why else { continue };
-            relays.lose(url.clone());
+        for (url, reason) in urls.iter().zip(answers) {
+            let Some(reason) = reason else { continue };
+            relays.record_lost(url.clone());
             for link in &links {
-                if relay_of(link).as_ref() == Some(url) {
+                if current_relay(link).as_ref() == Some(url) {
                     core.counters.relay_cut.inc();
-                    link.abort(close::relay_lost(&why));
+                    link.abort(close::relay_lost(&reason));
                 }
             }
         }
@@ -67,11 +67,11 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
 }
 
 /// Returns the relay that a connection currently goes through, if any.
-pub fn relay_of(link: &Arc<Link>) -> Option<iroh::RelayUrl> {
+pub fn current_relay(link: &Arc<Link>) -> Option<iroh::RelayUrl> {
     let paths = link.quic.paths();
     let selected = paths.iter().find(iroh::endpoint::Path::is_selected)?;
     match selected.remote_addr() {
-        TransportAddr::Relay(url) => Some(addresses::plain(url)),
+        TransportAddr::Relay(url) => Some(addresses::without_fragment(url)),
         _ => None,
     }
 }

@@ -20,23 +20,23 @@ use rustls::crypto::ring;
 use tokio::time::{Instant, timeout};
 
 use crate::relay::dns;
-use crate::relay::tls::Authorities;
+use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
-use crate::wire::alpn::PROBE;
+use crate::wire::alpn::PROBE_ALPN;
 use crate::wire::token;
 
 /// The time allowed for diagnosing a relay after a failed probe.
-const DIAGNOSIS: Duration = Duration::from_secs(2);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
-const UNBELIEVED: &str =
+const UNTRUSTED_CERTIFICATE: &str =
     "its certificate is signed by nobody who is believed here; relay_ca (--relay-ca) names who is";
 
 /// How long the probed endpoint waits for the prober to close the connection.
-const HOLD: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a probe.
 #[derive(Debug, Clone)]
-pub struct Probed {
+pub struct ProbeResult {
     /// One of `ok`, `unreachable` (the relay itself is down), `silent` (the relay is up but does not reach this
     /// endpoint) and `refused` (the relay does not admit the prober, so nothing is known).
     pub kind: &'static str,
@@ -52,20 +52,20 @@ pub struct Prober {
     owner: PublicKey,
     secret: SecretKey,
     token: String,
-    authorities: Authorities,
+    trust_roots: TrustRoots,
     endpoint: tokio::sync::Mutex<Option<iroh::Endpoint>>,
-    result: Mutex<Option<Probed>>,
+    result: Mutex<Option<ProbeResult>>,
 }
 
 impl Prober {
     /// Creates the prober of the endpoint with this key.
-    pub fn new(owner: &SecretKey, authorities: Authorities) -> Self {
+    pub fn new(owner: &SecretKey, trust_roots: TrustRoots) -> Self {
         let secret = token::prober(owner);
         Self {
             owner: owner.public(),
             token: token::vouch(owner, &secret.public()),
             secret,
-            authorities,
+            trust_roots,
             endpoint: tokio::sync::Mutex::default(),
             result: Mutex::default(),
         }
@@ -77,7 +77,7 @@ impl Prober {
     }
 
     /// Returns and clears the result of the last probe.
-    pub fn take(&self) -> Option<Probed> {
+    pub fn take(&self) -> Option<ProbeResult> {
         let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
         result.take()
     }
@@ -85,14 +85,14 @@ impl Prober {
     /// Dials the owner through this relay, and stores the result. Returns whether the dial succeeded.
     pub async fn probe(self: Arc<Self>, url: RelayUrl, limit: Duration) -> bool {
         let began = Instant::now();
-        let (kind, message) = match self.reaches(&url, limit).await {
+        let (kind, message) = match self.dial_owner(&url, limit).await {
             Ok(()) => ("ok", String::new()),
-            Err(silence) => {
-                self.forget().await;
-                self.diagnose(&url, silence).await
+            Err(dial_error) => {
+                self.reset().await;
+                self.diagnose(&url, dial_error).await
             }
         };
-        let probed = Probed {
+        let probed = ProbeResult {
             kind,
             seconds: began.elapsed().as_secs_f64(),
             message,
@@ -102,7 +102,7 @@ impl Prober {
         kind == "ok"
     }
 
-    async fn reaches(&self, url: &RelayUrl, limit: Duration) -> std::result::Result<(), String> {
+    async fn dial_owner(&self, url: &RelayUrl, limit: Duration) -> std::result::Result<(), String> {
         let endpoint = match self.endpoint().await {
             Ok(endpoint) => endpoint,
             Err(error) => return Err(format!("the probe could not be made: {error:?}")),
@@ -110,7 +110,7 @@ impl Prober {
         let config = RelayConfig::new(url.clone(), None).with_auth_token(self.token.clone());
         endpoint.insert_relay(url.clone(), Arc::new(config)).await;
         let owner = EndpointAddr::from_parts(self.owner, [TransportAddr::Relay(url.clone())]);
-        match timeout(limit, endpoint.connect(owner, PROBE)).await {
+        match timeout(limit, endpoint.connect(owner, PROBE_ALPN)).await {
             Ok(Ok(connection)) => {
                 connection.close(0_u8.into(), b"there");
                 Ok(())
@@ -132,7 +132,7 @@ impl Prober {
             .net_report_config(NetReportConfig::minimal())
             .portmapper_config(iroh::endpoint::PortmapperConfig::Disabled)
             .dns_resolver(dns::resolver())
-            .ca_tls_config(self.authorities.config())
+            .ca_tls_config(self.trust_roots.config())
             .bind()
             .await
             .map_err(|error| Error::Bind(format!("{error:#}")))?;
@@ -141,14 +141,14 @@ impl Prober {
 
     /// Closes the prober's endpoint, so that the next probe starts afresh. A stuck prober must not make its owner look
     /// unreachable.
-    pub async fn forget(&self) {
+    pub async fn reset(&self) {
         if let Some(endpoint) = self.endpoint.lock().await.take() {
             tokio::spawn(async move { endpoint.close().await });
         }
     }
 
     /// Describes why a relay cannot be used. Returns `None` if the relay works. The text also serves as a close reason.
-    pub async fn why(&self, url: &RelayUrl) -> Option<String> {
+    pub async fn diagnose_failure(&self, url: &RelayUrl) -> Option<String> {
         let (kind, message) = self.diagnose(url, String::new()).await;
         match kind {
             "unreachable" => Some(format!("the relay {url} cannot be used: {message}")),
@@ -158,27 +158,27 @@ impl Prober {
     }
 
     /// Connects to a relay directly, without an endpoint, and returns the kind of failure and a message.
-    async fn diagnose(&self, url: &RelayUrl, silence: String) -> (&'static str, String) {
+    async fn diagnose(&self, url: &RelayUrl, dial_error: String) -> (&'static str, String) {
         let provider = Arc::new(ring::default_provider());
-        let tls = match self.authorities.config().client_config(provider) {
+        let tls = match self.trust_roots.config().client_config(provider) {
             Ok(tls) => tls,
             Err(error) => return ("unreachable", error.to_string()),
         };
         let client = ClientBuilder::new(url.clone(), self.secret.clone(), dns::resolver())
             .tls_client_config(tls)
             .auth_token(self.token.clone());
-        match timeout(DIAGNOSIS, client.connect()).await {
-            Ok(Ok(_)) => ("silent", silence),
+        match timeout(DIAGNOSIS_TIMEOUT, client.connect()).await {
+            Ok(Ok(_)) => ("silent", dial_error),
             Ok(Err(ConnectError::Handshake {
                 source: handshake::Error::ServerDeniedAuth { reason, .. },
                 ..
             })) => ("refused", reason),
-            Ok(Err(error)) => ("unreachable", words(&format!("{error:#}"))),
+            Ok(Err(error)) => ("unreachable", describe_error(&format!("{error:#}"))),
             Err(_) => (
                 "unreachable",
                 format!(
                     "it takes the connection and says nothing for {} s",
-                    DIAGNOSIS.as_secs()
+                    DIAGNOSIS_TIMEOUT.as_secs()
                 ),
             ),
         }
@@ -186,10 +186,10 @@ impl Prober {
 }
 
 /// Turns a relay error into a readable message: removes Rust type names, and explains TLS certificate errors.
-fn words(error: &str) -> String {
+fn describe_error(error: &str) -> String {
     let known = [
-        ("UnknownIssuer", UNBELIEVED),
-        ("BadSignature", UNBELIEVED), // signed by a different authority with the same name
+        ("UnknownIssuer", UNTRUSTED_CERTIFICATE),
+        ("BadSignature", UNTRUSTED_CERTIFICATE), // signed by a different authority with the same name
         (
             "NotValidForName",
             "its certificate is for another name than its URL's",
@@ -203,7 +203,7 @@ fn words(error: &str) -> String {
     let certificate = error.contains("invalid peer certificate");
     let found = known
         .iter()
-        .find(|(word, _)| certificate && error.contains(word));
+        .find(|(marker, _)| certificate && error.contains(marker));
     if let Some((_, text)) = found {
         return (*text).to_owned();
     }
@@ -216,12 +216,12 @@ fn words(error: &str) -> String {
 
 /// The handler that accepts probe connections.
 #[derive(Debug)]
-pub struct Answers;
+pub struct ProbeHandler;
 
-impl ProtocolHandler for Answers {
+impl ProtocolHandler for ProbeHandler {
     async fn accept(&self, connection: Connection) -> std::result::Result<(), AcceptError> {
         // The handshake has already answered the probe. Let the prober close first.
-        let _ = timeout(HOLD, connection.closed()).await;
+        let _ = timeout(CLOSE_TIMEOUT, connection.closed()).await;
         Ok(())
     }
 }

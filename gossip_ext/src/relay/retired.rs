@@ -14,12 +14,12 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 /// iroh keeps reconnecting to a former home relay even after it is removed, and a relay delivers a NodeId's packets to
 /// that NodeId's latest connection. A retired socket must therefore never connect again.
 #[derive(Debug)]
-struct Until {
+struct RetiringVerifier {
     retired: Arc<AtomicBool>,
     verifier: Arc<dyn ServerCertVerifier>,
 }
 
-impl ServerCertVerifier for Until {
+impl ServerCertVerifier for RetiringVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -60,25 +60,25 @@ impl ServerCertVerifier for Until {
 }
 
 /// Wraps a TLS configuration so that it rejects every relay once `retired` is set.
-pub fn until(retired: Arc<AtomicBool>, authorities: CaTlsConfig) -> CaTlsConfig {
+pub fn reject_when_retired(retired: Arc<AtomicBool>, trust_roots: CaTlsConfig) -> CaTlsConfig {
     CaTlsConfig::custom_server_cert_verifier(Arc::new(move |provider| {
-        Ok(Arc::new(Until {
+        Ok(Arc::new(RetiringVerifier {
             retired: retired.clone(),
-            verifier: authorities.server_cert_verifier(provider)?,
+            verifier: trust_roots.server_cert_verifier(provider)?,
         }))
     }))
 }
 
 /// Publishes a socket's addresses to the lookup service until the socket is retired. All sockets share one record.
 #[derive(Debug)]
-pub struct Published {
+pub struct RetiringPublisher {
     /// Whether the socket is retired.
     pub retired: Arc<AtomicBool>,
     /// The publisher that all sockets of the endpoint share.
     pub publisher: PkarrPublisher,
 }
 
-impl AddressLookup for Published {
+impl AddressLookup for RetiringPublisher {
     fn publish(&self, data: &EndpointData) {
         if !self.retired.load(Ordering::Acquire) {
             self.publisher.update_endpoint_data(data);

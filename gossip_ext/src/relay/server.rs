@@ -17,21 +17,21 @@ use rustls::pki_types::pem::PemObject;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::relay::access::Admitted;
+use crate::relay::access::AllowList;
 use crate::relay::tls::certificates;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
-use crate::runtime::process::Home;
+use crate::runtime::process::OwningProcess;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
-const FREE_PORT_TRIES: usize = 16;
+const FREE_PORT_ATTEMPTS: usize = 16;
 
 /// How often disconnecting the removed NodeIds is retried. `iroh-relay` registers a connection slightly after it was
 /// admitted, so one attempt can miss it.
-const CUT_POLL: Duration = Duration::from_millis(20);
+const DISCONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// After this time, `iroh-relay` has given up on a connection that was admitted but never established.
-const CUT_WITHIN: Duration = Duration::from_secs(30);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A certificate chain and its key, which may be replaced while the relay runs.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-fn certified(cert: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>> {
+fn load_certificate(cert: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>> {
     let chain = certificates(cert).map_err(|error| prefixed("tls_cert", error))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         Error::Value(format!(
@@ -89,7 +89,7 @@ fn quic_port(https: u16) -> u16 {
 
 fn config(
     bind: SocketAddr,
-    access: Arc<Admitted>,
+    access: Arc<AllowList>,
     tls: Option<rustls::ServerConfig>,
 ) -> ServerConfig {
     let mut config = ServerConfig::default();
@@ -111,7 +111,7 @@ fn config(
 }
 
 /// Returns an address that is free for both TCP and UDP. If another program takes it first, the later bind fails.
-fn free(bind: SocketAddr) -> std::io::Result<SocketAddr> {
+fn find_free_address(bind: SocketAddr) -> std::io::Result<SocketAddr> {
     let listener = std::net::TcpListener::bind(bind)?;
     let address = listener.local_addr()?;
     std::net::UdpSocket::bind(address)?;
@@ -120,22 +120,22 @@ fn free(bind: SocketAddr) -> std::io::Result<SocketAddr> {
 
 async fn spawn(
     bind: SocketAddr,
-    access: &Arc<Admitted>,
+    access: &Arc<AllowList>,
     certificate: Option<&Arc<Certificate>>,
 ) -> Result<Server> {
-    let mut left = FREE_PORT_TRIES;
+    let mut left = FREE_PORT_ATTEMPTS;
     loop {
         left -= 1;
-        let again = bind.port() == 0 && left > 0;
-        let address = match free(bind) {
+        let may_retry = bind.port() == 0 && left > 0;
+        let address = match find_free_address(bind) {
             Ok(free) => free,
-            Err(_) if again => continue,
+            Err(_) if may_retry => continue,
             Err(_) => bind, // let `iroh-relay` report the error
         };
         let tls = certificate.cloned().map(tls).transpose()?;
         match Server::spawn(config(address, access.clone(), tls)).await {
             Ok(server) => return Ok(server),
-            Err(_) if again => {}
+            Err(_) if may_retry => {}
             Err(error) => return Err(bind_error(bind, &error)),
         }
     }
@@ -171,9 +171,9 @@ struct Running {
 
 /// A running relay server. It stops when it is closed or dropped.
 pub struct RelayServer {
-    home: Home,
+    process: OwningProcess,
     running: Mutex<Option<Running>>,
-    access: Arc<Admitted>,
+    access: Arc<AllowList>,
     certificate: Option<Arc<Certificate>>,
     /// The TCP address that serves HTTPS, or HTTP without a certificate.
     pub address: SocketAddr,
@@ -191,14 +191,16 @@ impl RelayServer {
         allow: HashSet<PublicKey>,
     ) -> Result<Self> {
         let certificate = match tls {
-            Some((cert, key)) => Some(Arc::new(Certificate(RwLock::new(certified(cert, key)?)))),
+            Some((cert, key)) => Some(Arc::new(Certificate(RwLock::new(load_certificate(
+                cert, key,
+            )?)))),
             None => None,
         };
-        let access = Arc::new(Admitted::default());
+        let access = Arc::new(AllowList::default());
         access.replace(open, allow);
         let server = executor::block_on(spawn(bind, &access, certificate.as_ref()))??;
         Ok(Self {
-            home: Home::here(),
+            process: OwningProcess::current(),
             access,
             certificate,
             address: server.https_addr().or(server.http_addr()).unwrap_or(bind),
@@ -216,18 +218,18 @@ impl RelayServer {
     /// Replaces the allow list and disconnects the NodeIds that it no longer admits. Returns their number.
     pub fn admit(&self, open: bool, allow: HashSet<PublicKey>) -> Result<usize> {
         self.access.replace(open, allow);
-        let unwanted = self.access.unwanted();
-        self.access.cut.add(unwanted.len() as u64);
+        let no_longer_admitted = self.access.no_longer_admitted();
+        self.access.cut.add(no_longer_admitted.len() as u64);
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(clients) = running.as_ref().and_then(|running| running.clients.clone()) {
-            executor::runtime()?.spawn(cut(self.access.clone(), clients));
+            executor::runtime()?.spawn(disconnect_removed(self.access.clone(), clients));
         }
-        Ok(unwanted.len())
+        Ok(no_longer_admitted.len())
     }
 
     /// Replaces the certificate for new connections.
     pub fn certify(&self, tls_cert: &[u8], tls_key: &[u8]) -> Result<()> {
-        let fresh = certified(tls_cert, tls_key)?;
+        let fresh = load_certificate(tls_cert, tls_key)?;
         let Some(certificate) = &self.certificate else {
             return Err(Error::value("this relay runs without TLS"));
         };
@@ -240,7 +242,7 @@ impl RelayServer {
 
     /// Returns the relay's counters and gauges by name.
     pub fn counters(&self) -> HashMap<&'static str, u64> {
-        let (metrics, (clients, connections)) = (&self.metrics, self.access.live());
+        let (metrics, (clients, connections)) = (&self.metrics, self.access.connection_counts());
         HashMap::from([
             ("clients", clients as u64),
             ("connections", connections as u64),
@@ -257,7 +259,7 @@ impl RelayServer {
 
     /// Stops the server, blocking for at most `limit`. A second call does nothing.
     pub fn close(&self, limit: Duration) -> Result<()> {
-        self.home.check()?;
+        self.process.check()?;
         let running = self
             .running
             .lock()
@@ -277,25 +279,25 @@ impl Drop for RelayServer {
     fn drop(&mut self) {
         let running = self.running.get_mut();
         let running = running.unwrap_or_else(PoisonError::into_inner).take();
-        if !self.home.is_here() {
+        if !self.process.is_current() {
             std::mem::forget(running); // its sockets belong to the parent process
         }
     }
 }
 
 /// Disconnects all NodeIds that are no longer admitted.
-async fn cut(access: Arc<Admitted>, clients: Clients) {
+async fn disconnect_removed(access: Arc<AllowList>, clients: Clients) {
     let all = async {
         loop {
-            let unwanted = access.unwanted();
-            if unwanted.is_empty() {
+            let no_longer_admitted = access.no_longer_admitted();
+            if no_longer_admitted.is_empty() {
                 return;
             }
-            for id in unwanted {
+            for id in no_longer_admitted {
                 clients.disconnect(id, None);
             }
-            tokio::time::sleep(CUT_POLL).await;
+            tokio::time::sleep(DISCONNECT_RETRY_INTERVAL).await;
         }
     };
-    let _ = tokio::time::timeout(CUT_WITHIN, all).await;
+    let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, all).await;
 }

@@ -18,9 +18,9 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
 
 /// The only certificate authorities that are trusted for relays. `None` selects the roots that browsers trust.
 #[derive(Debug, Clone, Default)]
-pub struct Authorities(Option<Vec<CertificateDer<'static>>>);
+pub struct TrustRoots(Option<Vec<CertificateDer<'static>>>);
 
-impl Authorities {
+impl TrustRoots {
     /// Parses the authorities from a PEM file's content.
     pub fn new(pem: Option<&[u8]>) -> Result<Self> {
         let roots = pem.map(certificates).transpose();
@@ -40,7 +40,7 @@ impl Authorities {
 
     /// Returns the TLS configuration for the lookup service. It may be a public service, so browser roots are trusted
     /// too.
-    pub fn config_of_lookup(&self) -> CaTlsConfig {
+    pub fn lookup_config(&self) -> CaTlsConfig {
         CaTlsConfig::default().with_extra_roots(self.0.clone().unwrap_or_default())
     }
 }

@@ -132,7 +132,7 @@ counters! {
 
 counters! {
     /// The counters of one swarm. `Swarm.counters` reports them under these field names, along with some gauges.
-    Totals {
+    SwarmCounters {
         /// Batches broadcast.
         batches_out,
         /// Events in the broadcast batches.

@@ -35,13 +35,13 @@ struct State {
     thread: OnceLock<()>,
     /// Set when an inbox becomes non-empty, or stays so after a drain; cleared when `drive` returns for it. It is
     /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
-    news: AtomicBool,
+    inbox_ready: AtomicBool,
     arrived: Notify,
     /// The connections and swarms with newly queued data. The dirty flag of each ensures that it is listed only once.
     dirty: Mutex<Vec<Arc<dyn Writer>>>,
     dirty_added: Notify,
     /// The descriptor that `drive` was asked to keep. Registering it for each wait would cost two system calls.
-    kept: Mutex<Option<Watch>>,
+    retained_watch: Mutex<Option<Watch>>,
 }
 
 static STATE: PerProcess<State> = PerProcess::new(State::default);
@@ -87,7 +87,7 @@ fn wake_dirty() {
 }
 
 /// Arranges for the writer task of this connection or swarm to be woken.
-pub fn kick<W: Writer + 'static>(writer: &Arc<W>) {
+pub fn schedule_write<W: Writer + 'static>(writer: &Arc<W>) {
     if writer.mark_dirty() {
         let mut dirty = STATE.dirty.lock().unwrap_or_else(PoisonError::into_inner);
         let first = dirty.is_empty();
@@ -103,8 +103,8 @@ pub fn kick<W: Writer + 'static>(writer: &Arc<W>) {
 }
 
 /// Makes `drive` return because an inbox has items for Python.
-pub fn announce() {
-    STATE.news.store(true, Ordering::Release);
+pub fn notify_inbox_ready() {
+    STATE.inbox_ready.store(true, Ordering::Release);
     STATE.arrived.notify_waiters();
 }
 
@@ -160,39 +160,42 @@ pub fn end_drive() {
     STATE.driving.store(false, Ordering::SeqCst);
 }
 
-fn kept() -> MutexGuard<'static, Option<Watch>> {
-    STATE.kept.lock().unwrap_or_else(PoisonError::into_inner)
+fn retained_watch() -> MutexGuard<'static, Option<Watch>> {
+    STATE
+        .retained_watch
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Stops watching a descriptor that `drive` was asked to keep. Call it before the descriptor is closed.
 pub fn forget(fd: RawFd) {
-    kept().take_if(|watch| watch.as_raw_fd() == fd);
+    retained_watch().take_if(|watch| watch.as_raw_fd() == fd);
 }
 
 /// Runs the runtime until an inbox has items, `fd` is readable, a signal arrives or the timeout expires. Returns
 /// whether `fd` is readable.
-pub async fn turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bool> {
+pub async fn run_turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bool> {
     wake_dirty();
-    let before = kept()
+    let before = retained_watch()
         .take()
         .filter(|watch| keep && watch.as_raw_fd() == fd);
     let watch = match before {
         Some(watch) => watch,
         None => fd::watch(fd)?,
     };
-    seen(&watch); // clears stale readiness, so that data the program has already read does not end this wait
+    is_readable(&watch); // clears stale readiness, so that data the program has already read does not end this wait
     wait(&watch, timeout).await?;
-    let readable = seen(&watch);
+    let readable = is_readable(&watch);
     if keep {
         // Registering an epoll instance makes the kernel walk all its descriptors: 0.1 ms per 1,000 sockets.
-        *kept() = Some(watch);
+        *retained_watch() = Some(watch);
     }
     Ok(readable)
 }
 
 /// Returns whether the descriptor is readable. tokio only sees edges, and remembers one until a poll here finds
 /// nothing.
-fn seen(watch: &Watch) -> bool {
+fn is_readable(watch: &Watch) -> bool {
     let look = |_: &_| {
         let mut fds = [PollFd::new(watch, PollFlags::IN)];
         match poll(&mut fds, Some(&Timespec::default())) {
@@ -206,14 +209,14 @@ fn seen(watch: &Watch) -> bool {
 async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
     // Created before the check, because `notify_waiters` only reaches futures that already exist.
     let arrived = STATE.arrived.notified();
-    if STATE.news.swap(false, Ordering::AcqRel) || timeout == Some(Duration::ZERO) {
+    if STATE.inbox_ready.swap(false, Ordering::AcqRel) || timeout == Some(Duration::ZERO) {
         // One scheduler pass runs the ready tasks (writers, then QUIC's drivers, which send) and polls the sockets.
         tokio::task::yield_now().await;
         return Ok(());
     }
     let began = Instant::now();
-    let news = || STATE.news.swap(false, Ordering::AcqRel) || seen(watch);
-    if spin::wait(timeout, news).await {
+    let inbox_ready = || STATE.inbox_ready.swap(false, Ordering::AcqRel) || is_readable(watch);
+    if spin::wait(timeout, inbox_ready).await {
         return Ok(());
     }
     let limit = async {
@@ -225,11 +228,11 @@ async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
     tokio::select! {
         biased;
         () = arrived => {
-            STATE.news.store(false, Ordering::Release);
+            STATE.inbox_ready.store(false, Ordering::Release);
             Ok(())
         }
         ready = watch.readable() => ready.map(|_| ()).map_err(Error::from),
-        signal = signal::arrived() => signal,
+        signal = signal::wait_for_signal() => signal,
         () = limit => Ok(()),
     }
 }

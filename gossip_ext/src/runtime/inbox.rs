@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
-use crate::wire::close::Ended;
+use crate::wire::close::CloseInfo;
 use crate::wire::verify::Opened;
 
 /// Approximate limit on the bytes that one drain returns. That is 1 to 2 ms of Python work, so timers and other
 /// callbacks still run on time in a process with many endpoints.
-const DRAIN_BYTES: usize = 256 * 1024;
+const MAX_DRAIN_BYTES: usize = 256 * 1024;
 
 /// Memory charged for an undrained frame in addition to its payload: the slice here, and the bytes object after the
 /// drain. Without it, a peer that sends one-byte frames could hold 60 times the limit.
@@ -27,14 +27,14 @@ pub const FRAME_COST: usize = 64;
 
 /// With this many undrained items, new connections and datagrams are refused. Python is far behind, and a peer that
 /// connects and disconnects in a loop must not fill memory with `OPENED` and `CLOSED` items.
-const CROWDED_ITEMS: usize = 65_536;
+const MAX_PENDING_ITEMS: usize = 65_536;
 
 /// Accounts for the undrained bytes of one connection or swarm, and pauses its reader at a limit.
 #[derive(Debug)]
 pub struct InboxShare {
     bytes: AtomicUsize,
     limit: usize,
-    room: Notify,
+    capacity_freed: Notify,
     /// The number of the connection's latest `FRAMES` item plus one, or 0. Only accessed under the inbox's lock.
     item: AtomicU64,
 }
@@ -45,7 +45,7 @@ impl InboxShare {
         Self {
             bytes: AtomicUsize::new(0),
             limit,
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
             item: AtomicU64::new(0),
         }
     }
@@ -63,33 +63,33 @@ impl InboxShare {
     /// Releases drained bytes. The reader resumes at half the limit; at the limit itself it would wake for every frame.
     pub fn release(&self, cost: usize) {
         let before = self.bytes.fetch_sub(cost, Ordering::AcqRel);
-        let border = self.limit / 2;
-        if before > border && before - cost <= border {
-            self.room.notify_one();
+        let threshold = self.limit / 2;
+        if before > threshold && before - cost <= threshold {
+            self.capacity_freed.notify_one();
         }
     }
 
     /// Returns the bytes that remain below the limit.
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.limit.saturating_sub(self.bytes())
     }
 
     /// Returns whether the limit is reached, so that the reader must pause.
-    pub fn full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.bytes() >= self.limit
     }
 
     /// Waits until at most half the limit is in use.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         while self.bytes() > self.limit / 2 {
-            self.room.notified().await;
+            self.capacity_freed.notified().await;
         }
     }
 }
 
 /// The form in which Python receives the events of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Telling {
+pub enum EventFormat {
     /// Whole JSON messages.
     Frames,
     /// Only the detail and the extra `meta` members of each event, if all events can be split that way.
@@ -106,7 +106,7 @@ pub struct SwarmInbox {
     /// The swarm's topic.
     pub topic: String,
     /// The form in which Python receives the swarm's events.
-    pub events: Telling,
+    pub events: EventFormat,
     /// The swarm's undrained bytes.
     pub share: InboxShare,
     /// Whether a `LAGGED` item is waiting in the inbox. At most one waits at a time.
@@ -144,7 +144,7 @@ pub enum Item {
         /// The connection's id.
         conn: u64,
         /// The close code, the reason, and which side closed.
-        ended: Ended,
+        ended: CloseInfo,
     },
     /// A lane that refused a send has capacity again.
     Drained {
@@ -176,7 +176,7 @@ pub enum Item {
         /// The swarm that produced the item.
         swarm: Arc<SwarmInbox>,
         /// The item's content.
-        told: Told,
+        item: SwarmItem,
         /// The bytes charged to the swarm's share for this item.
         cost: usize,
     },
@@ -184,7 +184,7 @@ pub enum Item {
 
 /// The content of an inbox item from a swarm.
 #[derive(Debug)]
-pub enum Told {
+pub enum SwarmItem {
     /// A neighbour was added or removed.
     Neighbour {
         /// The neighbour's NodeId.
@@ -198,7 +198,7 @@ pub enum Told {
     /// A publisher's latest sequence number.
     Head {
         /// The publisher's NodeId.
-        author: PublicKey,
+        publisher: PublicKey,
         /// The publisher's epoch.
         epoch: u64,
         /// The latest sequence number.
@@ -222,10 +222,10 @@ struct State {
 #[derive(Debug)]
 pub struct Inbox {
     state: Mutex<State>,
-    filled: AtomicBool,
+    non_empty: AtomicBool,
     /// Whether `fileno` has been called. Until then the eventfd is not written, so programs that use `drive` save those
     /// system calls.
-    armed: AtomicBool,
+    eventfd_enabled: AtomicBool,
     event: OwnedFd,
     counters: Arc<Counters>,
 }
@@ -235,8 +235,8 @@ impl Inbox {
     pub fn new(counters: Arc<Counters>) -> Result<Self> {
         Ok(Self {
             state: Mutex::default(),
-            filled: AtomicBool::new(false),
-            armed: AtomicBool::new(false),
+            non_empty: AtomicBool::new(false),
+            eventfd_enabled: AtomicBool::new(false),
             event: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?,
             counters,
         })
@@ -251,7 +251,7 @@ impl Inbox {
         let mut state = self.lock();
         if !state.closed {
             state.items.push_back(item);
-            self.fill();
+            self.mark_non_empty();
         }
     }
 
@@ -264,8 +264,8 @@ impl Inbox {
             return;
         }
         let number = share.item.load(Ordering::Relaxed);
-        let place = number.checked_sub(state.taken + 1);
-        let open = place.and_then(|place| state.items.get_mut(usize::try_from(place).ok()?));
+        let index = number.checked_sub(state.taken + 1);
+        let open = index.and_then(|index| state.items.get_mut(usize::try_from(index).ok()?));
         if let Some(Item::Frames {
             frames: open,
             cost: total,
@@ -285,32 +285,34 @@ impl Inbox {
         // Stores the item's number plus one, so that 0 means none.
         let number = state.taken + state.items.len() as u64;
         share.item.store(number, Ordering::Relaxed);
-        self.fill();
+        self.mark_non_empty();
     }
 
     /// Returns whether so many items are waiting that new connections and datagrams are refused.
-    pub fn crowded(&self) -> bool {
-        self.lock().items.len() >= CROWDED_ITEMS
+    pub fn is_overloaded(&self) -> bool {
+        self.lock().items.len() >= MAX_PENDING_ITEMS
     }
 
     /// Marks the inbox as non-empty. Call it under the lock, so that the eventfd always agrees with the queue.
-    fn fill(&self) {
-        if !self.filled.swap(true, Ordering::AcqRel) {
+    fn mark_non_empty(&self) {
+        if !self.non_empty.swap(true, Ordering::AcqRel) {
             self.counters.wakeups.inc();
-            self.raise();
-            executor::announce();
+            self.set_eventfd();
+            executor::notify_inbox_ready();
         }
     }
 
-    fn raise(&self) {
-        if self.armed.load(Ordering::Acquire) {
+    fn set_eventfd(&self) {
+        if self.eventfd_enabled.load(Ordering::Acquire) {
             // The write fails only when the counter is full, and then the eventfd is readable anyway.
             let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
         }
     }
 
-    fn lower(&self) {
-        if self.filled.swap(false, Ordering::AcqRel) && self.armed.load(Ordering::Acquire) {
+    fn clear_eventfd(&self) {
+        if self.non_empty.swap(false, Ordering::AcqRel)
+            && self.eventfd_enabled.load(Ordering::Acquire)
+        {
             // The read fails only when the eventfd is already clear.
             let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
         }
@@ -319,30 +321,32 @@ impl Inbox {
     /// Returns the eventfd. From now on it is readable whenever the inbox has items.
     pub fn fileno(&self) -> RawFd {
         let _state = self.lock();
-        if !self.armed.swap(true, Ordering::AcqRel) && self.filled.load(Ordering::Acquire) {
-            self.raise();
+        if !self.eventfd_enabled.swap(true, Ordering::AcqRel)
+            && self.non_empty.load(Ordering::Acquire)
+        {
+            self.set_eventfd();
         }
         self.event.as_raw_fd()
     }
 
     /// Returns whether the inbox has items.
     pub fn pending(&self) -> bool {
-        self.filled.load(Ordering::Acquire)
+        self.non_empty.load(Ordering::Acquire)
     }
 
     /// Drops all items and ignores later ones. Call it when the endpoint is dropped, since nobody will drain it again.
-    pub fn shut(&self) {
+    pub fn shut_down(&self) {
         let mut state = self.lock();
         state.closed = true;
         state.items.clear();
-        self.lower();
+        self.clear_eventfd();
     }
 
     /// Removes and returns the oldest items, up to about [`MAX_DRAIN_BYTES`].
     pub fn take(&self) -> Vec<Item> {
         let mut state = self.lock();
         let (mut out, mut bytes) = (Vec::with_capacity(state.items.len().min(1024)), 0);
-        while bytes < DRAIN_BYTES
+        while bytes < MAX_DRAIN_BYTES
             && let Some(item) = state.items.pop_front()
         {
             if let Item::Frames { cost, .. } | Item::Swarm { cost, .. } = &item {
@@ -352,9 +356,9 @@ impl Inbox {
         }
         state.taken += out.len() as u64;
         if state.items.is_empty() {
-            self.lower();
+            self.clear_eventfd();
         } else {
-            executor::announce();
+            executor::notify_inbox_ready();
         }
         drop(state);
         self.counters.drained_items.add(out.len() as u64);

@@ -47,22 +47,22 @@ impl<T> Deref for PerProcess<T> {
 
 /// Identifies the process that owns an object's tasks and sockets.
 #[derive(Debug)]
-pub struct Home(u32);
+pub struct OwningProcess(u32);
 
-impl Home {
+impl OwningProcess {
     /// Returns the identity of the current process.
-    pub fn here() -> Self {
+    pub fn current() -> Self {
         Self(FORKS.load(Ordering::Relaxed))
     }
 
     /// Returns whether the owner is the current process.
-    pub fn is_here(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         self.0 == FORKS.load(Ordering::Relaxed)
     }
 
     /// Fails with [`Error::Forked`] unless the owner is the current process.
     pub fn check(&self) -> Result<()> {
-        self.is_here().then_some(()).ok_or(Error::Forked)
+        self.is_current().then_some(()).ok_or(Error::Forked)
     }
 }
 

@@ -11,12 +11,12 @@ use crate::runtime::error::{Error, Result};
 use crate::runtime::process::PerProcess;
 
 /// The size of the buffer that empties the wake-up socket. It exceeds the number of distinct signals.
-const UNREAD: usize = 128;
+const READ_BUFFER_BYTES: usize = 128;
 
 struct Wakeup {
     /// The end to which Python's C-level handler writes a byte for each signal.
-    python: StdStream,
-    ours: UnixStream,
+    writer: StdStream,
+    reader: UnixStream,
 }
 
 static WAKEUP: PerProcess<OnceLock<std::result::Result<Wakeup, String>>> =
@@ -26,11 +26,11 @@ static WAKEUP: PerProcess<OnceLock<std::result::Result<Wakeup, String>>> =
 fn wakeup() -> Result<&'static Wakeup> {
     let made = WAKEUP.get_or_init(|| {
         let make = || -> std::io::Result<Wakeup> {
-            let (python, ours) = StdStream::pair()?;
-            python.set_nonblocking(true)?;
-            ours.set_nonblocking(true)?;
-            let ours = UnixStream::from_std(ours)?;
-            Ok(Wakeup { python, ours })
+            let (writer, reader) = StdStream::pair()?;
+            writer.set_nonblocking(true)?;
+            reader.set_nonblocking(true)?;
+            let reader = UnixStream::from_std(reader)?;
+            Ok(Wakeup { writer, reader })
         };
         make().map_err(|error| error.to_string())
     });
@@ -40,14 +40,14 @@ fn wakeup() -> Result<&'static Wakeup> {
 
 /// Returns the descriptor to pass to Python's `signal.set_wakeup_fd`. Call it inside the runtime.
 pub fn wakeup_fd() -> Result<RawFd> {
-    Ok(wakeup()?.python.as_raw_fd())
+    Ok(wakeup()?.writer.as_raw_fd())
 }
 
 /// Waits until a signal has arrived.
-pub async fn arrived() -> Result<()> {
-    let ours = &wakeup()?.ours;
-    ours.readable().await?;
+pub async fn wait_for_signal() -> Result<()> {
+    let reader = &wakeup()?.reader;
+    reader.readable().await?;
     // An error means that the socket is empty, which is the purpose of this read.
-    let _ = ours.try_read(&mut [0; UNREAD]);
+    let _ = reader.try_read(&mut [0; READ_BUFFER_BYTES]);
     Ok(())
 }

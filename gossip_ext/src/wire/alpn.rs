@@ -1,10 +1,10 @@
 //! The ALPN identifiers of the protocols that an endpoint serves.
 
 /// The ALPN of framed streams, used between hubs and spokes.
-pub const ALPN: &[u8] = b"alkhub/1";
+pub const FRAMED_ALPN: &[u8] = b"alkhub/1";
 
 /// The ALPN of iroh-gossip.
-pub const GOSSIP: &[u8] = b"/iroh-gossip/1";
+pub const GOSSIP_ALPN: &[u8] = b"/iroh-gossip/1";
 
 /// The ALPN of relay probes. Any peer other than the endpoint's own prober is refused as not admitted.
-pub const PROBE: &[u8] = b"broker/probe/1";
+pub const PROBE_ALPN: &[u8] = b"broker/probe/1";

@@ -19,21 +19,21 @@ pub(crate) const CONTEXT: &[u8] = b"iroh-broker batch v1\0";
 /// The highest sequence number. JSON readers keep integers exact up to this value.
 pub const MAX_SEQ: u64 = (1 << 53) - 1;
 const MAX_TOPIC_BYTES: usize = 255;
-pub(crate) const HASH: usize = 32;
-pub(crate) const SIGNATURE: usize = 64;
+pub(crate) const HASH_BYTES: usize = 32;
+pub(crate) const SIGNATURE_BYTES: usize = 64;
 const EPOCH_DIGITS: usize = 16;
 
 const SIGNER_AT: usize = 2;
-const PREVIOUS_AT: usize = SIGNER_AT + 2 * HASH + 3 * 8;
+const PREVIOUS_AT: usize = SIGNER_AT + 2 * HASH_BYTES + 3 * 8;
 /// The length of the header up to the topic's bytes.
-const FIXED: usize = PREVIOUS_AT + HASH + 1;
+const FIXED_HEADER_BYTES: usize = PREVIOUS_AT + HASH_BYTES + 1;
 
 pub(crate) const RAW: u8 = 0;
 pub(crate) const TEMPLATED: u8 = 1;
 pub(crate) const REFERENCE: u8 = 2;
 pub(crate) const RAW_BYTES: usize = 1 + 4;
 const TEMPLATED_BYTES: usize = 1 + 4 + 2;
-const REFERENCE_BYTES: usize = 1 + 4 + HASH;
+const REFERENCE_BYTES: usize = 1 + 4 + HASH_BYTES;
 
 /// Returns the size of the largest batch that fits a gossip message of `message_bytes`, over any number of hops.
 ///
@@ -41,23 +41,23 @@ const REFERENCE_BYTES: usize = 1 + 4 + HASH;
 /// (a varint), the content, the scope (1) and its round (a u16 varint that grows with the hops, 3 at most). A message
 /// of exactly `message_bytes` already ends the connection. At 4,096 that leaves 4,055 (4,057 while the round is below
 /// 128).
-pub const fn usable(message_bytes: usize) -> usize {
+pub const fn max_payload_bytes(message_bytes: usize) -> usize {
     let length = if message_bytes <= 1 << 14 { 2 } else { 3 };
     message_bytes.saturating_sub(1 + 1 + 32 + length + 1 + 3 + 1)
 }
 
 /// Returns the BLAKE3 hash of the data.
-pub fn hash(data: &[u8]) -> [u8; HASH] {
+pub fn hash(data: &[u8]) -> [u8; HASH_BYTES] {
     blake3::hash(data).into()
 }
 
 /// Formats an epoch as it is written in JSON: 16 lower-case hex digits.
-pub fn epoch_text(epoch: u64) -> String {
+pub fn format_epoch(epoch: u64) -> String {
     format!("{epoch:016x}")
 }
 
 /// Parses an epoch. Only 16 lower-case hex digits are accepted, so that formatting it gives the same text back.
-pub fn epoch_of(text: &str) -> Option<u64> {
+pub fn parse_epoch(text: &str) -> Option<u64> {
     let digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     (text.len() == EPOCH_DIGITS && text.bytes().all(digit))
         .then(|| u64::from_str_radix(text, 16).ok())
@@ -79,7 +79,7 @@ pub struct Header {
     /// The NodeId that signed the batch.
     pub signer: PublicKey,
     /// The NodeId that published the events.
-    pub author: PublicKey,
+    pub publisher: PublicKey,
     /// The publisher's epoch.
     pub epoch: u64,
     /// The sequence number of the first event. In a head, the latest sequence number, or 0 if there is none yet.
@@ -87,7 +87,7 @@ pub struct Header {
     /// The signer's clock, in milliseconds, when it began its chain of batches for this epoch.
     pub started: u64,
     /// The hash of the signer's previous batch of this kind in the chain (`chain.rs`); zeros in the first.
-    pub previous: [u8; HASH],
+    pub previous: [u8; HASH_BYTES],
     /// Whether the batch holds events or is a head.
     pub kind: Kind,
 }
@@ -119,25 +119,25 @@ impl Builder {
     /// if the topic exceeds 255 bytes, the limit has no space even for a reference, or `first` is out of range.
     pub fn new(
         topic: &str,
-        author: PublicKey,
+        publisher: PublicKey,
         epoch: u64,
         started: u64,
         first: u64,
         limit: usize,
     ) -> Option<Self> {
-        let least = FIXED + topic.len() + 2 + REFERENCE_BYTES + SIGNATURE;
-        if topic.len() > MAX_TOPIC_BYTES || limit < least || !(1..=MAX_SEQ).contains(&first) {
+        let min_limit = FIXED_HEADER_BYTES + topic.len() + 2 + REFERENCE_BYTES + SIGNATURE_BYTES;
+        if topic.len() > MAX_TOPIC_BYTES || limit < min_limit || !(1..=MAX_SEQ).contains(&first) {
             return None;
         }
-        let out = begin(topic, Kind::Events, author, epoch, started, first, limit);
+        let out = begin(topic, Kind::Events, publisher, epoch, started, first, limit);
         Some(Self {
             count_at: out.len() - 2,
             out,
-            template: Template::new(topic, author.to_string(), epoch_text(epoch)),
+            template: Template::new(topic, publisher.to_string(), format_epoch(epoch)),
             first,
             count: 0,
             references: 0,
-            limit: limit + CONTEXT.len() - SIGNATURE,
+            limit: limit + CONTEXT.len() - SIGNATURE_BYTES,
         })
     }
 
@@ -149,8 +149,8 @@ impl Builder {
             return Push::Full;
         }
         let added = match self.inline(message, seq) {
-            Some(form) => self.room(form.bytes()) && self.write(form),
-            None => self.room(REFERENCE_BYTES) && self.refer(message),
+            Some(form) => self.has_space(form.bytes()) && self.write(form),
+            None => self.has_space(REFERENCE_BYTES) && self.write_reference(message),
         };
         if !added {
             return Push::Full;
@@ -160,7 +160,7 @@ impl Builder {
     }
 
     /// Returns whether the message, as event [`Self::next_seq`], fits an empty batch without becoming a reference.
-    pub fn holds(&self, message: &[u8]) -> bool {
+    pub fn fits_inline(&self, message: &[u8]) -> bool {
         self.inline(message, self.next_seq()).is_some()
     }
 
@@ -174,10 +174,10 @@ impl Builder {
             _ => Form::Raw(message),
         };
         let fits = self.count_at + 2 + form.bytes() <= self.limit;
-        (fits && self.template.fits(message, seq)).then_some(form)
+        (fits && self.template.matches(message, seq)).then_some(form)
     }
 
-    fn room(&self, bytes: usize) -> bool {
+    fn has_space(&self, bytes: usize) -> bool {
         self.out.len() + bytes <= self.limit
     }
 
@@ -205,7 +205,7 @@ impl Builder {
         true
     }
 
-    fn refer(&mut self, message: &[u8]) -> bool {
+    fn write_reference(&mut self, message: &[u8]) -> bool {
         self.references += 1;
         self.write(Form::Reference {
             size: u32::try_from(message.len()).unwrap_or(u32::MAX),
@@ -229,7 +229,7 @@ impl Builder {
     }
 
     /// Signs the batch and returns its bytes. Receivers reject a batch without events.
-    pub fn finish(mut self, secret: &SecretKey, previous: [u8; HASH]) -> Bytes {
+    pub fn finish(mut self, secret: &SecretKey, previous: [u8; HASH_BYTES]) -> Bytes {
         self.out[self.count_at..self.count_at + 2].copy_from_slice(&self.count.to_be_bytes());
         seal(self.out, secret, previous)
     }
@@ -242,15 +242,15 @@ impl Builder {
 pub fn head(
     topic: &str,
     secret: &SecretKey,
-    author: PublicKey,
+    publisher: PublicKey,
     epoch: u64,
     started: u64,
     seq: u64,
-    previous: [u8; HASH],
+    previous: [u8; HASH_BYTES],
 ) -> Option<Bytes> {
     (topic.len() <= MAX_TOPIC_BYTES && seq <= MAX_SEQ).then(|| {
-        let size = FIXED + topic.len() + 2 + SIGNATURE;
-        let out = begin(topic, Kind::Head, author, epoch, started, seq, size);
+        let size = FIXED_HEADER_BYTES + topic.len() + 2 + SIGNATURE_BYTES;
+        let out = begin(topic, Kind::Head, publisher, epoch, started, seq, size);
         seal(out, secret, previous)
     })
 }
@@ -259,7 +259,7 @@ pub fn head(
 fn begin(
     topic: &str,
     kind: Kind,
-    author: PublicKey,
+    publisher: PublicKey,
     epoch: u64,
     started: u64,
     first: u64,
@@ -269,12 +269,12 @@ fn begin(
     out.put_slice(CONTEXT);
     out.put_u8(VERSION);
     out.put_u8(kind as u8);
-    out.put_bytes(0, HASH);
-    out.put_slice(author.as_bytes());
+    out.put_bytes(0, HASH_BYTES);
+    out.put_slice(publisher.as_bytes());
     out.put_u64(epoch);
     out.put_u64(first);
     out.put_u64(started);
-    out.put_bytes(0, HASH);
+    out.put_bytes(0, HASH_BYTES);
     // Both callers have checked that the length is at most 255.
     out.put_u8(topic.len() as u8);
     out.put_slice(topic.as_bytes());
@@ -282,11 +282,11 @@ fn begin(
     out
 }
 
-fn seal(mut out: BytesMut, secret: &SecretKey, previous: [u8; HASH]) -> Bytes {
+fn seal(mut out: BytesMut, secret: &SecretKey, previous: [u8; HASH_BYTES]) -> Bytes {
     let signer_at = CONTEXT.len() + SIGNER_AT;
-    out[signer_at..signer_at + HASH].copy_from_slice(secret.public().as_bytes());
+    out[signer_at..signer_at + HASH_BYTES].copy_from_slice(secret.public().as_bytes());
     let previous_at = CONTEXT.len() + PREVIOUS_AT;
-    out[previous_at..previous_at + HASH].copy_from_slice(&previous);
+    out[previous_at..previous_at + HASH_BYTES].copy_from_slice(&previous);
     let signature = secret.sign(&out);
     out.put_slice(&signature.to_bytes());
     // Copy to an exact-size buffer: batches are cached, and `out` has the capacity of a full batch.
@@ -298,7 +298,7 @@ fn seal(mut out: BytesMut, secret: &SecretKey, previous: [u8; HASH]) -> Bytes {
 pub(crate) enum Form<'a> {
     Raw(&'a [u8]),
     Templated { detail: &'a [u8], tail: &'a [u8] },
-    Reference { size: u32, hash: [u8; HASH] },
+    Reference { size: u32, hash: [u8; HASH_BYTES] },
 }
 
 impl Form<'_> {

@@ -24,26 +24,26 @@ use std::time::Duration;
 
 use iroh::PublicKey;
 
-use crate::wire::batch::{HASH, Header, Kind, hash};
+use crate::wire::batch::{HASH_BYTES, Header, Kind, hash};
 
 /// The most chains per swarm. The signer and publisher that have been silent longest are evicted first.
-pub const CHAINS: usize = 1_024;
+pub const MAX_CHAINS: usize = 1_024;
 /// The most epochs per signer and publisher, so that nobody can evict others by starting new epochs.
-pub const EPOCHS: usize = 4;
+pub const MAX_EPOCHS: usize = 4;
 /// The number of a chain's recent batches with which new ones are compared.
-pub const RECENT: usize = 256;
+pub const MAX_RECENT_BATCHES: usize = 256;
 /// The most ranges of received sequence numbers per chain. The lowest are evicted first.
-pub const SPANS: usize = 256;
+pub const MAX_RANGES: usize = 256;
 /// The number of a chain's heads that are remembered, so that a replayed head with the latest number is detected.
-pub const HEADS: usize = 64;
+pub const MAX_HEADS: usize = 64;
 /// How long the latest epoch must be silent before an older one is accepted. A publisher sends a head every 10 s, and
 /// iroh-gossip itself delivers the same message only once in 90 s.
-pub const FORGET: Duration = Duration::from_secs(60);
+pub const EPOCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The rate limit of one publisher in a swarm. An event costs 1 point, and a batch 8 more for its signature. That
 /// allows 44,000 single events or about 300,000 events in batches of 30, several times what one core can verify.
-pub const RATE: f64 = 400_000.0;
+pub const POINTS_PER_SECOND: f64 = 400_000.0;
 /// The most points that a publisher can save up.
-pub const BURST: f64 = 2.0 * RATE;
+pub const BURST_POINTS: f64 = 2.0 * POINTS_PER_SECOND;
 const BATCH_POINTS: u64 = 8;
 
 /// The decision about a received batch.
@@ -73,49 +73,49 @@ impl Chains {
         &mut self,
         header: &Header,
         count: u64,
-        hash: [u8; HASH],
+        hash: [u8; HASH_BYTES],
         now: Duration,
     ) -> Verdict {
         let batch = Batch::new(header, count, &hash);
-        let key = (header.signer, header.author);
+        let key = (header.signer, header.publisher);
         let verdict = match self.pairs.get(&key) {
-            Some(pair) => pair.judge(header, &batch, now),
+            Some(pair) => pair.classify(header, &batch, now),
             None => Verdict::New,
         };
         if verdict != Verdict::New {
             return verdict;
         }
-        if !self.spend(header.author, BATCH_POINTS + count, now) {
+        if !self.spend(header.publisher, BATCH_POINTS + count, now) {
             return Verdict::OverRate;
         }
-        self.make_room(&key, header.epoch, now);
+        self.evict_for(&key, header.epoch, now);
         let pair = self.pairs.entry(key).or_default();
         pair.remember(header, batch, now);
         Verdict::New
     }
 
-    fn spend(&mut self, author: PublicKey, points: u64, now: Duration) -> bool {
-        if self.buckets.len() >= CHAINS && !self.buckets.contains_key(&author) {
-            forget_oldest(&mut self.buckets, |bucket| bucket.at);
+    fn spend(&mut self, publisher: PublicKey, points: u64, now: Duration) -> bool {
+        if self.buckets.len() >= MAX_CHAINS && !self.buckets.contains_key(&publisher) {
+            evict_oldest(&mut self.buckets, |bucket| bucket.at);
         }
-        let bucket = self.buckets.entry(author).or_insert(Bucket {
-            points: BURST,
+        let bucket = self.buckets.entry(publisher).or_insert(Bucket {
+            points: BURST_POINTS,
             at: now,
         });
         bucket.spend(points, now)
     }
 
     /// Evicts old chains if the batch starts a new chain and the table is full.
-    fn make_room(&mut self, key: &(PublicKey, PublicKey), epoch: u64, now: Duration) {
+    fn evict_for(&mut self, key: &(PublicKey, PublicKey), epoch: u64, now: Duration) {
         if let Some(pair) = self.pairs.get_mut(key) {
             // Protect this pair from the eviction below.
-            pair.heard = now;
+            pair.last_seen = now;
             if pair.chains.iter().any(|chain| chain.epoch == epoch) {
                 return;
             }
         }
-        while self.chains() >= CHAINS {
-            forget_oldest(&mut self.pairs, |pair| pair.heard);
+        while self.chains() >= MAX_CHAINS {
+            evict_oldest(&mut self.pairs, |pair| pair.last_seen);
         }
     }
 
@@ -125,7 +125,7 @@ impl Chains {
     }
 }
 
-fn forget_oldest<K: Copy + Eq + std::hash::Hash, V, T: Ord>(
+fn evict_oldest<K: Copy + Eq + std::hash::Hash, V, T: Ord>(
     map: &mut HashMap<K, V>,
     age: impl Fn(&V) -> T,
 ) {
@@ -147,8 +147,8 @@ struct Bucket {
 
 impl Bucket {
     fn spend(&mut self, points: u64, now: Duration) -> bool {
-        let gained = now.saturating_sub(self.at).as_secs_f64() * RATE;
-        self.points = (self.points + gained).min(BURST);
+        let gained = now.saturating_sub(self.at).as_secs_f64() * POINTS_PER_SECOND;
+        self.points = (self.points + gained).min(BURST_POINTS);
         self.at = self.at.max(now);
         // The cast is exact, because a batch has at most 65,535 events.
         let points = points as f64;
@@ -162,9 +162,9 @@ impl Bucket {
 
 /// The first half of a hash. Finding another batch with the same 16 bytes is infeasible, and 1,024 chains stay below 16
 /// MB.
-type Mark = [u8; 16];
+type ShortHash = [u8; 16];
 
-fn mark(hash: &[u8; HASH]) -> Mark {
+fn short_hash(hash: &[u8; HASH_BYTES]) -> ShortHash {
     std::array::from_fn(|index| hash[index])
 }
 
@@ -174,18 +174,18 @@ struct Batch {
     first: u64,
     last: u64,
     started: u64,
-    hash: Mark,
-    previous: Mark,
+    hash: ShortHash,
+    previous: ShortHash,
 }
 
 impl Batch {
-    fn new(header: &Header, count: u64, hash: &[u8; HASH]) -> Self {
+    fn new(header: &Header, count: u64, hash: &[u8; HASH_BYTES]) -> Self {
         Self {
             first: header.first,
             last: header.first.saturating_add(count.saturating_sub(1)),
             started: header.started,
-            hash: mark(hash),
-            previous: mark(&header.previous),
+            hash: short_hash(hash),
+            previous: short_hash(&header.previous),
         }
     }
 
@@ -199,19 +199,19 @@ impl Batch {
 #[derive(Debug, Default)]
 struct Pair {
     chains: Vec<Chain>,
-    heard: Duration,
+    last_seen: Duration,
 }
 
 impl Pair {
-    fn judge(&self, header: &Header, batch: &Batch, now: Duration) -> Verdict {
+    fn classify(&self, header: &Header, batch: &Batch, now: Duration) -> Verdict {
         if let Some(chain) = self.chains.iter().find(|chain| chain.epoch == header.epoch) {
             return match header.kind {
-                Kind::Events => chain.judge(batch),
-                Kind::Head => chain.judge_head(batch),
+                Kind::Events => chain.classify(batch),
+                Kind::Head => chain.classify_head(batch),
             };
         }
         let over = |chain: &Chain| {
-            chain.started > header.started && now.saturating_sub(chain.heard) < FORGET
+            chain.started > header.started && now.saturating_sub(chain.last_seen) < EPOCH_TIMEOUT
         };
         match self.chains.iter().any(over) {
             true => Verdict::Stale,
@@ -220,9 +220,9 @@ impl Pair {
     }
 
     fn remember(&mut self, header: &Header, batch: Batch, now: Duration) {
-        self.heard = now;
+        self.last_seen = now;
         let chain = self.chain(header.epoch);
-        chain.heard = now;
+        chain.last_seen = now;
         chain.started = chain.started.max(header.started);
         match header.kind {
             Kind::Events => chain.remember(batch),
@@ -233,8 +233,8 @@ impl Pair {
     fn chain(&mut self, epoch: u64) -> &mut Chain {
         let known = self.chains.iter().position(|chain| chain.epoch == epoch);
         let index = known.unwrap_or_else(|| {
-            if self.chains.len() >= EPOCHS {
-                self.chains.sort_by_key(|chain| chain.heard);
+            if self.chains.len() >= MAX_EPOCHS {
+                self.chains.sort_by_key(|chain| chain.last_seen);
                 self.chains.remove(0);
             }
             self.chains.push(Chain::new(epoch));
@@ -249,11 +249,11 @@ struct Chain {
     epoch: u64,
     /// The highest `started` value that was received.
     started: u64,
-    heard: Duration,
-    spans: Spans,
+    last_seen: Duration,
+    ranges: Ranges,
     recent: VecDeque<Batch>,
     head: u64,
-    heads: VecDeque<Mark>,
+    heads: VecDeque<ShortHash>,
 }
 
 impl Chain {
@@ -261,16 +261,16 @@ impl Chain {
         Self {
             epoch,
             started: 0,
-            heard: Duration::ZERO,
-            spans: Spans::default(),
+            last_seen: Duration::ZERO,
+            ranges: Ranges::default(),
             recent: VecDeque::new(),
             head: 0,
             heads: VecDeque::new(),
         }
     }
 
-    fn judge(&self, batch: &Batch) -> Verdict {
-        if self.spans.cover(batch.first, batch.last) {
+    fn classify(&self, batch: &Batch) -> Verdict {
+        if self.ranges.cover(batch.first, batch.last) {
             return Verdict::Stale;
         }
         let contradicts = |known: &Batch| {
@@ -283,7 +283,7 @@ impl Chain {
         }
     }
 
-    fn judge_head(&self, head: &Batch) -> Verdict {
+    fn classify_head(&self, head: &Batch) -> Verdict {
         match head.first < self.head || self.heads.contains(&head.hash) {
             true => Verdict::Stale,
             false => Verdict::New,
@@ -291,15 +291,15 @@ impl Chain {
     }
 
     fn remember(&mut self, batch: Batch) {
-        self.spans.insert(batch.first, batch.last);
-        push_bounded(&mut self.recent, batch, RECENT);
+        self.ranges.insert(batch.first, batch.last);
+        push_bounded(&mut self.recent, batch, MAX_RECENT_BATCHES);
     }
 
     fn remember_head(&mut self, head: Batch) {
         if head.first > self.head {
             self.head = head.first;
         }
-        push_bounded(&mut self.heads, head.hash, HEADS);
+        push_bounded(&mut self.heads, head.hash, MAX_HEADS);
     }
 }
 
@@ -312,9 +312,9 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, value: T, bound: usize) {
 
 /// A set of sequence numbers, stored as ascending inclusive ranges that neither overlap nor touch.
 #[derive(Debug, Default)]
-struct Spans(Vec<(u64, u64)>);
+struct Ranges(Vec<(u64, u64)>);
 
-impl Spans {
+impl Ranges {
     fn cover(&self, first: u64, last: u64) -> bool {
         let after = self.0.partition_point(|span| span.0 <= first);
         after > 0 && last <= self.0[after - 1].1
@@ -331,7 +331,7 @@ impl Spans {
         let first = touched.first().map_or(first, |span| span.0.min(first));
         let last = touched.last().map_or(last, |span| span.1.max(last));
         self.0.splice(from..to, [(first, last)]);
-        if self.0.len() > SPANS {
+        if self.0.len() > MAX_RANGES {
             self.0.remove(0);
         }
     }
@@ -342,7 +342,7 @@ impl Spans {
 /// Batches of events form one chain, which receivers compare. Heads form another, so that no two heads have the same
 /// bytes, since iroh-gossip would drop the second as a duplicate.
 #[derive(Debug, Default)]
-pub struct OutChains {
+pub struct OutgoingChains {
     chains: HashMap<(PublicKey, u64), Sent>,
     /// The epoch in which each publisher last sent.
     latest: HashMap<PublicKey, u64>,
@@ -353,12 +353,12 @@ pub struct OutChains {
 #[derive(Debug)]
 struct Sent {
     started: u64,
-    events: [u8; HASH],
-    heads: [u8; HASH],
+    events: [u8; HASH_BYTES],
+    heads: [u8; HASH_BYTES],
     used: u64,
 }
 
-impl OutChains {
+impl OutgoingChains {
     /// Returns the start time of a chain in milliseconds, starting the chain if it is unknown. A new start time is
     /// later than all previous ones, whatever the clock does, so that a restarted chain can be told from the old one.
     ///
@@ -366,28 +366,28 @@ impl OutChains {
     /// in turn, and a receiver that knows only the other epoch would take an older chain for a replay.
     pub fn started(
         &mut self,
-        author: &PublicKey,
+        publisher: &PublicKey,
         epoch: u64,
         clock_ms: impl FnOnce() -> u64,
     ) -> u64 {
         self.uses += 1;
-        if self.latest.len() >= CHAINS && !self.latest.contains_key(author) {
+        if self.latest.len() >= MAX_CHAINS && !self.latest.contains_key(publisher) {
             self.latest.clear();
         }
-        let goes_on = self.latest.insert(*author, epoch) == Some(epoch);
-        let key = (*author, epoch);
-        if goes_on && let Some(sent) = self.chains.get_mut(&key) {
+        let continues = self.latest.insert(*publisher, epoch) == Some(epoch);
+        let key = (*publisher, epoch);
+        if continues && let Some(sent) = self.chains.get_mut(&key) {
             sent.used = self.uses;
             return sent.started;
         }
-        if self.chains.len() >= CHAINS && !self.chains.contains_key(&key) {
-            forget_oldest(&mut self.chains, |sent| sent.used);
+        if self.chains.len() >= MAX_CHAINS && !self.chains.contains_key(&key) {
+            evict_oldest(&mut self.chains, |sent| sent.used);
         }
         self.started = clock_ms().max(self.started.saturating_add(1));
         let sent = Sent {
             started: self.started,
-            events: [0; HASH],
-            heads: [0; HASH],
+            events: [0; HASH_BYTES],
+            heads: [0; HASH_BYTES],
             used: self.uses,
         };
         self.chains.insert(key, sent);
@@ -395,27 +395,27 @@ impl OutChains {
     }
 
     /// Returns the hash that the next batch of events must carry.
-    pub fn previous(&self, author: &PublicKey, epoch: u64) -> [u8; HASH] {
-        let sent = self.chains.get(&(*author, epoch));
-        sent.map_or([0; HASH], |sent| sent.events)
+    pub fn previous(&self, publisher: &PublicKey, epoch: u64) -> [u8; HASH_BYTES] {
+        let sent = self.chains.get(&(*publisher, epoch));
+        sent.map_or([0; HASH_BYTES], |sent| sent.events)
     }
 
     /// Returns the hash that the next head must carry.
-    pub fn previous_of_head(&self, author: &PublicKey, epoch: u64) -> [u8; HASH] {
-        let sent = self.chains.get(&(*author, epoch));
-        sent.map_or([0; HASH], |sent| sent.heads)
+    pub fn previous_of_head(&self, publisher: &PublicKey, epoch: u64) -> [u8; HASH_BYTES] {
+        let sent = self.chains.get(&(*publisher, epoch));
+        sent.map_or([0; HASH_BYTES], |sent| sent.heads)
     }
 
     /// Records a batch of events that was sent.
-    pub fn sent(&mut self, author: &PublicKey, epoch: u64, batch: &[u8]) {
-        if let Some(sent) = self.chains.get_mut(&(*author, epoch)) {
+    pub fn record_sent(&mut self, publisher: &PublicKey, epoch: u64, batch: &[u8]) {
+        if let Some(sent) = self.chains.get_mut(&(*publisher, epoch)) {
             sent.events = hash(batch);
         }
     }
 
     /// Records a head that was sent.
-    pub fn head_sent(&mut self, author: &PublicKey, epoch: u64, head: &[u8]) {
-        if let Some(sent) = self.chains.get_mut(&(*author, epoch)) {
+    pub fn record_head_sent(&mut self, publisher: &PublicKey, epoch: u64, head: &[u8]) {
+        if let Some(sent) = self.chains.get_mut(&(*publisher, epoch)) {
             sent.heads = hash(head);
         }
     }

@@ -16,12 +16,12 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use iroh::{PublicKey, SecretKey, Signature};
 
-use crate::wire::batch::{HASH, SIGNATURE, VERSION, hash};
+use crate::wire::batch::{HASH_BYTES, SIGNATURE_BYTES, VERSION, hash};
 use crate::wire::verify::Fault;
 
 const KIND: u8 = 2;
 const CONTEXT: &[u8] = b"iroh-broker chunk v1\0";
-const HEADER: usize = 2 + 2 * HASH + 2 * 8 + HASH + 2 * 4;
+const HEADER_BYTES: usize = 2 + 2 * HASH_BYTES + 2 * 8 + HASH_BYTES + 2 * 4;
 
 /// The largest event that travels in chunks.
 pub const MAX_EVENT_BYTES: usize = 8 * 1024 * 1024;
@@ -39,13 +39,13 @@ pub struct EventId {
     /// The NodeId that signed the chunk or the announcement.
     pub signer: PublicKey,
     /// The NodeId that published the event.
-    pub author: PublicKey,
+    pub publisher: PublicKey,
     /// The publisher's epoch.
     pub epoch: u64,
     /// The event's sequence number.
     pub seq: u64,
     /// BLAKE3 of the whole event.
-    pub hash: [u8; HASH],
+    pub hash: [u8; HASH_BYTES],
     /// The size of the whole event in bytes.
     pub size: u32,
 }
@@ -72,17 +72,17 @@ fn signed_text(topic: &str, body: &[u8]) -> Vec<u8> {
 pub fn split<'a>(
     topic: &'a str,
     secret: &'a SecretKey,
-    (author, epoch, seq): (PublicKey, u64, u64),
+    (publisher, epoch, seq): (PublicKey, u64, u64),
     event: &'a [u8],
     limit: usize,
 ) -> impl Iterator<Item = Bytes> + 'a {
-    let step = limit.saturating_sub(HEADER + SIGNATURE).max(1);
+    let step = limit.saturating_sub(HEADER_BYTES + SIGNATURE_BYTES).max(1);
     let event_hash = hash(event);
     event.chunks(step).enumerate().map(move |(index, data)| {
-        let mut out = Vec::with_capacity(HEADER + data.len() + SIGNATURE);
+        let mut out = Vec::with_capacity(HEADER_BYTES + data.len() + SIGNATURE_BYTES);
         out.put_slice(&[VERSION, KIND]);
         out.put_slice(secret.public().as_bytes());
-        out.put_slice(author.as_bytes());
+        out.put_slice(publisher.as_bytes());
         out.put_u64(epoch);
         out.put_u64(seq);
         out.put_slice(&event_hash);
@@ -98,26 +98,26 @@ pub fn split<'a>(
 
 /// Checks the layout and the signature of a chunk of `topic`.
 pub fn open(topic: &str, message: &Bytes) -> Result<Chunk, Fault> {
-    let parts = message.split_last_chunk::<SIGNATURE>();
-    let Some((body, signature)) = parts.filter(|(body, _)| body.len() > HEADER) else {
+    let parts = message.split_last_chunk::<SIGNATURE_BYTES>();
+    let Some((body, signature)) = parts.filter(|(body, _)| body.len() > HEADER_BYTES) else {
         return Err(Fault::Malformed("the chunk is cut short"));
     };
-    let mut header = &body[2..HEADER];
-    let bytes = |header: &mut &[u8]| std::array::from_fn::<_, HASH, _>(|_| header.get_u8());
+    let mut header = &body[2..HEADER_BYTES];
+    let bytes = |header: &mut &[u8]| std::array::from_fn::<_, HASH_BYTES, _>(|_| header.get_u8());
     let key = |bytes| {
         PublicKey::from_bytes(&bytes)
             .map_err(|_| Fault::Malformed("the chunk's signer or author is not a key"))
     };
     let event = EventId {
         signer: key(bytes(&mut header))?,
-        author: key(bytes(&mut header))?,
+        publisher: key(bytes(&mut header))?,
         epoch: header.get_u64(),
         seq: header.get_u64(),
         hash: bytes(&mut header),
         size: header.get_u32(),
     };
     let (offset, size) = (header.get_u32() as usize, event.size as usize);
-    let data = message.slice(HEADER..body.len());
+    let data = message.slice(HEADER_BYTES..body.len());
     if size > MAX_EVENT_BYTES || offset > size || data.len() > size - offset {
         return Err(Fault::Malformed(
             "the chunk's event is too large, or the chunk lies outside it",

@@ -70,7 +70,7 @@ pub fn banned() -> Close {
 }
 
 /// Returns the close for a peer that is not allowed to gossip with this node.
-pub fn no_peer(peer: &PublicKey) -> Close {
+pub fn not_a_gossip_peer(peer: &PublicKey) -> Close {
     Close::new(
         NOT_ADMITTED,
         format!("not admitted: NodeId {peer} is not among the peers that this node gossips with"),
@@ -78,7 +78,7 @@ pub fn no_peer(peer: &PublicKey) -> Close {
 }
 
 /// Returns the close for a peer that was removed from the gossip peers.
-pub fn unpeered() -> Close {
+pub fn removed_peer() -> Close {
     Close::new(
         BANNED,
         "removed: this NodeId is no longer among the peers that this node gossips with",
@@ -86,7 +86,7 @@ pub fn unpeered() -> Close {
 }
 
 /// Returns the close for a peer that originated too many invalid batches.
-pub fn shunned() -> Close {
+pub fn blocked() -> Close {
     Close::new(
         BANNED,
         "shunned: too many batches that came from this NodeId first hand do not hold",
@@ -115,8 +115,8 @@ pub fn stalled(silent: Duration) -> Close {
 }
 
 /// Returns the close for a connection whose relay was lost or replaced.
-pub fn relay_lost(why: &str) -> Close {
-    Close::new(NORMAL, why)
+pub fn relay_lost(reason: &str) -> Close {
+    Close::new(NORMAL, reason)
 }
 
 /// Returns the close for a frame with an invalid length.
@@ -179,7 +179,7 @@ pub fn slow_frame(held: usize, announced: Option<u32>, limit: Duration) -> Close
 
 /// How a connection ended, as reported in the `CLOSED` inbox item.
 #[derive(Debug, Clone)]
-pub struct Ended {
+pub struct CloseInfo {
     /// The application close code; `None` if the connection ended without one.
     pub code: Option<u64>,
     /// The human-readable reason.
@@ -188,9 +188,9 @@ pub struct Ended {
     pub remote: bool,
 }
 
-impl Ended {
+impl CloseInfo {
     /// Describes a close by this side.
-    pub fn here(close: &Close) -> Self {
+    pub fn local(close: &Close) -> Self {
         Self {
             code: Some(close.code.into()),
             reason: close.reason.clone(),

@@ -9,22 +9,22 @@ use std::ops::Range;
 use memchr::memchr2;
 
 /// The most decimal digits of a u64.
-const DIGITS: usize = 20;
+const MAX_DIGITS: usize = 20;
 
 /// The deepest nesting that [`are_safe_parts`] accepts. The decoder has its own limit for the whole message, and this
 /// one is so far below it that the depth need not be counted again.
-const LEVELS: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 /// The `meta` members that a batch's header supplies for each of its events.
-const SAID: [&[u8]; 3] = [b"author", b"epoch", b"seq"];
+const BATCH_FIELDS: [&[u8]; 3] = [b"author", b"epoch", b"seq"];
 
 /// The bytes that every [`Template`] holds in addition to its topic.
-const FIXED: usize =
+const TEMPLATE_BYTES: usize =
     br#"{"type":"","detail":,"meta":{"author":"","epoch":"","seq":"#.len() + 64 + 16;
 
 /// Returns the number of bytes that [`Template::join`] adds to a detail and a tail.
-pub fn left_out(topic: &str, seq: u64) -> usize {
-    FIXED + topic.len() + decimal(seq, &mut [0; DIGITS]).len()
+pub fn omitted_bytes(topic: &str, seq: u64) -> usize {
+    TEMPLATE_BYTES + topic.len() + decimal(seq, &mut [0; MAX_DIGITS]).len()
 }
 
 /// The text that all events of one topic, publisher and epoch have in common. They differ only in their sequence
@@ -32,7 +32,7 @@ pub fn left_out(topic: &str, seq: u64) -> usize {
 #[derive(Debug, Clone)]
 pub struct Template {
     topic: String,
-    author: String,
+    publisher: String,
     epoch: String,
     before: Vec<u8>,
     between: Vec<u8>,
@@ -40,12 +40,12 @@ pub struct Template {
 
 impl Template {
     /// Creates a template. `publisher` and `epoch` are hex digits, as they are written in JSON.
-    pub fn new(topic: &str, author: String, epoch: String) -> Self {
+    pub fn new(topic: &str, publisher: String, epoch: String) -> Self {
         let before = format!(r#"{{"type":"{topic}","detail":"#).into_bytes();
-        let between = format!(r#","meta":{{"author":"{author}","epoch":"{epoch}","seq":"#);
+        let between = format!(r#","meta":{{"author":"{publisher}","epoch":"{epoch}","seq":"#);
         Self {
             topic: topic.into(),
-            author,
+            publisher,
             epoch,
             before,
             between: between.into_bytes(),
@@ -58,7 +58,7 @@ impl Template {
         if !message.starts_with(&self.before) {
             return None;
         }
-        let mut number = [0; DIGITS];
+        let mut number = [0; MAX_DIGITS];
         let number = decimal(seq, &mut number);
         let start = self.before.len();
         let fixed = self.between.len() + number.len();
@@ -74,7 +74,7 @@ impl Template {
 
     /// Appends the message that consists of the template, a detail, a sequence number and a tail.
     pub fn join(&self, out: &mut Vec<u8>, detail: &[u8], seq: u64, tail: &[u8]) {
-        let mut number = [0; DIGITS];
+        let mut number = [0; MAX_DIGITS];
         let number = decimal(seq, &mut number);
         for part in [&self.before, detail, &self.between, number, tail] {
             out.extend_from_slice(part);
@@ -83,18 +83,18 @@ impl Template {
 
     /// Returns whether the message's own fields give this topic, publisher, epoch and `seq`. Each must occur once and
     /// without escapes, so that all decoders agree. For text that is not JSON, the result is arbitrary.
-    pub fn fits(&self, message: &[u8], seq: u64) -> bool {
-        let mut number = [0; DIGITS];
+    pub fn matches(&self, message: &[u8], seq: u64) -> bool {
+        let mut number = [0; MAX_DIGITS];
         let number = decimal(seq, &mut number);
         let (mut types, mut metas) = (0, 0);
         members(message, |key, value| match key {
             b"type" => {
                 types += 1;
-                quoted(value, &self.topic)
+                is_quoted(value, &self.topic)
             }
             b"meta" => {
                 metas += 1;
-                self.fits_meta(value, number)
+                self.matches_meta(value, number)
             }
             _ => true,
         })
@@ -102,16 +102,16 @@ impl Template {
             && (types, metas) == (1, 1)
     }
 
-    fn fits_meta(&self, meta: &[u8], number: &[u8]) -> bool {
-        let (mut authors, mut epochs, mut numbers) = (0, 0, 0);
+    fn matches_meta(&self, meta: &[u8], number: &[u8]) -> bool {
+        let (mut publishers, mut epochs, mut numbers) = (0, 0, 0);
         members(meta, |key, value| match key {
             b"author" => {
-                authors += 1;
-                quoted(value, &self.author)
+                publishers += 1;
+                is_quoted(value, &self.publisher)
             }
             b"epoch" => {
                 epochs += 1;
-                quoted(value, &self.epoch)
+                is_quoted(value, &self.epoch)
             }
             b"seq" => {
                 numbers += 1;
@@ -120,12 +120,12 @@ impl Template {
             _ => true,
         })
         .is_some()
-            && (authors, epochs, numbers) == (1, 1, 1)
+            && (publishers, epochs, numbers) == (1, 1, 1)
     }
 }
 
-fn decimal(number: u64, digits: &mut [u8; DIGITS]) -> &[u8] {
-    let (mut rest, mut at) = (number, DIGITS);
+fn decimal(number: u64, digits: &mut [u8; MAX_DIGITS]) -> &[u8] {
+    let (mut rest, mut at) = (number, MAX_DIGITS);
     loop {
         at -= 1;
         digits[at] = b'0' + (rest % 10) as u8;
@@ -136,7 +136,7 @@ fn decimal(number: u64, digits: &mut [u8; DIGITS]) -> &[u8] {
     }
 }
 
-fn quoted(value: &[u8], text: &str) -> bool {
+fn is_quoted(value: &[u8], text: &str) -> bool {
     value
         .strip_prefix(b"\"")
         .and_then(|rest| rest.strip_suffix(b"\""))
@@ -148,12 +148,12 @@ fn quoted(value: &[u8], text: &str) -> bool {
 ///
 /// If so, the result of [`Template::join`] passes [`Template::matches`], and the parts can be decoded without joining
 /// them. That also holds in a list of many parts, if the list is valid JSON as a whole.
-pub fn parts(detail: &[u8], tail: &[u8]) -> bool {
-    is_value(detail) && adds(tail).is_some()
+pub fn are_safe_parts(detail: &[u8], tail: &[u8]) -> bool {
+    is_value(detail) && check_tail(tail).is_some()
 }
 
 /// Returns the members that a tail adds to `meta`, without braces. The tail must have passed [`are_safe_parts`].
-pub fn added(tail: &[u8]) -> &[u8] {
+pub fn extra_members(tail: &[u8]) -> &[u8] {
     match tail {
         [b',', members @ .., b'}', b'}'] => members,
         _ => &[],
@@ -161,27 +161,27 @@ pub fn added(tail: &[u8]) -> &[u8] {
 }
 
 fn is_value(text: &[u8]) -> bool {
-    let mut text = Text::new(text);
-    text.value().is_some() && text.at == text.bytes.len() && text.deepest <= LEVELS
+    let mut text = Scanner::new(text);
+    text.value().is_some() && text.at == text.bytes.len() && text.deepest <= MAX_DEPTH
 }
 
-fn adds(tail: &[u8]) -> Option<()> {
-    let mut text = Text::new(tail);
+fn check_tail(tail: &[u8]) -> Option<()> {
+    let mut text = Scanner::new(tail);
     while text.peek() == Some(b',') {
         text.at += 1;
-        if SAID.contains(&text.key()?) {
+        if BATCH_FIELDS.contains(&text.key()?) {
             return None;
         }
         text.expect(b':')?;
         text.value()?;
     }
-    (&tail[text.at..] == b"}}" && text.deepest <= LEVELS).then_some(())
+    (&tail[text.at..] == b"}}" && text.deepest <= MAX_DEPTH).then_some(())
 }
 
 /// Calls `take` with the key and the value's text of each member of an object. Returns `None` if `take` returns false,
 /// if the text is not an object, or if a key contains escapes and so could equal any other.
 fn members<'a>(object: &'a [u8], mut take: impl FnMut(&'a [u8], &'a [u8]) -> bool) -> Option<()> {
-    let mut text = Text::new(object);
+    let mut text = Scanner::new(object);
     text.expect(b'{')?;
     if text.expect(b'}').is_none() {
         loop {
@@ -202,14 +202,14 @@ fn members<'a>(object: &'a [u8], mut take: impl FnMut(&'a [u8], &'a [u8]) -> boo
 
 /// A cursor in JSON text. It counts brackets without matching them, and skips literals without parsing them. That is
 /// exact for valid JSON, and invalid JSON is rejected later by the decoder.
-struct Text<'a> {
+struct Scanner<'a> {
     bytes: &'a [u8],
     at: usize,
     /// The deepest nesting seen so far.
     deepest: usize,
 }
 
-impl<'a> Text<'a> {
+impl<'a> Scanner<'a> {
     fn new(bytes: &'a [u8]) -> Self {
         Self {
             bytes,
@@ -250,7 +250,7 @@ impl<'a> Text<'a> {
         match self.peek()? {
             b'"' => self.skip_string()?,
             b'{' | b'[' => self.skip_nested()?,
-            _ => self.skip_word(),
+            _ => self.skip_literal(),
         }
         (self.at > start).then(|| &self.bytes[start..self.at])
     }
@@ -290,7 +290,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    fn skip_word(&mut self) {
+    fn skip_literal(&mut self) {
         let ends = |byte: &u8| b",[]{}\" \t\n\r".contains(byte);
         let rest = &self.bytes[self.at..];
         self.at += rest.iter().position(ends).unwrap_or(rest.len());

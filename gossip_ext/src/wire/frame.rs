@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 /// The size of a frame's length prefix in bytes.
-pub const HEADER: usize = 4;
+pub const HEADER_BYTES: usize = 4;
 
 /// A violation of the frame format by the peer. It ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Decoder {
     /// Returns the next complete payload, or `None` if more bytes are needed. After an error, the decoder must not be
     /// used.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, Fault> {
-        let Some(size) = self.announced() else {
+        let Some(size) = self.announced_length() else {
             if self.buffer.is_empty() {
                 // An idle connection must not keep the buffer of its last burst.
                 self.buffer = BytesMut::new();
@@ -67,22 +67,22 @@ impl Decoder {
                 limit: self.limit,
             });
         }
-        if self.buffer.len() - HEADER < length {
+        if self.buffer.len() - HEADER_BYTES < length {
             return Ok(None);
         }
-        self.buffer.advance(HEADER);
+        self.buffer.advance(HEADER_BYTES);
         Ok(Some(self.buffer.split_to(length).freeze()))
     }
 
     /// Returns the length that the incomplete frame announces, once its whole header has arrived.
-    pub fn announced(&self) -> Option<u32> {
+    pub fn announced_length(&self) -> Option<u32> {
         self.buffer
-            .first_chunk::<HEADER>()
+            .first_chunk::<HEADER_BYTES>()
             .map(|header| u32::from_be_bytes(*header))
     }
 
     /// Returns how many bytes of the incomplete frame have arrived, including its header; 0 at a frame boundary.
-    pub fn held(&self) -> usize {
+    pub fn buffered(&self) -> usize {
         self.buffer.len()
     }
 }
@@ -121,7 +121,7 @@ mod tests {
                 seen.extend(all(&mut decoder).unwrap());
             }
             assert_eq!(seen, payloads, "step {step}");
-            assert_eq!(decoder.held(), 0);
+            assert_eq!(decoder.buffered(), 0);
         }
     }
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_itself_is_taken() {
+    fn a_frame_of_exactly_the_limit_is_accepted() {
         let mut decoder = Decoder::new(10);
         decoder.feed(&[0, 0, 0, 10]);
         decoder.feed(&[1; 10]);
@@ -157,11 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_frame_is_held_and_costs_what_has_come() {
+    fn an_incomplete_frame_buffers_only_the_received_bytes() {
         let mut decoder = Decoder::new(1 << 20);
         decoder.feed(&[0, 15, 0, 0, 1, 2]);
         assert_eq!(decoder.next_frame(), Ok(None));
-        assert_eq!((decoder.held(), decoder.announced()), (6, Some(983_040)));
+        assert_eq!(
+            (decoder.buffered(), decoder.announced_length()),
+            (6, Some(983_040))
+        );
         assert!(decoder.buffer.capacity() < 1024);
     }
 }

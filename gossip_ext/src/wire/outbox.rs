@@ -13,16 +13,16 @@ pub const TOPICS: usize = 1;
 
 /// The bytes of `TOPICS` that are handed to QUIC in one write. A call that is queued meanwhile waits for about this
 /// much, or for one frame if that is larger.
-pub const TOPICS_TURN: usize = 64 * 1024;
+pub const TOPICS_WRITE_BYTES: usize = 64 * 1024;
 
 /// A lane's tail buffer becomes a chunk at this size, so that a write can end at a frame boundary near
 /// `TOPICS_WRITE_BYTES`.
-const TAIL_CUT: usize = 32 * 1024;
+const MAX_TAIL_BYTES: usize = 32 * 1024;
 
 /// Shared chunks below this size are copied into the tail and not queued by reference. Copying 1 KiB costs less than a
 /// reference count, a queue entry and a segment in QUIC's send buffer, and many tiny entries would use more memory than
 /// the lane's limit.
-const COPY_BELOW: usize = 1024;
+const MIN_SHARED_CHUNK_BYTES: usize = 1024;
 
 /// The result of adding frames to a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,12 +58,12 @@ impl Batch {
 
 /// Frames encoded once, to be queued on many connections.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedFrames {
     chunks: Vec<(Bytes, usize)>,
     bytes: usize,
 }
 
-impl Shared {
+impl SharedFrames {
     /// Encodes the payloads into chunks that end at frame boundaries.
     pub fn encode<'a>(payloads: impl Iterator<Item = &'a [u8]>) -> Self {
         let (mut chunks, mut bytes) = (Vec::new(), 0);
@@ -71,7 +71,7 @@ impl Shared {
         for payload in payloads {
             frame::encode(&mut open, payload);
             frames += 1;
-            if open.len() >= TAIL_CUT {
+            if open.len() >= MAX_TAIL_BYTES {
                 bytes += open.len();
                 chunks.push((open.split().freeze(), frames));
                 frames = 0;
@@ -129,7 +129,7 @@ impl Lane {
     fn count(&mut self, bytes: usize, frames: usize) {
         self.bytes += bytes;
         self.frames += frames;
-        if self.tail.len() >= TAIL_CUT {
+        if self.tail.len() >= MAX_TAIL_BYTES {
             self.seal();
         }
     }
@@ -177,7 +177,7 @@ impl Outbox {
     ) -> Push {
         let (mut bytes, mut frames) = (0, 0);
         for payload in payloads.clone() {
-            bytes += frame::HEADER + payload.len();
+            bytes += frame::HEADER_BYTES + payload.len();
             frames += 1;
         }
         let lane = &mut self.lanes[lane];
@@ -194,13 +194,13 @@ impl Outbox {
     }
 
     /// Queues shared frames, all or none.
-    pub fn push_shared(&mut self, lane: usize, shared: &Shared) -> Push {
+    pub fn push_shared(&mut self, lane: usize, shared: &SharedFrames) -> Push {
         let lane = &mut self.lanes[lane];
         if !lane.admits(shared.bytes) {
             return Push::Full;
         }
         for (chunk, frames) in &shared.chunks {
-            if chunk.len() < COPY_BELOW {
+            if chunk.len() < MIN_SHARED_CHUNK_BYTES {
                 lane.tail.extend_from_slice(chunk);
                 lane.tail_frames += frames;
             } else {
@@ -215,7 +215,7 @@ impl Outbox {
     /// Takes the next frames to write: all of `CALLS`, or else a part of `TOPICS`. They count against the lane's limit
     /// until [`Self::mark_written`].
     pub fn take(&mut self) -> Option<Batch> {
-        for (lane, turn) in [(CALLS, usize::MAX), (TOPICS, TOPICS_TURN)] {
+        for (lane, turn) in [(CALLS, usize::MAX), (TOPICS, TOPICS_WRITE_BYTES)] {
             if lane == TOPICS && self.closing {
                 break;
             }
@@ -234,7 +234,7 @@ impl Outbox {
 
     /// Releases a batch that QUIC has accepted. Returns true if its lane had refused a push and is now at most half
     /// full.
-    pub fn written(&mut self, batch: &Batch) -> bool {
+    pub fn mark_written(&mut self, batch: &Batch) -> bool {
         let lane = &mut self.lanes[batch.lane];
         lane.bytes -= batch.bytes;
         lane.frames -= batch.frames;
@@ -275,47 +275,47 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_counts_until_it_is_written_and_room_is_told_once() {
+    fn a_batch_counts_until_it_is_written_and_capacity_is_reported_once() {
         let mut outbox = Outbox::new(10, 10);
         assert_eq!(push(&mut outbox, CALLS, &[b"123456"]), Push::Queued);
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Full);
         let batch = outbox.take().unwrap();
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Full);
-        assert!(outbox.written(&batch));
+        assert!(outbox.mark_written(&batch));
         assert_eq!(outbox.queued(), (0, 0));
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Queued);
         let batch = outbox.take().unwrap();
-        assert!(!outbox.written(&batch));
+        assert!(!outbox.mark_written(&batch));
     }
 
     #[test]
-    fn an_empty_lane_takes_what_is_above_its_bound() {
+    fn an_empty_lane_accepts_a_payload_above_its_limit() {
         let mut outbox = Outbox::new(10, 10);
         assert_eq!(push(&mut outbox, TOPICS, &[&[0; 50]]), Push::Queued);
         assert_eq!(push(&mut outbox, TOPICS, &[b"1"]), Push::Full);
     }
 
     #[test]
-    fn a_turn_of_topics_ends_at_a_frame_border_near_its_size() {
+    fn a_write_of_topics_ends_at_a_frame_boundary_near_its_size() {
         let mut outbox = Outbox::new(0, 1 << 20);
         for _ in 0..100 {
             push(&mut outbox, TOPICS, &[&[1; 5000]]);
         }
         let mut total = 0;
         while let Some(batch) = outbox.take() {
-            assert!(batch.bytes < TOPICS_TURN + TAIL_CUT + 5004);
+            assert!(batch.bytes < TOPICS_WRITE_BYTES + MAX_TAIL_BYTES + 5004);
             assert_eq!(batch.bytes % 5004, 0);
             total += batch.frames;
-            outbox.written(&batch);
+            outbox.mark_written(&batch);
         }
         assert_eq!(total, 100);
     }
 
     #[test]
-    fn shared_frames_keep_their_place() {
+    fn shared_frames_keep_their_order() {
         let mut outbox = Outbox::new(0, 1 << 20);
-        let large = Shared::encode([&[9u8; 2000][..]].into_iter());
-        let small = Shared::encode([&b"s"[..], b"u"].into_iter());
+        let large = SharedFrames::encode([&[9u8; 2000][..]].into_iter());
+        let small = SharedFrames::encode([&b"s"[..], b"u"].into_iter());
         push(&mut outbox, TOPICS, &[b"a"]);
         outbox.push_shared(TOPICS, &small);
         outbox.push_shared(TOPICS, &large);

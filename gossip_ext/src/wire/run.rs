@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use iroh::PublicKey;
 
-use crate::wire::batch::{HASH, hash};
-use crate::wire::verify::{Fault, Memory, Opened, open_vouched};
+use crate::wire::batch::{HASH_BYTES, hash};
+use crate::wire::verify::{BatchCache, Fault, Opened, open_vouched};
 
 /// The result of verifying one message, and the message's hash.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub struct Checked {
     /// The decoded batch, or the reason why it is invalid.
     pub opened: Result<Arc<Opened>, Fault>,
     /// The hash of the whole message.
-    pub hash: [u8; HASH],
+    pub hash: [u8; HASH_BYTES],
 }
 
 /// Verifies each message, starting with the last. A valid batch vouches for its signer's previous batch, whose
@@ -23,13 +23,13 @@ pub struct Checked {
 ///
 /// A batch that arrives for the second time shows that several swarms of this process receive it, so it is cached for
 /// the next one.
-pub fn open(topic: &str, run: &[Option<&[u8]>], memory: &mut Memory) -> Vec<Option<Checked>> {
+pub fn open(topic: &str, run: &[Option<&[u8]>], cache: &mut BatchCache) -> Vec<Option<Checked>> {
     let mut vouched = HashSet::new();
     let mut open_one = |data: &[u8]| {
         let hash = hash(data);
-        let opened = match memory.opened(topic, &hash) {
+        let opened = match cache.get(topic, &hash) {
             Some(opened) => Ok(opened),
-            None => open_new(topic, data, hash, memory, &vouched),
+            None => open_new(topic, data, hash, cache, &vouched),
         };
         if let Ok(opened) = &opened {
             vouched.insert((opened.header.signer, opened.header.previous));
@@ -48,18 +48,18 @@ pub fn open(topic: &str, run: &[Option<&[u8]>], memory: &mut Memory) -> Vec<Opti
 fn open_new(
     topic: &str,
     data: &[u8],
-    hash: [u8; HASH],
-    memory: &mut Memory,
-    vouched: &HashSet<(PublicKey, [u8; HASH])>,
+    hash: [u8; HASH_BYTES],
+    cache: &mut BatchCache,
+    vouched: &HashSet<(PublicKey, [u8; HASH_BYTES])>,
 ) -> Result<Arc<Opened>, Fault> {
-    let known = memory.holds(&hash);
-    let opened = open_vouched(topic, data, memory, |signer| {
+    let known = cache.is_verified(&hash);
+    let opened = open_vouched(topic, data, cache, |signer| {
         known || vouched.contains(&(*signer, hash))
     });
     let opened = Arc::new(opened?);
-    memory.held(hash);
+    cache.mark_verified(hash);
     if known {
-        memory.keep(topic, hash, opened.clone());
+        cache.insert(topic, hash, opened.clone());
     }
     Ok(opened)
 }

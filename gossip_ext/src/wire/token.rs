@@ -5,19 +5,19 @@ use std::str::FromStr;
 use iroh::{PublicKey, SecretKey, Signature};
 
 /// Domain separation strings for deriving a prober's key and for signing a token.
-const PROBER: &str = "iroh-broker 2026 relay prober";
-const VOUCH: &[u8] = b"iroh-broker relay vouch 1\0";
+const PROBER_CONTEXT: &str = "iroh-broker 2026 relay prober";
+const VOUCH_CONTEXT: &[u8] = b"iroh-broker relay vouch 1\0";
 
 /// The prefix of a token, which gives the version of its format.
 const PREFIX: &str = "vouch1.";
 
 /// Derives the key of an endpoint's prober. The same owner always gets the same key.
 pub fn prober(owner: &SecretKey) -> SecretKey {
-    SecretKey::from_bytes(&blake3::derive_key(PROBER, &owner.to_bytes()))
+    SecretKey::from_bytes(&blake3::derive_key(PROBER_CONTEXT, &owner.to_bytes()))
 }
 
 fn message(guest: &PublicKey) -> Vec<u8> {
-    [VOUCH, guest.as_bytes()].concat()
+    [VOUCH_CONTEXT, guest.as_bytes()].concat()
 }
 
 /// Creates the token with which `sponsor` vouches for `guest`. It is useless to anyone else, because a relay accepts it
@@ -36,13 +36,13 @@ pub fn vouch(sponsor: &SecretKey, guest: &PublicKey) -> String {
 pub fn sponsor(token: &str, guest: &PublicKey) -> Option<PublicKey> {
     let (sponsor, hex) = token.strip_prefix(PREFIX)?.split_once('.')?;
     let sponsor = PublicKey::from_str(sponsor).ok()?;
-    let signature = Signature::try_from(unhex(hex)?.as_slice()).ok()?;
+    let signature = Signature::try_from(decode_hex(hex)?.as_slice()).ok()?;
     sponsor.verify(&message(guest), &signature).ok()?;
     Some(sponsor)
 }
 
 /// Decodes hex digits. Returns `None` if the text is not an even number of them.
-pub fn unhex(hex: &str) -> Option<Vec<u8>> {
+pub fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     if !hex.len().is_multiple_of(2) || !hex.is_ascii() {
         return None;
     }

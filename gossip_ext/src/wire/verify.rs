@@ -9,8 +9,8 @@ use ed25519_dalek::{Signature, VerifyingKey};
 use iroh::PublicKey;
 
 use crate::wire::batch::{
-    CONTEXT, Form, HASH, Header, Kind, MAX_SEQ, RAW, RAW_BYTES, REFERENCE, SIGNATURE, TEMPLATED,
-    VERSION, epoch_text,
+    CONTEXT, Form, HASH_BYTES, Header, Kind, MAX_SEQ, RAW, RAW_BYTES, REFERENCE, SIGNATURE_BYTES,
+    TEMPLATED, VERSION, format_epoch,
 };
 use crate::wire::event::{self, Template};
 
@@ -66,7 +66,7 @@ pub enum Item {
         /// The size of the message in bytes.
         size: u32,
         /// BLAKE3 of the message.
-        hash: [u8; HASH],
+        hash: [u8; HASH_BYTES],
     },
 }
 
@@ -80,7 +80,7 @@ impl Item {
     }
 
     /// Returns whether the item holds the event and not just a reference to it.
-    pub fn is_here(&self) -> bool {
+    pub fn is_inline(&self) -> bool {
         !matches!(self, Self::Reference { .. })
     }
 
@@ -111,20 +111,20 @@ impl Opened {
 }
 
 /// The most parsed keys, of 200 bytes each, in a [`BatchCache`]. This exceeds the number of concurrent publishers.
-const KEYS: usize = 256;
+const MAX_CACHED_KEYS: usize = 256;
 
 /// The hashes of verified batches in each of a [`BatchCache`]'s two generations. This covers the batches in flight in
 /// all swarms of a process.
-const HELD: usize = 512;
+const MAX_VERIFIED_HASHES: usize = 512;
 
 /// The limits on the decoded batches in a [`BatchCache`], in bytes and in number: about one second of a flood.
-const KEPT_BYTES: usize = 2 * 1024 * 1024;
-const KEPT: usize = 64;
+const MAX_CACHED_BYTES: usize = 2 * 1024 * 1024;
+const MAX_CACHED_BATCHES: usize = 64;
 
 /// A decoded batch that was received more than once.
 #[derive(Debug)]
-struct Kept {
-    hash: [u8; HASH],
+struct CachedBatch {
+    hash: [u8; HASH_BYTES],
     topic: String,
     opened: Arc<Opened>,
     bytes: usize,
@@ -132,27 +132,27 @@ struct Kept {
 
 /// Caches verification work. All swarms of a process share one, because its spokes receive the same batches.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct BatchCache {
     /// Parsed public keys. Parsing one takes a tenth of a signature check, and a batch needs its signer's key twice and
     /// its publisher's once.
-    keys: HashMap<[u8; HASH], VerifyingKey>,
+    keys: HashMap<[u8; HASH_BYTES], VerifyingKey>,
     /// The hashes of verified batches, including their signatures, so equal hashes imply the same result.
-    held: HashSet<[u8; HASH]>,
-    older: HashSet<[u8; HASH]>,
+    verified: HashSet<[u8; HASH_BYTES]>,
+    older: HashSet<[u8; HASH_BYTES]>,
     /// The decoded batches, newest last.
-    kept: VecDeque<Kept>,
+    batches: VecDeque<CachedBatch>,
     /// The memory that the decoded batches use.
     bytes: usize,
 }
 
-impl Memory {
+impl BatchCache {
     /// Returns the parsed key, or `None` if the bytes are not a valid key.
-    fn ready(&mut self, bytes: [u8; HASH]) -> Option<VerifyingKey> {
+    fn parsed_key(&mut self, bytes: [u8; HASH_BYTES]) -> Option<VerifyingKey> {
         if let Some(key) = self.keys.get(&bytes) {
             return Some(*key);
         }
         let key = VerifyingKey::from_bytes(&bytes).ok()?;
-        if self.keys.len() >= KEYS {
+        if self.keys.len() >= MAX_CACHED_KEYS {
             self.keys.clear();
         }
         self.keys.insert(bytes, key);
@@ -160,51 +160,51 @@ impl Memory {
     }
 
     /// Returns whether the signature of the batch with this hash is known to be valid.
-    pub fn holds(&self, hash: &[u8; HASH]) -> bool {
-        self.held.contains(hash) || self.older.contains(hash)
+    pub fn is_verified(&self, hash: &[u8; HASH_BYTES]) -> bool {
+        self.verified.contains(hash) || self.older.contains(hash)
     }
 
     /// Records that the signature of the batch with this hash is valid.
-    pub fn held(&mut self, hash: [u8; HASH]) {
-        if self.held.len() >= HELD {
-            self.older = std::mem::take(&mut self.held);
+    pub fn mark_verified(&mut self, hash: [u8; HASH_BYTES]) {
+        if self.verified.len() >= MAX_VERIFIED_HASHES {
+            self.older = std::mem::take(&mut self.verified);
         }
-        self.held.insert(hash);
+        self.verified.insert(hash);
     }
 
     /// Returns the cached batch with this topic and hash. It has been fully verified.
-    pub fn opened(&self, topic: &str, hash: &[u8; HASH]) -> Option<Arc<Opened>> {
-        let mut newest_first = self.kept.iter().rev();
-        let found = newest_first.find(|kept| kept.hash == *hash && kept.topic == topic)?;
+    pub fn get(&self, topic: &str, hash: &[u8; HASH_BYTES]) -> Option<Arc<Opened>> {
+        let mut newest_first = self.batches.iter().rev();
+        let found = newest_first.find(|entry| entry.hash == *hash && entry.topic == topic)?;
         Some(found.opened.clone())
     }
 
     /// Caches a decoded batch for the other swarms of the process, and evicts the oldest if necessary.
-    pub fn keep(&mut self, topic: &str, hash: [u8; HASH], opened: Arc<Opened>) {
+    pub fn insert(&mut self, topic: &str, hash: [u8; HASH_BYTES], opened: Arc<Opened>) {
         let bytes = opened.bytes();
         self.bytes += bytes;
-        self.kept.push_back(Kept {
+        self.batches.push_back(CachedBatch {
             hash,
             topic: topic.into(),
             opened,
             bytes,
         });
-        let full = |(batches, bytes)| batches > KEPT || bytes > KEPT_BYTES;
-        while full(self.kept()) {
-            self.bytes -= self.kept.pop_front().map_or(0, |oldest| oldest.bytes);
+        let full = |(batches, bytes)| batches > MAX_CACHED_BATCHES || bytes > MAX_CACHED_BYTES;
+        while full(self.usage()) {
+            self.bytes -= self.batches.pop_front().map_or(0, |oldest| oldest.bytes);
         }
     }
 
     /// Returns the number of cached batches and their bytes.
-    pub fn kept(&self) -> (usize, usize) {
-        (self.kept.len(), self.bytes)
+    pub fn usage(&self) -> (usize, usize) {
+        (self.batches.len(), self.bytes)
     }
 }
 
 /// Decodes and verifies a batch of `topic`. It never panics, whatever the input. It allocates at most 64 times the
 /// input's size (for tiny templated events), and at most 10 times before the signature has been verified.
 pub fn open(topic: &str, data: &[u8]) -> Result<Opened, Fault> {
-    open_vouched(topic, data, &mut Memory::default(), |_| false)
+    open_vouched(topic, data, &mut BatchCache::default(), |_| false)
 }
 
 /// Does the same as [`open`], but skips the signature check if `vouched` returns true. That is correct if these bytes
@@ -212,14 +212,14 @@ pub fn open(topic: &str, data: &[u8]) -> Result<Opened, Fault> {
 pub fn open_vouched(
     topic: &str,
     data: &[u8],
-    memory: &mut Memory,
+    cache: &mut BatchCache,
     vouched: impl FnOnce(&PublicKey) -> bool,
 ) -> Result<Opened, Fault> {
-    let Some((body, signature)) = data.split_last_chunk::<SIGNATURE>() else {
+    let Some((body, signature)) = data.split_last_chunk::<SIGNATURE_BYTES>() else {
         return Err(Fault::Malformed("it is cut short"));
     };
     let mut reader = Reader(body);
-    let (header, signer) = reader.header(memory)?;
+    let (header, signer) = reader.header(cache)?;
     if reader.topic()? != topic.as_bytes() {
         return Err(Fault::WrongTopic);
     }
@@ -244,7 +244,7 @@ fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, 
         let start = out.len();
         let mut tail_at = None;
         match form {
-            Form::Templated { detail, tail } if event::parts(detail, tail) => {
+            Form::Templated { detail, tail } if event::are_safe_parts(detail, tail) => {
                 out.extend_from_slice(detail);
                 out.extend_from_slice(tail);
                 tail_at = Some(detail.len());
@@ -254,7 +254,7 @@ fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, 
             Form::Reference { .. } => {}
         }
         let whole = tail_at.is_none() && !matches!(form, Form::Reference { .. });
-        if whole && !template.fits(&out[start..], seq) {
+        if whole && !template.matches(&out[start..], seq) {
             return Err(Fault::Malformed(
                 "an event is not the one that its batch says",
             ));
@@ -278,7 +278,11 @@ fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, 
 
 /// Returns the template that restores whole messages from the parts in a batch.
 pub fn template(topic: &str, header: &Header) -> Template {
-    Template::new(topic, header.author.to_string(), epoch_text(header.epoch))
+    Template::new(
+        topic,
+        header.publisher.to_string(),
+        format_epoch(header.epoch),
+    )
 }
 
 /// A cursor over the unread part of a batch's signed bytes.
@@ -315,14 +319,14 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    fn key(&mut self, memory: &mut Memory) -> Result<VerifyingKey, Fault> {
-        memory
-            .ready(self.array()?)
+    fn key(&mut self, cache: &mut BatchCache) -> Result<VerifyingKey, Fault> {
+        cache
+            .parsed_key(self.array()?)
             .ok_or(Fault::Malformed("its signer or author is no key"))
     }
 
     /// Reads the header, and returns it with the signer's parsed key.
-    fn header(&mut self, memory: &mut Memory) -> Result<(Header, VerifyingKey), Fault> {
+    fn header(&mut self, cache: &mut BatchCache) -> Result<(Header, VerifyingKey), Fault> {
         if self.array()? != [VERSION] {
             return Err(Fault::Malformed("its version is not 1"));
         }
@@ -331,11 +335,11 @@ impl<'a> Reader<'a> {
             [1] => Kind::Head,
             _ => return Err(Fault::Malformed("its kind is unknown")),
         };
-        let signer = self.key(memory)?;
+        let signer = self.key(cache)?;
         let header = Header {
             kind,
             signer: PublicKey::from_verifying_key(signer),
-            author: PublicKey::from_verifying_key(self.key(memory)?),
+            publisher: PublicKey::from_verifying_key(self.key(cache)?),
             epoch: self.number()?,
             first: self.number()?,
             started: self.number()?,
@@ -352,11 +356,11 @@ impl<'a> Reader<'a> {
     fn forms(&mut self, header: &Header) -> Result<Vec<Form<'a>>, Fault> {
         let count = self.length::<2>()?;
         let last = header.first.checked_add(count.saturating_sub(1) as u64);
-        let right = match header.kind {
+        let valid = match header.kind {
             Kind::Events => count > 0 && header.first > 0,
             Kind::Head => count == 0,
         };
-        if !right || last.is_none_or(|last| last > MAX_SEQ) {
+        if !valid || last.is_none_or(|last| last > MAX_SEQ) {
             return Err(Fault::Malformed("its numbers cannot be"));
         }
         if count > self.0.len() / RAW_BYTES {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push};
 use crate::wire::chain::Verdict::{BadChain, New, OverRate, Stale};
 use crate::wire::chain::{
-    BURST, CHAINS, Chains, EPOCHS, FORGET, HEADS, OutChains, RATE, SPANS, Verdict,
+    BURST_POINTS, Chains, EPOCH_TIMEOUT, MAX_CHAINS, MAX_EPOCHS, MAX_HEADS, MAX_RANGES,
+    OutgoingChains, POINTS_PER_SECOND, Verdict,
 };
 use crate::wire::verify;
 use iroh::{PublicKey, SecretKey};
@@ -33,7 +34,7 @@ impl Sent {
         Self {
             header: Header {
                 signer: key(1),
-                author: key(1),
+                publisher: key(1),
                 epoch: 1,
                 first,
                 started: 100,
@@ -52,8 +53,8 @@ impl Sent {
         head
     }
 
-    fn by(mut self, signer: u64, author: u64) -> Self {
-        (self.header.signer, self.header.author) = (key(signer), key(author));
+    fn by(mut self, signer: u64, publisher: u64) -> Self {
+        (self.header.signer, self.header.publisher) = (key(signer), key(publisher));
         self
     }
 
@@ -72,7 +73,7 @@ fn check(chains: &mut Chains, sent: &Sent) -> Verdict {
 }
 
 /// Returns a valid chain of batches with ten events each.
-fn honest(batches: u64) -> Vec<Sent> {
+fn valid_chain(batches: u64) -> Vec<Sent> {
     let mut previous = NONE;
     let next = |number: u64| {
         let first = number * 10 + 1;
@@ -84,8 +85,8 @@ fn honest(batches: u64) -> Vec<Sent> {
 }
 
 #[test]
-fn what_came_once_is_stale_the_second_time_in_any_order() {
-    let sent = honest(6);
+fn a_duplicate_is_stale_in_any_order() {
+    let sent = valid_chain(6);
     for order in [[0, 1, 2, 3, 4, 5], [5, 4, 3, 2, 1, 0], [3, 0, 5, 1, 4, 2]] {
         let mut chains = Chains::default();
         for index in order {
@@ -99,9 +100,9 @@ fn what_came_once_is_stale_the_second_time_in_any_order() {
 }
 
 #[test]
-fn duplicates_are_known_however_long_ago() {
+fn old_duplicates_are_still_detected() {
     let mut chains = Chains::default();
-    let sent = honest(2_000);
+    let sent = valid_chain(2_000);
     for one in &sent {
         assert_eq!(check(&mut chains, one), New);
     }
@@ -117,17 +118,17 @@ fn duplicates_are_known_however_long_ago() {
 }
 
 #[test]
-fn a_gap_is_no_fault_and_what_fills_it_is_new() {
+fn a_gap_is_allowed_and_can_be_filled_later() {
     let mut chains = Chains::default();
-    let sent = honest(4);
+    let sent = valid_chain(4);
     for index in [0, 3, 1, 2] {
         assert_eq!(check(&mut chains, &sent[index]), New);
     }
 }
 
 #[test]
-fn two_batches_for_the_same_numbers_are_found_out_by_their_neighbours() {
-    let sent = honest(3);
+fn conflicting_batches_are_detected_by_adjacent_ones() {
+    let sent = valid_chain(3);
     let other = Sent::events("other", 11, 20, sent[0].hash);
     let mut chains = Chains::default();
     assert_eq!(check(&mut chains, &sent[0]), New);
@@ -136,7 +137,7 @@ fn two_batches_for_the_same_numbers_are_found_out_by_their_neighbours() {
     assert_eq!(
         check(&mut chains, &sent[2]),
         BadChain,
-        "it names the other one"
+        "it carries the hash of the other batch"
     );
 
     let mut backwards = Chains::default();
@@ -144,15 +145,15 @@ fn two_batches_for_the_same_numbers_are_found_out_by_their_neighbours() {
     assert_eq!(
         check(&mut backwards, &other),
         BadChain,
-        "it is not the one that was named"
+        "the next batch carries another hash"
     );
     assert_eq!(check(&mut backwards, &sent[1]), New);
 }
 
 #[test]
-fn a_batch_that_names_nothing_contradicts_the_one_before_it() {
+fn a_batch_without_a_previous_hash_contradicts_its_predecessor() {
     let mut chains = Chains::default();
-    assert_eq!(check(&mut chains, &honest(1)[0]), New);
+    assert_eq!(check(&mut chains, &valid_chain(1)[0]), New);
     assert_eq!(
         check(&mut chains, &Sent::events("rootless", 11, 20, NONE)),
         BadChain
@@ -161,7 +162,7 @@ fn a_batch_that_names_nothing_contradicts_the_one_before_it() {
 
 #[test]
 fn a_refused_batch_leaves_no_trace() {
-    let sent = honest(2);
+    let sent = valid_chain(2);
     let mut chains = Chains::default();
     check(&mut chains, &sent[0]);
     assert_eq!(
@@ -172,34 +173,40 @@ fn a_refused_batch_leaves_no_trace() {
 }
 
 #[test]
-fn a_signer_that_began_its_chain_anew_contradicts_nobody() {
+fn a_restarted_chain_is_not_compared_with_the_old_one() {
     let mut chains = Chains::default();
-    assert_eq!(check(&mut chains, &honest(1)[0]), New);
+    assert_eq!(check(&mut chains, &valid_chain(1)[0]), New);
     for started in [101, 99] {
         let first = 10 * started;
         let before = Sent::events(&format!("before {started}"), first - 10, first - 1, NONE);
         assert_eq!(check(&mut chains, &before), New);
-        let anew = Sent::events("anew", first, first + 9, NONE).epoch(1, started);
-        assert_eq!(check(&mut chains, &anew), New, "started {started}");
+        let restarted = Sent::events("anew", first, first + 9, NONE).epoch(1, started);
+        assert_eq!(check(&mut chains, &restarted), New, "started {started}");
     }
 }
 
 #[test]
-fn chains_of_other_signers_and_authors_are_others() {
+fn each_signer_and_publisher_has_its_own_chain() {
     let mut chains = Chains::default();
-    let one = &honest(1)[0];
-    for (signer, author) in [(1, 1), (2, 1), (2, 2), (1, 2)] {
-        assert_eq!(check(&mut chains, &one.clone().by(signer, author)), New);
-        assert_eq!(check(&mut chains, &one.clone().by(signer, author)), Stale);
+    let one = &valid_chain(1)[0];
+    for (signer, publisher) in [(1, 1), (2, 1), (2, 2), (1, 2)] {
+        assert_eq!(check(&mut chains, &one.clone().by(signer, publisher)), New);
+        assert_eq!(
+            check(&mut chains, &one.clone().by(signer, publisher)),
+            Stale
+        );
     }
 }
 
 #[test]
-fn recordings_of_an_epoch_that_is_over_are_stale() {
+fn replays_of_a_finished_epoch_are_stale() {
     let mut chains = Chains::default();
-    assert_eq!(check(&mut chains, &honest(1)[0].clone().epoch(2, 200)), New);
     assert_eq!(
-        check(&mut chains, &honest(1)[0].clone().epoch(1, 100)),
+        check(&mut chains, &valid_chain(1)[0].clone().epoch(2, 200)),
+        New
+    );
+    assert_eq!(
+        check(&mut chains, &valid_chain(1)[0].clone().epoch(1, 100)),
         Stale
     );
     assert_eq!(
@@ -207,62 +214,68 @@ fn recordings_of_an_epoch_that_is_over_are_stale() {
         Stale
     );
     // An epoch with the same start time is accepted.
-    assert_eq!(check(&mut chains, &honest(1)[0].clone().epoch(3, 200)), New);
+    assert_eq!(
+        check(&mut chains, &valid_chain(1)[0].clone().epoch(3, 200)),
+        New
+    );
 }
 
 #[test]
-fn a_known_epoch_goes_on_after_the_next_has_begun() {
+fn a_known_epoch_continues_after_the_next_has_begun() {
     let mut chains = Chains::default();
-    let old = honest(2);
+    let old = valid_chain(2);
     assert_eq!(check(&mut chains, &old[0]), New);
-    assert_eq!(check(&mut chains, &honest(1)[0].clone().epoch(2, 200)), New);
+    assert_eq!(
+        check(&mut chains, &valid_chain(1)[0].clone().epoch(2, 200)),
+        New
+    );
     assert_eq!(check(&mut chains, &old[1]), New);
     assert_eq!(check(&mut chains, &old[1]), Stale);
 }
 
 #[test]
-fn a_clock_that_went_back_a_day_silences_an_author_for_a_minute_only() {
+fn a_clock_that_went_back_a_day_blocks_a_publisher_for_only_a_minute() {
     let day = 86_400_000;
     let mut chains = Chains::default();
     assert_eq!(
-        check(&mut chains, &honest(1)[0].clone().epoch(1, 2 * day)),
+        check(&mut chains, &valid_chain(1)[0].clone().epoch(1, 2 * day)),
         New
     );
-    let back = honest(3)
+    let back = valid_chain(3)
         .into_iter()
         .map(|one| one.epoch(2, day))
         .collect::<Vec<_>>();
-    let nearly = START + FORGET - Duration::from_millis(1);
+    let nearly = START + EPOCH_TIMEOUT - Duration::from_millis(1);
     assert_eq!(at(&mut chains, &back[0], nearly), Stale);
-    assert_eq!(at(&mut chains, &back[1], START + FORGET), New);
+    assert_eq!(at(&mut chains, &back[1], START + EPOCH_TIMEOUT), New);
     // The batch that was rejected earlier was not recorded, so it is new now.
-    assert_eq!(at(&mut chains, &back[0], START + FORGET), New);
-    assert_eq!(at(&mut chains, &back[2], START + FORGET), New);
+    assert_eq!(at(&mut chains, &back[0], START + EPOCH_TIMEOUT), New);
+    assert_eq!(at(&mut chains, &back[2], START + EPOCH_TIMEOUT), New);
     // A replay of the old epoch does not restore the old state.
     assert_eq!(
         at(
             &mut chains,
-            &honest(1)[0].clone().epoch(1, 2 * day),
-            START + FORGET
+            &valid_chain(1)[0].clone().epoch(1, 2 * day),
+            START + EPOCH_TIMEOUT
         ),
         Stale
     );
 }
 
 #[test]
-fn an_epoch_that_is_alive_is_believed_however_long_it_lasts() {
+fn an_active_epoch_keeps_older_ones_stale() {
     let mut chains = Chains::default();
     let mut now = START;
     for beat in 0..20 {
         let head = Sent::head(&format!("beat {beat}"), 5).epoch(2, 200);
         assert_eq!(at(&mut chains, &head, now), New);
-        assert_eq!(at(&mut chains, &honest(1)[0], now), Stale, "a recording");
-        now += FORGET / 2;
+        assert_eq!(at(&mut chains, &valid_chain(1)[0], now), Stale, "a replay");
+        now += EPOCH_TIMEOUT / 2;
     }
 }
 
 #[test]
-fn heads_rise_and_each_counts_once() {
+fn lower_and_repeated_heads_are_stale() {
     let mut chains = Chains::default();
     let mut beat = |name: &str, seq| check(&mut chains, &Sent::head(name, seq));
     assert_eq!(beat("first", 0), New);
@@ -273,23 +286,23 @@ fn heads_rise_and_each_counts_once() {
     for (name, seq) in [("first", 0), ("third", 7), ("late", 6)] {
         assert_eq!(beat(name, seq), Stale);
     }
-    for number in 0..HEADS - 1 {
+    for number in 0..MAX_HEADS - 1 {
         assert_eq!(beat(&format!("beat {number}"), 7), New);
     }
     assert_eq!(beat("fourth", 7), Stale);
 }
 
 #[test]
-fn a_head_says_nothing_about_which_events_came() {
+fn a_head_does_not_mark_events_as_received() {
     let mut chains = Chains::default();
     assert_eq!(check(&mut chains, &Sent::head("head", 20)), New);
-    for sent in honest(2) {
+    for sent in valid_chain(2) {
         assert_eq!(check(&mut chains, &sent), New);
     }
 }
 
 #[test]
-fn an_author_beyond_the_rate_is_refused_until_it_has_waited() {
+fn a_publisher_above_the_rate_limit_is_refused_until_it_has_waited() {
     let mut chains = Chains::default();
     let mut seq = 1;
     let mut send = |now| {
@@ -298,13 +311,13 @@ fn an_author_beyond_the_rate_is_refused_until_it_has_waited() {
         seq += 2_000;
         verdict
     };
-    let affordable = (BURST / 1_000.0) as usize;
+    let affordable = (BURST_POINTS / 1_000.0) as usize;
     for _ in 0..affordable {
         assert_eq!(send(START), New);
     }
     assert_eq!(send(START), OverRate);
     let later = START + Duration::from_millis(250);
-    for _ in 0..(RATE / 4_000.0) as usize {
+    for _ in 0..(POINTS_PER_SECOND / 4_000.0) as usize {
         assert_eq!(send(later), New);
     }
     assert_eq!(send(later), OverRate);
@@ -313,110 +326,119 @@ fn an_author_beyond_the_rate_is_refused_until_it_has_waited() {
         OverRate,
         "a clock that goes back gives nothing"
     );
-    assert_eq!(send(later), OverRate, "nor when it goes on");
+    assert_eq!(
+        send(later),
+        OverRate,
+        "nor does it when the clock advances again"
+    );
     let much_later = START + Duration::from_secs(3_600);
     for _ in 0..affordable {
         assert_eq!(send(much_later), New);
     }
-    assert_eq!(send(much_later), OverRate, "rest is saved up to a bound");
+    assert_eq!(send(much_later), OverRate, "saved points are capped");
     let other = Sent::events("other", 1, 1, NONE).by(2, 2);
     assert_eq!(
         at(&mut chains, &other, much_later),
         New,
-        "another author's rate is its own"
+        "each publisher has its own rate limit"
     );
 }
 
 #[test]
-fn what_was_over_rate_is_new_when_it_comes_again() {
+fn a_rate_limited_batch_is_new_when_it_is_resent() {
     let mut chains = Chains::default();
-    let burst = Sent::events("burst", 1, BURST as u64 - 8, NONE);
-    let more = Sent::events("more", BURST as u64 - 7, BURST as u64, burst.hash);
+    let burst = Sent::events("burst", 1, BURST_POINTS as u64 - 8, NONE);
+    let more = Sent::events(
+        "more",
+        BURST_POINTS as u64 - 7,
+        BURST_POINTS as u64,
+        burst.hash,
+    );
     assert_eq!(check(&mut chains, &burst), New);
     assert_eq!(check(&mut chains, &more), OverRate);
     assert_eq!(at(&mut chains, &more, START + Duration::from_secs(1)), New);
 }
 
 #[test]
-fn sending_an_authors_batches_again_does_not_use_up_its_rate() {
+fn replayed_batches_do_not_use_up_a_publishers_rate() {
     let mut chains = Chains::default();
-    let sent = honest(2);
+    let sent = valid_chain(2);
     assert_eq!(check(&mut chains, &sent[0]), New);
-    for _ in 0..BURST as usize / 10 {
+    for _ in 0..BURST_POINTS as usize / 10 {
         assert_eq!(check(&mut chains, &sent[0]), Stale);
     }
     assert_eq!(check(&mut chains, &sent[1]), New);
 }
 
 #[test]
-fn memory_is_bounded_and_the_silent_are_forgotten_first() {
+fn chains_are_bounded_and_the_longest_silent_is_evicted_first() {
     let mut chains = Chains::default();
-    let one = &honest(1)[0];
-    let many = CHAINS as u64 + 50;
+    let one = &valid_chain(1)[0];
+    let many = MAX_CHAINS as u64 + 50;
     for number in 1..=many {
         let now = START + Duration::from_millis(number);
         assert_eq!(at(&mut chains, &one.clone().by(number, number), now), New);
-        assert!(chains.chains() <= CHAINS);
+        assert!(chains.chains() <= MAX_CHAINS);
     }
-    assert_eq!(chains.chains(), CHAINS);
+    assert_eq!(chains.chains(), MAX_CHAINS);
     let now = START + Duration::from_secs(10);
     assert_eq!(at(&mut chains, &one.clone().by(many, many), now), Stale);
     assert_eq!(
         at(&mut chains, &one.clone().by(1, 1), now),
         New,
-        "it was forgotten"
+        "it was evicted"
     );
 }
 
 #[test]
-fn the_one_who_begins_an_epoch_is_not_forgotten_for_it() {
+fn a_new_epoch_does_not_evict_its_own_publisher() {
     let mut chains = Chains::default();
-    let one = &honest(1)[0];
-    for number in 1..=CHAINS as u64 {
+    let one = &valid_chain(1)[0];
+    for number in 1..=MAX_CHAINS as u64 {
         let (now, other) = (START + Duration::from_millis(number), one.clone());
         assert_eq!(at(&mut chains, &other.by(number, number), now), New);
     }
     let now = START + Duration::from_secs(10);
     assert_eq!(at(&mut chains, &one.clone().epoch(2, 100), now), New);
-    assert_eq!(chains.chains(), CHAINS);
+    assert_eq!(chains.chains(), MAX_CHAINS);
     assert_eq!(at(&mut chains, one, now), Stale);
 }
 
 #[test]
-fn an_author_of_many_epochs_drives_out_its_own() {
+fn a_publisher_with_many_epochs_evicts_only_its_own() {
     let mut chains = Chains::default();
-    let one = &honest(1)[0];
+    let one = &valid_chain(1)[0];
     assert_eq!(check(&mut chains, &one.clone().by(2, 2)), New);
-    for epoch in 1..3 * CHAINS as u64 {
+    for epoch in 1..3 * MAX_CHAINS as u64 {
         let now = START + Duration::from_millis(epoch);
         assert_eq!(at(&mut chains, &one.clone().epoch(epoch, epoch), now), New);
-        assert!(chains.chains() <= EPOCHS + 1);
+        assert!(chains.chains() <= MAX_EPOCHS + 1);
     }
     assert_eq!(check(&mut chains, &one.clone().by(2, 2)), Stale);
 }
 
 #[test]
-fn an_author_that_leaves_holes_drives_out_its_own() {
+fn a_publisher_with_many_gaps_evicts_its_oldest_ranges() {
     let mut chains = Chains::default();
     let of = |number: u64| Sent::events(&format!("{number}"), 2 * number, 2 * number, NONE);
-    let last = 3 * SPANS as u64;
+    let last = 3 * MAX_RANGES as u64;
     for number in 1..=last {
         assert_eq!(check(&mut chains, &of(number)), New);
     }
-    assert_eq!(check(&mut chains, &of(last - SPANS as u64 + 1)), Stale);
+    assert_eq!(check(&mut chains, &of(last - MAX_RANGES as u64 + 1)), Stale);
     assert_eq!(
-        check(&mut chains, &of(last - SPANS as u64)),
+        check(&mut chains, &of(last - MAX_RANGES as u64)),
         New,
-        "it was forgotten"
+        "it was evicted"
     );
 }
 
 #[test]
-fn the_largest_numbers_are_no_trouble() {
+fn the_largest_sequence_numbers_do_not_overflow() {
     let mut chains = Chains::default();
     for first in [u64::MAX, MAX_SEQ, 1] {
         let mut sent = Sent::events(&format!("{first}"), first, first, NONE);
-        sent.count = u64::MAX - BURST as u64;
+        sent.count = u64::MAX - BURST_POINTS as u64;
         assert_eq!(check(&mut chains, &sent), OverRate);
         sent.count = 10;
         assert_eq!(check(&mut chains, &sent), New);
@@ -426,12 +448,12 @@ fn the_largest_numbers_are_no_trouble() {
 
 /// A receiver accepts every batch and every head that a sender builds.
 #[test]
-fn what_a_swarm_sends_hangs_together() {
+fn sent_batches_and_heads_form_valid_chains() {
     let secret = SecretKey::from_bytes(&[1; 32]);
-    let (mut out, mut chains) = (OutChains::default(), Chains::default());
-    let (author, epoch) = (secret.public(), 5);
+    let (mut out, mut chains) = (OutgoingChains::default(), Chains::default());
+    let (publisher, epoch) = (secret.public(), 5);
     let mut seen = HashSet::new();
-    let mut told = |bytes: &[u8]| {
+    let mut verdict = |bytes: &[u8]| {
         assert!(
             seen.insert(batch::hash(bytes)),
             "iroh-gossip would send it once"
@@ -441,30 +463,30 @@ fn what_a_swarm_sends_hangs_together() {
         chains.check(&opened.header, opened.items.len() as u64, hash, START)
     };
     for seq in 1..50 {
-        let started = out.started(&author, epoch, || 1_000 + seq);
-        assert_eq!(started, 1_001, "once a chain");
-        let mut builder = Builder::new("t", author, epoch, started, seq, 4_000).unwrap();
+        let started = out.started(&publisher, epoch, || 1_000 + seq);
+        assert_eq!(started, 1_001, "the start time is set once per chain");
+        let mut builder = Builder::new("t", publisher, epoch, started, seq, 4_000).unwrap();
         assert_eq!(builder.push(b"goes by reference"), Push::Added);
-        let bytes = builder.finish(&secret, out.previous(&author, epoch));
-        out.sent(&author, epoch, &bytes);
-        assert_eq!(told(&bytes), New);
+        let bytes = builder.finish(&secret, out.previous(&publisher, epoch));
+        out.record_sent(&publisher, epoch, &bytes);
+        assert_eq!(verdict(&bytes), New);
         for _ in 0..seq % 3 {
-            let previous = out.previous_of_head(&author, epoch);
-            let head = batch::head("t", &secret, author, epoch, started, seq, previous).unwrap();
-            out.head_sent(&author, epoch, &head);
-            assert_eq!(told(&head), New);
+            let previous = out.previous_of_head(&publisher, epoch);
+            let head = batch::head("t", &secret, publisher, epoch, started, seq, previous).unwrap();
+            out.record_head_sent(&publisher, epoch, &head);
+            assert_eq!(verdict(&head), New);
         }
     }
 }
 
 #[test]
-fn a_chain_that_was_forgotten_begins_later_whatever_the_clock_says() {
-    let mut out = OutChains::default();
+fn an_evicted_chain_restarts_with_a_later_time_whatever_the_clock() {
+    let mut out = OutgoingChains::default();
     let first = out.started(&key(1), 1, || 5_000);
-    out.sent(&key(1), 1, b"batch");
+    out.record_sent(&key(1), 1, b"batch");
     assert_eq!(out.previous(&key(1), 1), batch::hash(b"batch"));
     let mut last = first;
-    for epoch in 2..=CHAINS as u64 + 1 {
+    for epoch in 2..=MAX_CHAINS as u64 + 1 {
         let started = out.started(&key(1), epoch, || 1_000);
         assert!(started > last);
         last = started;
@@ -475,25 +497,28 @@ fn a_chain_that_was_forgotten_begins_later_whatever_the_clock_says() {
 
 /// Six programs with one key publish in turn, and a hub signs for them. A late joiner receives the last of them first.
 #[test]
-fn runs_of_one_author_that_take_turns_are_all_heard_and_their_recordings_are_not() {
+fn alternating_epochs_of_one_publisher_are_accepted_but_their_replays_are_not() {
     let secret = SecretKey::from_bytes(&[1; 32]);
-    let author = secret.public();
-    let (mut out, mut early, mut late) =
-        (OutChains::default(), Chains::default(), Chains::default());
+    let publisher = secret.public();
+    let (mut out, mut early, mut late) = (
+        OutgoingChains::default(),
+        Chains::default(),
+        Chains::default(),
+    );
     let mut recorded = Vec::new();
     for turn in 0..20 {
         for epoch in 1..7 {
-            let (seq, started) = (turn + 1, out.started(&author, epoch, || 1_000));
-            let mut builder = Builder::new("t", author, epoch, started, seq, 4_000).unwrap();
+            let (seq, started) = (turn + 1, out.started(&publisher, epoch, || 1_000));
+            let mut builder = Builder::new("t", publisher, epoch, started, seq, 4_000).unwrap();
             assert_eq!(builder.push(b"goes by reference"), Push::Added);
-            let bytes = builder.finish(&secret, out.previous(&author, epoch));
-            out.sent(&author, epoch, &bytes);
+            let bytes = builder.finish(&secret, out.previous(&publisher, epoch));
+            out.record_sent(&publisher, epoch, &bytes);
             let opened = verify::open("t", &bytes).unwrap();
-            let told =
+            let verdict =
                 |chains: &mut Chains| chains.check(&opened.header, 1, batch::hash(&bytes), START);
-            assert_eq!(told(&mut early), New);
+            assert_eq!(verdict(&mut early), New);
             if turn > 9 || epoch == 6 {
-                assert_eq!(told(&mut late), New);
+                assert_eq!(verdict(&mut late), New);
             } else {
                 recorded.push(bytes);
             }
@@ -502,8 +527,8 @@ fn runs_of_one_author_that_take_turns_are_all_heard_and_their_recordings_are_not
     for bytes in recorded {
         let opened = verify::open("t", &bytes).unwrap();
         if opened.header.epoch < 3 {
-            let told = late.check(&opened.header, 1, batch::hash(&bytes), START);
-            assert_eq!(told, Stale, "of those whose epoch is not remembered");
+            let verdict = late.check(&opened.header, 1, batch::hash(&bytes), START);
+            assert_eq!(verdict, Stale, "a replay of an evicted epoch");
         }
     }
 }

@@ -1,17 +1,17 @@
 //! Tests that invalid batches are rejected (`wire/verify.rs` and `wire/event.rs`).
 
-use crate::batches::*;
-use crate::wire::batch::{self, Builder, MAX_SEQ, Push, epoch_text};
-use crate::wire::event::{Template, added, left_out, parts};
+use crate::rig::*;
+use crate::wire::batch::{self, Builder, MAX_SEQ, Push, format_epoch};
+use crate::wire::event::{Template, are_safe_parts, extra_members, omitted_bytes};
 use crate::wire::verify::{Fault, Item, open};
 
 /// An event whose own fields give another topic, publisher, epoch or sequence number than its batch is rejected.
 #[test]
-fn an_event_that_says_otherwise_is_never_delivered() {
-    let (author, other, epoch) = (author(), secret(2).public(), epoch_text(EPOCH));
+fn an_event_that_contradicts_its_batch_is_never_delivered() {
+    let (publisher, other, epoch) = (publisher(), secret(2).public(), format_epoch(EPOCH));
     let good = event(1, "1");
-    let meta = format!(r#"{{"author":"{author}","epoch":"{epoch}","seq":1}}"#);
-    let lies = [
+    let meta = format!(r#"{{"author":"{publisher}","epoch":"{epoch}","seq":1}}"#);
+    let mismatches = [
         String::new(),
         "1".into(),
         "{}".into(),
@@ -24,12 +24,15 @@ fn an_event_that_says_otherwise_is_never_delivered() {
         format!(r#"{{"type":"{TOPIC}"}}"#),
         format!(r#"{{"type":"{TOPIC}","meta":null}}"#),
         format!(r#"{{"meta":{meta}}}"#),
-        format!(r#"{{"type":"{TOPIC}","meta":{{"author":"{author}","epoch":"{epoch}"}}}}"#),
+        format!(r#"{{"type":"{TOPIC}","meta":{{"author":"{publisher}","epoch":"{epoch}"}}}}"#),
         format!(r#"{{"type":"{TOPIC}","meta":"{meta}"}}"#),
         good.replace(TOPIC, "plant.other"),
-        good.replace(&author.to_string(), &other.to_string()),
-        good.replace(&author.to_string(), &author.to_string().to_uppercase()),
-        good.replace(&epoch, &epoch_text(EPOCH + 1)),
+        good.replace(&publisher.to_string(), &other.to_string()),
+        good.replace(
+            &publisher.to_string(),
+            &publisher.to_string().to_uppercase(),
+        ),
+        good.replace(&epoch, &format_epoch(EPOCH + 1)),
         good.replace(r#""seq":1"#, r#""seq":2"#),
         good.replace(r#""seq":1"#, r#""seq":1.0"#),
         good.replace(r#""seq":1"#, r#""seq":"1""#),
@@ -47,23 +50,27 @@ fn an_event_that_says_otherwise_is_never_delivered() {
         format!("{good}{good}"),
         good[..good.len() - 1].into(),
     ];
-    for lie in lies {
+    for mismatch in mismatches {
         let mut builder = builder(1, LIMIT);
-        assert_eq!(builder.push(lie.as_bytes()), Push::Added);
+        assert_eq!(builder.push(mismatch.as_bytes()), Push::Added);
         let batch = finish(builder);
         let reference = Item::Reference {
-            size: lie.len() as u32,
-            hash: batch::hash(lie.as_bytes()),
+            size: mismatch.len() as u32,
+            hash: batch::hash(mismatch.as_bytes()),
         };
-        assert_eq!(open(TOPIC, &batch).unwrap().items, [reference], "{lie}");
+        assert_eq!(
+            open(TOPIC, &batch).unwrap().items,
+            [reference],
+            "{mismatch}"
+        );
         let item_at = batch.len() - 64 - 37;
         let raw = forged(&batch, |body| {
             body.truncate(item_at);
             body.push(0);
-            body.extend((lie.len() as u32).to_be_bytes());
-            body.extend(lie.as_bytes());
+            body.extend((mismatch.len() as u32).to_be_bytes());
+            body.extend(mismatch.as_bytes());
         });
-        assert_eq!(open(TOPIC, &raw), Err(NOT_THIS_EVENT), "{lie}");
+        assert_eq!(open(TOPIC, &raw), Err(NOT_THIS_EVENT), "{mismatch}");
     }
 }
 
@@ -123,22 +130,25 @@ fn parts_are_one_value_and_more_members_of_meta() {
         " 1",
         "tru",
     ] {
-        assert!(parts(detail.as_bytes(), b"}}"), "{detail}");
+        assert!(are_safe_parts(detail.as_bytes(), b"}}"), "{detail}");
     }
-    assert!(parts(deep(64).as_bytes(), b"}}"));
+    assert!(are_safe_parts(deep(64).as_bytes(), b"}}"));
     for tail in ["}}", r#","ts":1}}"#, r#","id":"}}","x":{"seq":[1]}}}"#] {
-        assert!(parts(b"1", tail.as_bytes()), "{tail}");
+        assert!(are_safe_parts(b"1", tail.as_bytes()), "{tail}");
     }
     for seq in [1, 10, MAX_SEQ] {
         let (detail, tail) = (&b"null"[..], &br#","ts":1}}"#[..]);
         let mut whole = Vec::new();
-        let template = Template::new(TOPIC, author().to_string(), epoch_text(EPOCH));
+        let template = Template::new(TOPIC, publisher().to_string(), format_epoch(EPOCH));
         template.join(&mut whole, detail, seq, tail);
-        let bytes = detail.len() + left_out(TOPIC, seq) + tail.len();
+        let bytes = detail.len() + omitted_bytes(TOPIC, seq) + tail.len();
         assert_eq!(whole.len(), bytes, "{}", whole.escape_ascii());
     }
-    assert_eq!(added(br#","ts":1,"id":"x"}}"#), br#""ts":1,"id":"x""#);
-    assert_eq!(added(b"}}"), b"");
+    assert_eq!(
+        extra_members(br#","ts":1,"id":"x"}}"#),
+        br#""ts":1,"id":"x""#
+    );
+    assert_eq!(extra_members(b"}}"), b"");
     for detail in [
         "",
         " ",
@@ -153,7 +163,7 @@ fn parts_are_one_value_and_more_members_of_meta() {
         r#"1,"type":"x""#,
         &deep(65),
     ] {
-        assert!(!parts(detail.as_bytes(), b"}}"), "{detail}");
+        assert!(!are_safe_parts(detail.as_bytes(), b"}}"), "{detail}");
     }
     for tail in [
         "",
@@ -174,14 +184,14 @@ fn parts_are_one_value_and_more_members_of_meta() {
         r#","\u0073eq":1}}"#,
         &format!(r#","x":{}}}}}"#, deep(65)),
     ] {
-        assert!(!parts(b"1", tail.as_bytes()), "{tail}");
+        assert!(!are_safe_parts(b"1", tail.as_bytes()), "{tail}");
     }
 }
 
 /// Any accepted detail and tail join into an event that agrees with its batch.
 #[test]
-fn what_parts_make_fits() {
-    let template = Template::new(TOPIC, author().to_string(), epoch_text(EPOCH));
+fn safe_parts_join_into_a_matching_event() {
+    let template = Template::new(TOPIC, publisher().to_string(), format_epoch(EPOCH));
     let pieces = [
         "1",
         "null",
@@ -202,16 +212,16 @@ fn what_parts_make_fits() {
     ];
     let (mut random, mut made) = (Random(7), 0);
     for _ in 0..200_000 {
-        let mut text = |most: usize| -> String {
-            (0..random.below(most))
+        let mut text = |max_len: usize| -> String {
+            (0..random.below(max_len))
                 .map(|_| *random.pick(&pieces))
                 .collect()
         };
         let (detail, tail) = (text(6), format!("{}}}}}", text(6)));
-        if parts(detail.as_bytes(), tail.as_bytes()) {
+        if are_safe_parts(detail.as_bytes(), tail.as_bytes()) {
             let mut whole = Vec::new();
             template.join(&mut whole, detail.as_bytes(), 1, tail.as_bytes());
-            assert!(template.fits(&whole, 1), "{detail} and {tail}");
+            assert!(template.matches(&whole, 1), "{detail} and {tail}");
             made += 1;
         }
     }
@@ -219,8 +229,8 @@ fn what_parts_make_fits() {
 }
 
 #[test]
-fn no_flipped_bit_is_opened() {
-    let head = batch::head(TOPIC, &secret(1), author(), EPOCH, 7, 9, [3; 32]).unwrap();
+fn a_batch_with_any_flipped_bit_is_rejected() {
+    let head = batch::head(TOPIC, &secret(1), publisher(), EPOCH, 7, 9, [3; 32]).unwrap();
     let large = "x".repeat(5_000);
     let events = batch_of(
         1,
@@ -241,7 +251,7 @@ fn no_flipped_bit_is_opened() {
 }
 
 #[test]
-fn no_cut_and_no_addition_is_opened() {
+fn a_truncated_or_extended_batch_is_rejected() {
     let batch = batch_of(1, &[event(1, "1"), event(2, "2")]);
     for length in 0..batch.len() {
         assert!(open(TOPIC, &batch[..length]).is_err(), "{length} bytes");
@@ -320,7 +330,7 @@ fn every_fault_has_its_name() {
 
 /// The inputs are random bytes, and valid batches that were mutated and signed again.
 #[test]
-fn whatever_the_bytes_are_the_answer_is_a_batch_or_a_fault() {
+fn arbitrary_bytes_give_a_batch_or_a_fault() {
     let mut random = Random(7);
     let good = batch_of(
         1,
@@ -365,10 +375,10 @@ fn whatever_the_bytes_are_the_answer_is_a_batch_or_a_fault() {
 
 /// The worst case for memory is the batch that leaves the most to the template.
 #[test]
-fn what_a_batch_makes_us_hold_follows_its_size() {
+fn decoded_memory_is_proportional_to_the_batch_size() {
     let longest = "a".repeat(255);
     let mut builder =
-        Builder::new(&longest, author(), EPOCH, 7, MAX_SEQ - 65_535, 1 << 22).unwrap();
+        Builder::new(&longest, publisher(), EPOCH, 7, MAX_SEQ - 65_535, 1 << 22).unwrap();
     while builder.push(event_of(&longest, builder.next_seq(), "1", "").as_bytes()) == Push::Added {}
     assert_eq!(builder.references(), 0);
     let batch = finish(builder);

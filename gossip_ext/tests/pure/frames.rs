@@ -8,7 +8,7 @@ use std::path::Path;
 const CORPUS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus/frames");
 
 #[test]
-fn no_input_of_the_corpus_upsets_the_decoder() {
+fn the_decoder_passes_the_fuzzing_corpus() {
     let mut replayed = 0;
     for entry in fs::read_dir(Path::new(CORPUS)).expect("the corpus is committed") {
         check::frames(&fs::read(entry.unwrap().path()).unwrap());
@@ -18,7 +18,7 @@ fn no_input_of_the_corpus_upsets_the_decoder() {
 }
 
 #[test]
-fn short_streams_of_every_kind_are_read_by_the_rules() {
+fn short_streams_decode_like_the_reference() {
     // With a limit of 2 and two cuts, vary each of eight bytes to cover every header from empty to too large.
     for place in 0..8 {
         for length in 0..=4 {

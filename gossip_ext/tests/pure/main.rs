@@ -9,11 +9,11 @@ mod check;
 #[path = "../../src/wire/mod.rs"]
 mod wire;
 
-mod batches;
 mod chains;
 mod faults;
 mod frames;
-mod paces;
+mod pacing;
+mod rig;
+mod round_trips;
 mod runs;
-mod sealing;
 mod tokens;

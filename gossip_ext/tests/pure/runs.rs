@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::batches::*;
+use crate::rig::*;
 use crate::wire::batch::{self, Builder, Push, hash};
 use crate::wire::run;
-use crate::wire::verify::{Fault, Memory};
+use crate::wire::verify::{BatchCache, Fault};
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 
@@ -25,7 +25,7 @@ fn chain(count: u64) -> Vec<Bytes> {
 /// Verifies the batches together, and returns the first sequence number or the fault of each.
 fn opened(run: &[&[u8]]) -> Vec<Result<u64, Fault>> {
     let run: Vec<_> = run.iter().map(|data| Some(*data)).collect();
-    let checked = run::open(TOPIC, &run, &mut Memory::default())
+    let checked = run::open(TOPIC, &run, &mut BatchCache::default())
         .into_iter()
         .map(Option::unwrap);
     let first = |one: run::Checked| one.opened.map(|opened| opened.header.first);
@@ -33,14 +33,14 @@ fn opened(run: &[&[u8]]) -> Vec<Result<u64, Fault>> {
 }
 
 /// Returns the batch with a corrupted signature.
-fn unsigned(data: &[u8]) -> Vec<u8> {
+fn with_bad_signature(data: &[u8]) -> Vec<u8> {
     let mut data = data.to_vec();
     *data.last_mut().unwrap() ^= 1;
     data
 }
 
 #[test]
-fn a_run_opens_as_its_batches_do_alone_in_any_order() {
+fn batches_verify_together_in_any_order() {
     let chain = chain(4);
     let forward: Vec<&[u8]> = chain.iter().map(|data| &**data).collect();
     assert_eq!(opened(&forward), [Ok(1), Ok(2), Ok(3), Ok(4)]);
@@ -49,12 +49,12 @@ fn a_run_opens_as_its_batches_do_alone_in_any_order() {
 }
 
 #[test]
-fn what_is_no_batch_keeps_its_place() {
+fn results_keep_the_positions_of_their_inputs() {
     let chain = chain(2);
     let checked = run::open(
         TOPIC,
         &[None, Some(&chain[0]), None, Some(b"x"), Some(&chain[1])],
-        &mut Memory::default(),
+        &mut BatchCache::default(),
     );
     let there: Vec<_> = checked.iter().map(Option::is_some).collect();
     assert_eq!(there, [false, true, false, true, true]);
@@ -62,26 +62,26 @@ fn what_is_no_batch_keeps_its_place() {
 }
 
 #[test]
-fn other_bytes_than_the_signer_named_are_not_vouched_for() {
+fn only_the_exact_previous_batch_is_vouched_for() {
     let chain = chain(3);
-    let forged = unsigned(&chain[1]);
+    let forged = with_bad_signature(&chain[1]);
     let run: [&[u8]; 3] = [&chain[0], &forged, &chain[2]];
     assert_eq!(opened(&run), [Ok(1), Err(Fault::BadSignature), Ok(3)]);
 }
 
 #[test]
-fn a_batch_that_does_not_hold_vouches_for_nobody() {
+fn an_invalid_batch_vouches_for_nothing() {
     let chain = chain(2);
-    let first = unsigned(&chain[0]);
+    let first = with_bad_signature(&chain[0]);
     let mut builder = builder(2, LIMIT);
     builder.push(event(2, "1").as_bytes());
-    let second = unsigned(&builder.finish(&secret(1), hash(&first)));
+    let second = with_bad_signature(&builder.finish(&secret(1), hash(&first)));
     assert_eq!(opened(&[&first, &second]), [Err(Fault::BadSignature); 2]);
 }
 
 #[test]
 fn nobody_vouches_for_batches_of_another_signer() {
-    let victim = unsigned(&chain(1)[0]);
+    let victim = with_bad_signature(&chain(1)[0]);
     let mut builder = Builder::new(TOPIC, secret(2).public(), EPOCH, 7, 2, LIMIT).unwrap();
     builder.push(b"1");
     let named = builder.finish(&secret(2), hash(&victim));
@@ -92,9 +92,9 @@ fn nobody_vouches_for_batches_of_another_signer() {
 }
 
 #[test]
-fn a_signature_that_was_vouched_for_is_not_looked_at() {
+fn the_signature_of_a_vouched_batch_is_not_checked() {
     // The skipped check is only observable if a signer vouches for its own batch with an invalid signature.
-    let first = unsigned(&chain(1)[0]);
+    let first = with_bad_signature(&chain(1)[0]);
     let mut builder = builder(2, LIMIT);
     builder.push(event(2, "1").as_bytes());
     let second = builder.finish(&secret(1), hash(&first));
@@ -105,126 +105,133 @@ fn a_signature_that_was_vouched_for_is_not_looked_at() {
 fn lone(number: u16) -> (PublicKey, Bytes) {
     let mut bytes = [0; 32];
     bytes[..2].copy_from_slice(&number.to_be_bytes());
-    let (secret, epoch) = (SecretKey::from_bytes(&bytes), batch::epoch_text(EPOCH));
-    let author = secret.public();
-    let mut builder = Builder::new(TOPIC, author, EPOCH, 1, 1, LIMIT).unwrap();
-    let meta = format!(r#"{{"author":"{author}","epoch":"{epoch}","seq":1}}"#);
+    let (secret, epoch) = (SecretKey::from_bytes(&bytes), batch::format_epoch(EPOCH));
+    let publisher = secret.public();
+    let mut builder = Builder::new(TOPIC, publisher, EPOCH, 1, 1, LIMIT).unwrap();
+    let meta = format!(r#"{{"author":"{publisher}","epoch":"{epoch}","seq":1}}"#);
     let event = format!(r#"{{"type":"{TOPIC}","detail":1,"meta":{meta}}}"#);
     assert_eq!(builder.push(event.as_bytes()), Push::Added);
-    (author, builder.finish(&secret, [0; 32]))
+    (publisher, builder.finish(&secret, [0; 32]))
 }
 
 #[test]
-fn a_key_that_is_remembered_or_forgotten_checks_the_same() {
-    let mut memory = Memory::default();
+fn cached_and_evicted_keys_verify_alike() {
+    let mut cache = BatchCache::default();
     for _ in 0..2 {
         for number in 0..300 {
             // There are more signers than the key cache holds.
-            let (author, data) = lone(number);
+            let (publisher, data) = lone(number);
             let mut opened = |data: &[u8]| {
-                let checked = run::open(TOPIC, &[Some(data)], &mut memory).pop().unwrap();
+                let checked = run::open(TOPIC, &[Some(data)], &mut cache).pop().unwrap();
                 checked.unwrap().opened.map(|opened| opened.header.clone())
             };
             let header = opened(&data).unwrap();
-            assert_eq!((header.signer, header.author), (author, author));
-            assert_eq!(opened(&unsigned(&data)), Err(Fault::BadSignature));
+            assert_eq!((header.signer, header.publisher), (publisher, publisher));
+            assert_eq!(opened(&with_bad_signature(&data)), Err(Fault::BadSignature));
         }
     }
 }
 
 /// The result depends only on the bytes, so one check serves all spokes of a process.
 #[test]
-fn a_signature_that_is_known_to_hold_is_not_looked_at_until_that_is_forgotten() {
-    let mut memory = Memory::default();
-    let (author, data) = lone(1);
-    let other = unsigned(&data);
-    let open = |memory: &mut Memory, data: &[u8]| {
-        let checked = run::open(TOPIC, &[Some(data)], memory).pop().unwrap();
-        checked.unwrap().opened.map(|opened| opened.header.author)
+fn a_verified_signature_is_not_checked_again_until_it_is_evicted() {
+    let mut cache = BatchCache::default();
+    let (publisher, data) = lone(1);
+    let other = with_bad_signature(&data);
+    let open = |cache: &mut BatchCache, data: &[u8]| {
+        let checked = run::open(TOPIC, &[Some(data)], cache).pop().unwrap();
+        checked
+            .unwrap()
+            .opened
+            .map(|opened| opened.header.publisher)
     };
     for _ in 0..2 {
-        assert_eq!(open(&mut memory, &other), Err(Fault::BadSignature));
+        assert_eq!(open(&mut cache, &other), Err(Fault::BadSignature));
     }
-    assert_eq!(open(&mut memory, &data), Ok(author));
-    assert!(memory.holds(&hash(&data)) && !memory.holds(&hash(&other)));
-    memory.held(hash(&other)); // a false entry, to show that the signature is not checked
-    assert_eq!(open(&mut memory, &other), Ok(author));
-    let mut wrong_topic = run::open("another", &[Some(&other)], &mut memory);
+    assert_eq!(open(&mut cache, &data), Ok(publisher));
+    assert!(cache.is_verified(&hash(&data)) && !cache.is_verified(&hash(&other)));
+    cache.mark_verified(hash(&other)); // a false entry, to show that the signature is not checked
+    assert_eq!(open(&mut cache, &other), Ok(publisher));
+    let mut wrong_topic = run::open("another", &[Some(&other)], &mut cache);
     let wrong_topic = wrong_topic.pop().unwrap().unwrap().opened;
     assert_eq!(wrong_topic, Err(Fault::WrongTopic));
     for number in 0..1_024_u64 {
-        memory.held(hash(&number.to_be_bytes()));
+        cache.mark_verified(hash(&number.to_be_bytes()));
     }
-    crowd_out(&mut memory);
-    assert_eq!(open(&mut memory, &other), Err(Fault::BadSignature));
+    evict_all(&mut cache);
+    assert_eq!(open(&mut cache, &other), Err(Fault::BadSignature));
 }
 
 /// Receives so many batches twice that all earlier ones are evicted from the cache.
-fn crowd_out(memory: &mut Memory) {
+fn evict_all(cache: &mut BatchCache) {
     for number in 2..66 {
         let (_, data) = lone(number);
-        run::open(TOPIC, &[Some(&data), Some(&data)], memory);
+        run::open(TOPIC, &[Some(&data), Some(&data)], cache);
     }
 }
 
 /// A cached batch is not decoded again.
 #[test]
-fn a_batch_that_comes_again_is_opened_once_for_all_that_follow() {
-    let mut memory = Memory::default();
+fn a_batch_is_cached_from_its_second_receipt() {
+    let mut cache = BatchCache::default();
     let (_, data) = lone(1);
-    let open = |topic: &str, memory: &mut Memory| {
-        let checked = run::open(topic, &[Some(&data)], memory).pop().unwrap();
+    let open = |topic: &str, cache: &mut BatchCache| {
+        let checked = run::open(topic, &[Some(&data)], cache).pop().unwrap();
         checked.unwrap().opened
     };
-    let first = open(TOPIC, &mut memory).unwrap();
-    assert_eq!(memory.kept(), (0, 0), "there may be one swarm alone");
-    let second = open(TOPIC, &mut memory).unwrap();
-    assert_eq!((memory.kept().0, &first), (1, &second));
-    let third = open(TOPIC, &mut memory).unwrap();
+    let first = open(TOPIC, &mut cache).unwrap();
+    assert_eq!(
+        cache.usage(),
+        (0, 0),
+        "a batch is not cached on first receipt"
+    );
+    let second = open(TOPIC, &mut cache).unwrap();
+    assert_eq!((cache.usage().0, &first), (1, &second));
+    let third = open(TOPIC, &mut cache).unwrap();
     assert!(Arc::ptr_eq(&second, &third) && !Arc::ptr_eq(&first, &second));
-    assert_eq!(open("another", &mut memory), Err(Fault::WrongTopic));
-    crowd_out(&mut memory);
-    let anew = open(TOPIC, &mut memory).unwrap();
-    assert!(!Arc::ptr_eq(&second, &anew));
-    assert_eq!(anew, second);
+    assert_eq!(open("another", &mut cache), Err(Fault::WrongTopic));
+    evict_all(&mut cache);
+    let restarted = open(TOPIC, &mut cache).unwrap();
+    assert!(!Arc::ptr_eq(&second, &restarted));
+    assert_eq!(restarted, second);
 }
 
 #[test]
-fn a_batch_that_is_kept_vouches_for_the_one_before_it() {
-    let mut memory = Memory::default();
-    let first = unsigned(&chain(1)[0]);
+fn a_cached_batch_vouches_for_its_predecessor() {
+    let mut cache = BatchCache::default();
+    let first = with_bad_signature(&chain(1)[0]);
     let mut builder = builder(2, LIMIT);
     builder.push(event(2, "1").as_bytes());
     let second = builder.finish(&secret(1), hash(&first));
-    let open = |memory: &mut Memory, run: &[Option<&[u8]>]| {
-        let checked = run::open(TOPIC, run, memory).remove(0).unwrap();
+    let open = |cache: &mut BatchCache, run: &[Option<&[u8]>]| {
+        let checked = run::open(TOPIC, run, cache).remove(0).unwrap();
         checked.opened.map(|opened| opened.header.first)
     };
     for _ in 0..2 {
-        assert_eq!(open(&mut memory, &[Some(&second)]), Ok(2));
+        assert_eq!(open(&mut cache, &[Some(&second)]), Ok(2));
     }
-    assert_eq!(memory.kept().0, 1);
-    assert_eq!(open(&mut memory, &[Some(&first)]), Err(Fault::BadSignature));
-    assert_eq!(open(&mut memory, &[Some(&first), Some(&second)]), Ok(1));
+    assert_eq!(cache.usage().0, 1);
+    assert_eq!(open(&mut cache, &[Some(&first)]), Err(Fault::BadSignature));
+    assert_eq!(open(&mut cache, &[Some(&first), Some(&second)]), Ok(1));
 }
 
 #[test]
-fn what_is_kept_is_bounded_in_number_and_in_bytes() {
-    let mut memory = Memory::default();
+fn the_cache_is_bounded_in_number_and_in_bytes() {
+    let mut cache = BatchCache::default();
     let detail = format!("\"{}\"", "x".repeat(60_000));
     let mut sizes = Vec::new();
     for seq in 1..200 {
         let mut builder = builder(seq, 65_000);
         assert_eq!(builder.push(event(seq, &detail).as_bytes()), Push::Added);
         let data = builder.finish(&secret(1), [0; 32]);
-        run::open(TOPIC, &[Some(&data), Some(&data)], &mut memory);
-        sizes.push(memory.kept());
+        run::open(TOPIC, &[Some(&data), Some(&data)], &mut cache);
+        sizes.push(cache.usage());
     }
     assert!(sizes.iter().all(|(_, bytes)| *bytes <= 2 * 1024 * 1024));
     assert_eq!(*sizes.last().unwrap(), (34, 34 * sizes[0].1));
     for number in 0..200 {
         let (_, data) = lone(number);
-        run::open(TOPIC, &[Some(&data), Some(&data)], &mut memory);
+        run::open(TOPIC, &[Some(&data), Some(&data)], &mut cache);
     }
-    assert_eq!(memory.kept().0, 64);
+    assert_eq!(cache.usage().0, 64);
 }

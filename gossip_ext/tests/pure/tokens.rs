@@ -8,7 +8,7 @@ fn key(byte: u8) -> SecretKey {
 }
 
 #[test]
-fn a_token_names_who_vouches_and_holds_for_its_guest_alone() {
+fn a_token_gives_its_sponsor_and_is_valid_only_for_its_guest() {
     let (owner, guest, stranger) = (key(1), key(2), key(3));
     let token = vouch(&owner, &guest.public());
     assert_eq!(sponsor(&token, &guest.public()), Some(owner.public()));
@@ -17,7 +17,7 @@ fn a_token_names_who_vouches_and_holds_for_its_guest_alone() {
 }
 
 #[test]
-fn nobody_vouches_in_the_name_of_another() {
+fn a_token_with_a_forged_sponsor_is_invalid() {
     let (owner, guest, stranger) = (key(1), key(2), key(3));
     let own = vouch(&stranger, &guest.public());
     let forged = own.replace(&stranger.public().to_string(), &owner.public().to_string());
@@ -25,7 +25,7 @@ fn nobody_vouches_in_the_name_of_another() {
 }
 
 #[test]
-fn what_is_no_token_is_nobodys_word() {
+fn a_malformed_token_has_no_sponsor() {
     let guest = key(2).public();
     let token = vouch(&key(1), &guest);
     let cases = [
@@ -45,7 +45,7 @@ fn what_is_no_token_is_nobodys_word() {
 }
 
 #[test]
-fn the_prober_of_a_key_is_always_the_same_and_another_one() {
+fn the_prober_key_is_deterministic_and_differs_from_its_owner() {
     assert_eq!(prober(&key(1)).public(), prober(&key(1)).public());
     assert_ne!(prober(&key(1)).public(), key(1).public());
     assert_ne!(prober(&key(1)).public(), prober(&key(2)).public());

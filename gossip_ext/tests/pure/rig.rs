@@ -5,12 +5,12 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 
-use crate::wire::batch::{self, Builder, Push, epoch_text};
+use crate::wire::batch::{self, Builder, Push, format_epoch};
 use crate::wire::verify::{Fault, Item, Opened, template};
 
 pub const TOPIC: &str = "plant.line-3.temperature";
 pub const EPOCH: u64 = 0x0123_4567_89ab_cdef;
-pub const LIMIT: usize = batch::usable(4_096);
+pub const LIMIT: usize = batch::max_payload_bytes(4_096);
 pub const CUT_SHORT: Fault = Fault::Malformed("it is cut short");
 pub const NOT_THIS_EVENT: Fault = Fault::Malformed("an event is not the one that its batch says");
 
@@ -40,16 +40,16 @@ pub fn secret(number: u8) -> SecretKey {
 }
 
 /// Returns the test publisher's key. It is cached, because deriving it costs more than all other work per event.
-pub fn author() -> PublicKey {
-    static AUTHOR: LazyLock<PublicKey> = LazyLock::new(|| secret(1).public());
-    *AUTHOR
+pub fn publisher() -> PublicKey {
+    static PUBLISHER: LazyLock<PublicKey> = LazyLock::new(|| secret(1).public());
+    *PUBLISHER
 }
 
 /// Formats an event as orjson writes it. `more` follows the sequence number.
 pub fn event_of(topic: &str, seq: u64, detail: &str, more: &str) -> String {
-    let (author, epoch) = (author(), epoch_text(EPOCH));
+    let (publisher, epoch) = (publisher(), format_epoch(EPOCH));
     format!(
-        r#"{{"type":"{topic}","detail":{detail},"meta":{{"author":"{author}","epoch":"{epoch}","seq":{seq}{more}}}}}"#
+        r#"{{"type":"{topic}","detail":{detail},"meta":{{"author":"{publisher}","epoch":"{epoch}","seq":{seq}{more}}}}}"#
     )
 }
 
@@ -58,7 +58,7 @@ pub fn event(seq: u64, detail: &str) -> String {
 }
 
 pub fn builder(first: u64, limit: usize) -> Builder {
-    Builder::new(TOPIC, author(), EPOCH, 7, first, limit).unwrap()
+    Builder::new(TOPIC, publisher(), EPOCH, 7, first, limit).unwrap()
 }
 
 pub fn finish(builder: Builder) -> Bytes {

@@ -1,19 +1,19 @@
 //! Round-trip tests of signed batches (`wire/batch.rs`, `wire/verify.rs` and `wire/event.rs`).
 
-use crate::batches::*;
-use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push, epoch_of, epoch_text};
+use crate::rig::*;
+use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push, format_epoch, parse_epoch};
 use crate::wire::verify::{Fault, Item, open};
 
 #[test]
-fn a_batch_comes_back_as_it_was() {
+fn a_batch_round_trips() {
     let sent: Vec<String> = (5..9)
         .map(|seq| event(seq, r#"{"celsius":21.5}"#))
         .collect();
     let opened = open(TOPIC, &batch_of(5, &sent)).unwrap();
     assert_eq!(messages(&opened), sent);
     let expected = Header {
-        signer: author(),
-        author: author(),
+        signer: publisher(),
+        publisher: publisher(),
         epoch: EPOCH,
         first: 5,
         started: 7,
@@ -24,13 +24,13 @@ fn a_batch_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_hub_signs_on_behalf_of_an_author() {
+fn a_hub_signs_on_behalf_of_a_publisher() {
     let mut builder = builder(1, LIMIT);
     builder.push(event(1, "1").as_bytes());
     let opened = open(TOPIC, &builder.finish(&secret(2), [0; 32])).unwrap();
     assert_eq!(
-        (opened.header.signer, opened.header.author),
-        (secret(2).public(), author())
+        (opened.header.signer, opened.header.publisher),
+        (secret(2).public(), publisher())
     );
 }
 
@@ -43,8 +43,8 @@ fn the_layout_is_that_of_version_1() {
     let batch = batch_of(3, &[message, raw.clone()]);
     let expected = [
         &[1, 0][..],
-        author().as_bytes(),
-        author().as_bytes(),
+        publisher().as_bytes(),
+        publisher().as_bytes(),
         &EPOCH.to_be_bytes(),
         &3_u64.to_be_bytes(),
         &7_u64.to_be_bytes(),
@@ -74,21 +74,43 @@ fn the_layout_is_that_of_version_1() {
 }
 
 #[test]
-fn a_head_tells_the_newest_number() {
+fn a_head_carries_the_latest_sequence_number() {
     for seq in [0, 1, MAX_SEQ] {
-        let head = batch::head(TOPIC, &secret(2), author(), EPOCH, 7, seq, [0; 32]).unwrap();
+        let head = batch::head(TOPIC, &secret(2), publisher(), EPOCH, 7, seq, [0; 32]).unwrap();
         let opened = open(TOPIC, &head).unwrap();
         assert_eq!((opened.header.kind, opened.header.first), (Kind::Head, seq));
         assert!(opened.items.is_empty());
     }
-    assert!(batch::head(TOPIC, &secret(2), author(), EPOCH, 7, MAX_SEQ + 1, [0; 32]).is_none());
-    assert!(batch::head(&"a".repeat(256), &secret(2), author(), EPOCH, 7, 1, [0; 32]).is_none());
+    assert!(
+        batch::head(
+            TOPIC,
+            &secret(2),
+            publisher(),
+            EPOCH,
+            7,
+            MAX_SEQ + 1,
+            [0; 32]
+        )
+        .is_none()
+    );
+    assert!(
+        batch::head(
+            &"a".repeat(256),
+            &secret(2),
+            publisher(),
+            EPOCH,
+            7,
+            1,
+            [0; 32]
+        )
+        .is_none()
+    );
 }
 
 #[test]
 fn epochs_have_one_spelling() {
     for epoch in [0, 1, EPOCH, u64::MAX] {
-        assert_eq!(epoch_of(&epoch_text(epoch)), Some(epoch));
+        assert_eq!(parse_epoch(&format_epoch(epoch)), Some(epoch));
     }
     for text in [
         "",
@@ -97,13 +119,13 @@ fn epochs_have_one_spelling() {
         "0123456789ABCDEF",
         "+123456789abcdef",
     ] {
-        assert_eq!(epoch_of(text), None, "{text}");
+        assert_eq!(parse_epoch(text), None, "{text}");
     }
 }
 
 /// The details and tails contain the template's own text: whole, truncated and nested.
 #[test]
-fn whatever_the_detail_holds_the_message_comes_back_the_same() {
+fn a_message_round_trips_whatever_its_detail_contains() {
     let mut random = Random(1);
     for round in 0..2_000 {
         let first = *random.pick(&[1, 9, 99, 1 << 32, MAX_SEQ - 9]);
@@ -128,7 +150,7 @@ fn whatever_the_detail_holds_the_message_comes_back_the_same() {
 
 /// The tail has 2 bytes for its length, the detail 4.
 #[test]
-fn a_long_detail_that_holds_its_own_words_still_leaves_out_what_it_can() {
+fn a_long_detail_that_contains_the_template_is_still_templated() {
     let inner = event(1, "1");
     let message = event(1, &format!(r#"[{inner},"{}"]"#, "x".repeat(70_000)));
     let mut builder = builder(1, 1 << 20);
@@ -149,7 +171,7 @@ fn value(random: &mut Random, seq: u64, depth: usize) -> String {
         r#""\u0000é\u2028""#.to_string(),
         format!(
             r#"",\"meta\":{{\"author\":\"{}\",\"seq\":{seq}}}""#,
-            author()
+            publisher()
         ),
     ];
     if depth == 0 || random.below(3) == 0 {
@@ -177,16 +199,16 @@ fn tail(random: &mut Random) -> String {
 }
 
 #[test]
-fn what_orjson_would_write_otherwise_goes_in_whole() {
-    let (author, epoch) = (author(), epoch_text(EPOCH));
-    let meta = format!(r#""meta":{{"author":"{author}","epoch":"{epoch}","seq":1}}"#);
+fn a_message_in_another_layout_is_stored_whole() {
+    let (publisher, epoch) = (publisher(), format_epoch(EPOCH));
+    let meta = format!(r#""meta":{{"author":"{publisher}","epoch":"{epoch}","seq":1}}"#);
     let topic = format!(r#""type":"{TOPIC}""#);
     for message in [
         format!(r#"{{ {topic} , "detail" : 1 , {meta} }}"#),
         format!("\n{{{meta},\t{topic},\"other\":[1,{{}},\"]\"]}}\r "),
         format!("{{{topic},{meta}}}"),
         format!(
-            r#"{{{topic},"detail":1,"meta":{{"seq":1,"epoch":"{epoch}","x":{{}},"author":"{author}"}}}}"#
+            r#"{{{topic},"detail":1,"meta":{{"seq":1,"epoch":"{epoch}","x":{{}},"author":"{publisher}"}}}}"#
         ),
         format!(r#"{{{topic},"detail":1,{meta},"more":1}}"#),
         event_of(TOPIC, 1, "1", &format!(r#","id":"{}""#, "x".repeat(70_000))),
@@ -199,7 +221,7 @@ fn what_orjson_would_write_otherwise_goes_in_whole() {
 }
 
 #[test]
-fn numbers_end_where_json_readers_lose_count() {
+fn sequence_numbers_end_at_the_largest_exact_json_integer() {
     let mut builder = builder(MAX_SEQ - 1, LIMIT);
     assert_eq!(
         builder.push(event(MAX_SEQ - 1, "1").as_bytes()),
@@ -218,17 +240,17 @@ fn numbers_end_where_json_readers_lose_count() {
     );
     for first in [0, MAX_SEQ + 1, u64::MAX] {
         assert!(
-            Builder::new(TOPIC, author(), EPOCH, 7, first, LIMIT).is_none(),
+            Builder::new(TOPIC, publisher(), EPOCH, 7, first, LIMIT).is_none(),
             "{first}"
         );
     }
 }
 
 #[test]
-fn an_event_of_exactly_the_room_goes_in_and_one_byte_more_by_reference() {
+fn an_event_that_just_fits_is_inline_and_one_byte_more_is_a_reference() {
     let empty = 123 + TOPIC.len() + 2 + 64;
-    let most = LIMIT - empty - (1 + 4 + 2) - 2 - "\"\"".len();
-    for (detail, inline) in [(most, true), (most + 1, false), (900 * 1024, false)] {
+    let max_len = LIMIT - empty - (1 + 4 + 2) - 2 - "\"\"".len();
+    for (detail, inline) in [(max_len, true), (max_len + 1, false), (900 * 1024, false)] {
         let message = event(1, &format!("\"{}\"", "x".repeat(detail)));
         let mut builder = builder(1, LIMIT);
         assert_eq!(builder.push(message.as_bytes()), Push::Added);
@@ -295,23 +317,23 @@ fn a_full_batch_is_left_as_it_was_and_the_next_takes_the_event() {
 }
 
 #[test]
-fn a_limit_that_takes_no_reference_makes_no_builder() {
+fn a_limit_too_small_for_a_reference_gives_no_builder() {
     let longest = "a".repeat(255);
     for topic in ["t", TOPIC, &longest] {
         let least = 123 + topic.len() + 2 + 37 + 64;
-        assert!(Builder::new(topic, author(), EPOCH, 7, 1, least - 1).is_none());
-        let mut builder = Builder::new(topic, author(), EPOCH, 7, 1, least).unwrap();
+        assert!(Builder::new(topic, publisher(), EPOCH, 7, 1, least - 1).is_none());
+        let mut builder = Builder::new(topic, publisher(), EPOCH, 7, 1, least).unwrap();
         assert_eq!(builder.push(&[b'x'; 1_000]), Push::Added);
         assert_eq!(builder.push(&[b'x'; 1_000]), Push::Full);
         let batch = finish(builder);
         assert_eq!(batch.len(), least);
         assert_eq!(open(topic, &batch).unwrap().items.len(), 1);
     }
-    assert!(Builder::new(&"a".repeat(256), author(), EPOCH, 7, 1, LIMIT).is_none());
+    assert!(Builder::new(&"a".repeat(256), publisher(), EPOCH, 7, 1, LIMIT).is_none());
 }
 
 #[test]
-fn a_batch_counts_to_65535() {
+fn a_batch_holds_at_most_65535_events() {
     let mut builder = builder(1, 1 << 22);
     for seq in 1..=65_535 {
         assert_eq!(builder.push(event(seq, "0").as_bytes()), Push::Added);
