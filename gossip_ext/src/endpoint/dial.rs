@@ -137,7 +137,7 @@ fn dial_error(error: &ConnectError, target: &str) -> (&'static str, Option<u64>,
         Some(ConnectionError::ConnectionClosed(close))
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
         {
-            let text = "it is stopping, or takes no connections";
+            let text = "the peer is stopping or accepts no connections";
             ("unreachable", None, format!("{target}: {text}"))
         }
         Some(ConnectionError::LocallyClosed) => {

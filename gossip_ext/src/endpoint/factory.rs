@@ -260,7 +260,9 @@ fn bind_error(address: SocketAddr, error: &BindError) -> Error {
             "another process uses that port; choose another, or 0 for a free one"
         }
         std::io::ErrorKind::AddrNotAvailable => "this machine has no such address",
-        std::io::ErrorKind::PermissionDenied => "ports below 1024 need a privilege",
+        std::io::ErrorKind::PermissionDenied => {
+            "ports below 1024 require root or CAP_NET_BIND_SERVICE"
+        }
         _ => "",
     };
     Error::Bind(

@@ -12,7 +12,12 @@ pub fn secret(bytes: &[u8]) -> Result<SecretKey> {
     bytes
         .try_into()
         .map(|array: [u8; 32]| SecretKey::from_bytes(&array))
-        .map_err(|_| Error::Value(format!("a secret key has 32 bytes, not {}", bytes.len())))
+        .map_err(|_| {
+            Error::Value(format!(
+                "a secret key must be 32 bytes, not {}",
+                bytes.len()
+            ))
+        })
 }
 
 /// Parses a NodeId from hex digits. iroh's own parser also accepts base32, which would give one peer two ids.

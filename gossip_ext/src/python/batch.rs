@@ -26,7 +26,7 @@ pub fn topic_id<'py>(
 ) -> Result<Bound<'py, PyBytes>> {
     let secret = realm_secret.try_into().map_err(|_| {
         let size = realm_secret.len();
-        Error::Value(format!("a realm's secret has 32 bytes, not {size}"))
+        Error::Value(format!("the cluster secret must be 32 bytes, not {size}"))
     })?;
     let mut hasher = blake3::Hasher::new_keyed(secret);
     for part in [CONTEXT, topic.as_bytes(), &[0], &generation.to_be_bytes()] {
@@ -116,11 +116,13 @@ pub fn open_batch<'py>(
     let opened = verify::open(topic, data).map_err(Error::value)?;
     let header = opened.header;
     if header.kind == Kind::Head {
-        return Err(Error::value("malformed: it is a head, and holds no events"));
+        return Err(Error::value(
+            "malformed: the batch is a head and has no events",
+        ));
     }
     if header.signer != header.publisher && !hubs.contains(&header.signer) {
         return Err(Error::value(
-            "not_allowed: its signer is neither its author nor a hub",
+            "not_allowed: the batch's signer is neither its publisher nor a hub",
         ));
     }
     let template = verify::template(topic, &header);

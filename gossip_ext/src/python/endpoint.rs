@@ -63,7 +63,7 @@ fn parse_event_format(name: &str) -> Result<EventFormat> {
         "parts" => Ok(EventFormat::Parts),
         "count" => Ok(EventFormat::Count),
         _ => Err(Error::Value(format!(
-            "events are told as frames, parts or count, not {name:?}"
+            "events must be \"frames\", \"parts\" or \"count\", not {name:?}"
         ))),
     }
 }
@@ -88,7 +88,7 @@ impl Bind {
             Self::Several(addresses) => addresses,
         };
         match parse_all("ip:port to bind", &texts)? {
-            none if none.is_empty() => Err(Error::value("bind: there is no address")),
+            none if none.is_empty() => Err(Error::value("bind must contain at least one address")),
             addresses => Ok(addresses),
         }
     }
@@ -135,7 +135,9 @@ impl Endpoint {
         receive_limit: Option<usize>,
     ) -> Result<Self> {
         if u32::try_from(max_frame_bytes).is_err() || max_frame_bytes == 0 {
-            return Err(Error::value("max_frame_bytes must be 1 to 4294967295"));
+            return Err(Error::Value(format!(
+                "max_frame_bytes must be 1 to 4294967295, not {max_frame_bytes}"
+            )));
         }
         let gossips = gossip_message_bytes != 0;
         if gossips && !MESSAGE_BYTES_RANGE.contains(&gossip_message_bytes) {

@@ -31,7 +31,7 @@ impl Relay {
         let tls = match (tls_cert, tls_key) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
-            _ => return Err(Error::value("tls_cert and tls_key go together")),
+            _ => return Err(Error::value("tls_cert and tls_key must be given together")),
         };
         let allow = public_set(&allow)?;
         py.detach(|| RelayServer::start(bind, tls, open, allow))

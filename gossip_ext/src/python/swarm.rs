@@ -91,13 +91,15 @@ impl Swarm {
     /// Validates the arguments, joins the swarm and starts its tasks.
     pub fn join(endpoint: &Arc<EndpointState>, gossip: Arc<Gossip>, join: Join) -> Result<Self> {
         let core = &endpoint.core;
-        let id: [u8; 32] =
-            join.id.as_slice().try_into().map_err(|_| {
-                Error::Value(format!("a swarm id has 32 bytes, not {}", join.id.len()))
-            })?;
+        let id: [u8; 32] = join.id.as_slice().try_into().map_err(|_| {
+            Error::Value(format!(
+                "a swarm id must be 32 bytes, not {}",
+                join.id.len()
+            ))
+        })?;
         if join.topic.is_empty() || join.topic.len() > MAX_TOPIC_BYTES {
             return Err(Error::Value(format!(
-                "a topic has 1 to {MAX_TOPIC_BYTES} bytes, not {}",
+                "a topic name must be 1 to {MAX_TOPIC_BYTES} bytes, not {}",
                 join.topic.len()
             )));
         }

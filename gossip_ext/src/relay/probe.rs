@@ -105,7 +105,7 @@ impl Prober {
     async fn dial_owner(&self, url: &RelayUrl, limit: Duration) -> std::result::Result<(), String> {
         let endpoint = match self.endpoint().await {
             Ok(endpoint) => endpoint,
-            Err(error) => return Err(format!("the probe could not be made: {error:?}")),
+            Err(error) => return Err(format!("the probe could not be started: {error:?}")),
         };
         let config = RelayConfig::new(url.clone(), None).with_auth_token(self.token.clone());
         endpoint.insert_relay(url.clone(), Arc::new(config)).await;

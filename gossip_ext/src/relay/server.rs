@@ -48,7 +48,7 @@ fn load_certificate(cert: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>> {
     let chain = certificates(cert).map_err(|error| prefixed("tls_cert", error))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         Error::Value(format!(
-            "tls_key: there is no PEM private key in it ({error})"
+            "tls_key: the file contains no PEM private key ({error})"
         ))
     })?;
     CertifiedKey::from_der(chain, key, &ring::default_provider())
@@ -154,7 +154,7 @@ fn bind_error(address: SocketAddr, error: &SpawnError) -> Error {
                     "this machine has no such address".to_owned()
                 }
                 std::io::ErrorKind::PermissionDenied => {
-                    "ports below 1024 need a privilege".to_owned()
+                    "ports below 1024 require root or CAP_NET_BIND_SERVICE".to_owned()
                 }
                 _ => io.to_string(),
             };
@@ -231,7 +231,9 @@ impl RelayServer {
     pub fn certify(&self, tls_cert: &[u8], tls_key: &[u8]) -> Result<()> {
         let fresh = load_certificate(tls_cert, tls_key)?;
         let Some(certificate) = &self.certificate else {
-            return Err(Error::value("this relay runs without TLS"));
+            return Err(Error::value(
+                "cannot replace the certificate: this relay was started without TLS",
+            ));
         };
         *certificate
             .0

@@ -10,9 +10,9 @@ use crate::runtime::error::{Error, Result};
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     let found = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>();
     match found {
-        Ok(found) if found.is_empty() => Err(Error::value("there is no PEM certificate in it")),
+        Ok(found) if found.is_empty() => Err(Error::value("the file contains no PEM certificate")),
         Ok(found) => Ok(found),
-        Err(error) => Err(Error::Value(format!("not PEM: {error}"))),
+        Err(error) => Err(Error::Value(format!("the file is not valid PEM: {error}"))),
     }
 }
 

@@ -100,13 +100,13 @@ pub fn split<'a>(
 pub fn open(topic: &str, message: &Bytes) -> Result<Chunk, Fault> {
     let parts = message.split_last_chunk::<SIGNATURE_BYTES>();
     let Some((body, signature)) = parts.filter(|(body, _)| body.len() > HEADER_BYTES) else {
-        return Err(Fault::Malformed("the chunk is cut short"));
+        return Err(Fault::Malformed("the chunk is truncated"));
     };
     let mut header = &body[2..HEADER_BYTES];
     let bytes = |header: &mut &[u8]| std::array::from_fn::<_, HASH_BYTES, _>(|_| header.get_u8());
     let key = |bytes| {
         PublicKey::from_bytes(&bytes)
-            .map_err(|_| Fault::Malformed("the chunk's signer or author is not a key"))
+            .map_err(|_| Fault::Malformed("the chunk's signer or publisher is not a valid key"))
     };
     let event = EventId {
         signer: key(bytes(&mut header))?,

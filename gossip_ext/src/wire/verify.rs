@@ -41,8 +41,8 @@ impl std::fmt::Display for Fault {
         let name = self.name();
         match self {
             Self::Malformed(what) => write!(out, "{name}: {what}"),
-            Self::WrongTopic => write!(out, "{name}: the batch is another topic's"),
-            Self::BadSignature => write!(out, "{name}: the signature is not the signer's"),
+            Self::WrongTopic => write!(out, "{name}: the batch belongs to another topic"),
+            Self::BadSignature => write!(out, "{name}: the signature was not made by the signer"),
         }
     }
 }
@@ -216,7 +216,7 @@ pub fn open_vouched(
     vouched: impl FnOnce(&PublicKey) -> bool,
 ) -> Result<Opened, Fault> {
     let Some((body, signature)) = data.split_last_chunk::<SIGNATURE_BYTES>() else {
-        return Err(Fault::Malformed("it is cut short"));
+        return Err(Fault::Malformed("the batch is truncated"));
     };
     let mut reader = Reader(body);
     let (header, signer) = reader.header(cache)?;
@@ -256,7 +256,7 @@ fn items(topic: &str, header: &Header, forms: &[Form<'_>]) -> Result<Vec<Item>, 
         let whole = tail_at.is_none() && !matches!(form, Form::Reference { .. });
         if whole && !template.matches(&out[start..], seq) {
             return Err(Fault::Malformed(
-                "an event is not the one that its batch says",
+                "an event contradicts the header of its batch",
             ));
         }
         cuts.push((out.len() - start, tail_at));
@@ -293,7 +293,7 @@ impl<'a> Reader<'a> {
         let (taken, rest) = self
             .0
             .split_at_checked(count)
-            .ok_or(Fault::Malformed("it is cut short"))?;
+            .ok_or(Fault::Malformed("the batch is truncated"))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -302,7 +302,7 @@ impl<'a> Reader<'a> {
         let (taken, rest) = self
             .0
             .split_first_chunk()
-            .ok_or(Fault::Malformed("it is cut short"))?;
+            .ok_or(Fault::Malformed("the batch is truncated"))?;
         self.0 = rest;
         Ok(*taken)
     }
@@ -320,20 +320,20 @@ impl<'a> Reader<'a> {
     }
 
     fn key(&mut self, cache: &mut BatchCache) -> Result<VerifyingKey, Fault> {
-        cache
-            .parsed_key(self.array()?)
-            .ok_or(Fault::Malformed("its signer or author is no key"))
+        cache.parsed_key(self.array()?).ok_or(Fault::Malformed(
+            "the signer or publisher is not a valid key",
+        ))
     }
 
     /// Reads the header, and returns it with the signer's parsed key.
     fn header(&mut self, cache: &mut BatchCache) -> Result<(Header, VerifyingKey), Fault> {
         if self.array()? != [VERSION] {
-            return Err(Fault::Malformed("its version is not 1"));
+            return Err(Fault::Malformed("the batch version is not 1"));
         }
         let kind = match self.array()? {
             [0] => Kind::Events,
             [1] => Kind::Head,
-            _ => return Err(Fault::Malformed("its kind is unknown")),
+            _ => return Err(Fault::Malformed("the batch kind is unknown")),
         };
         let signer = self.key(cache)?;
         let header = Header {
@@ -361,17 +361,21 @@ impl<'a> Reader<'a> {
             Kind::Head => count == 0,
         };
         if !valid || last.is_none_or(|last| last > MAX_SEQ) {
-            return Err(Fault::Malformed("its numbers cannot be"));
+            return Err(Fault::Malformed(
+                "the event count or sequence numbers are invalid",
+            ));
         }
         if count > self.0.len() / RAW_BYTES {
-            return Err(Fault::Malformed("it is cut short"));
+            return Err(Fault::Malformed("the batch is truncated"));
         }
         let mut forms = Vec::with_capacity(count);
         for _ in 0..count {
             forms.push(self.form()?);
         }
         if !self.0.is_empty() {
-            return Err(Fault::Malformed("there are bytes after its events"));
+            return Err(Fault::Malformed(
+                "the batch has trailing bytes after its events",
+            ));
         }
         Ok(forms)
     }

@@ -271,34 +271,37 @@ fn every_fault_has_its_name() {
     };
     let malformed = |what| Err(Fault::Malformed(what));
     assert_eq!(open(TOPIC, b""), Err(CUT_SHORT));
-    assert_eq!(replaced(0, &[2]), malformed("its version is not 1"));
-    assert_eq!(replaced(1, &[2]), malformed("its kind is unknown"));
+    assert_eq!(replaced(0, &[2]), malformed("the batch version is not 1"));
+    assert_eq!(replaced(1, &[2]), malformed("the batch kind is unknown"));
     assert_eq!(
         replaced(1, &[1]),
-        malformed("its numbers cannot be"),
+        malformed("the event count or sequence numbers are invalid"),
         "a head with events"
     );
     assert_eq!(
         replaced(2, &[2; 32]),
-        malformed("its signer or author is no key")
+        malformed("the signer or publisher is not a valid key")
     );
     assert_eq!(
         replaced(34, &[2; 32]),
-        malformed("its signer or author is no key")
+        malformed("the signer or publisher is not a valid key")
     );
     assert_eq!(
         replaced(74, &[0; 8]),
-        malformed("its numbers cannot be"),
+        malformed("the event count or sequence numbers are invalid"),
         "seq 0"
     );
     assert_eq!(
         replaced(74, &(MAX_SEQ + 1).to_be_bytes()),
-        malformed("its numbers cannot be")
+        malformed("the event count or sequence numbers are invalid")
     );
-    assert_eq!(replaced(74, &[0xff; 8]), malformed("its numbers cannot be"));
+    assert_eq!(
+        replaced(74, &[0xff; 8]),
+        malformed("the event count or sequence numbers are invalid")
+    );
     assert_eq!(
         replaced(count_at, &[0, 0]),
-        malformed("its numbers cannot be")
+        malformed("the event count or sequence numbers are invalid")
     );
     assert_eq!(replaced(count_at, &[0, 2]), Err(CUT_SHORT));
     assert_eq!(replaced(count_at, &[0xff, 0xff]), Err(CUT_SHORT));
@@ -309,7 +312,7 @@ fn every_fault_has_its_name() {
     assert_eq!(replaced(count_at + 3, &[0xff; 4]), Err(CUT_SHORT));
     assert_eq!(
         open(TOPIC, &forged(&good, |body| body.push(0))),
-        malformed("there are bytes after its events")
+        malformed("the batch has trailing bytes after its events")
     );
     assert_eq!(open(&TOPIC.to_uppercase(), &good), Err(Fault::WrongTopic));
     assert_eq!(open("plant", &good), Err(Fault::WrongTopic));

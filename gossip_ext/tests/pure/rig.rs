@@ -11,8 +11,8 @@ use crate::wire::verify::{Fault, Item, Opened, template};
 pub const TOPIC: &str = "plant.line-3.temperature";
 pub const EPOCH: u64 = 0x0123_4567_89ab_cdef;
 pub const LIMIT: usize = batch::max_payload_bytes(4_096);
-pub const CUT_SHORT: Fault = Fault::Malformed("it is cut short");
-pub const NOT_THIS_EVENT: Fault = Fault::Malformed("an event is not the one that its batch says");
+pub const CUT_SHORT: Fault = Fault::Malformed("the batch is truncated");
+pub const NOT_THIS_EVENT: Fault = Fault::Malformed("an event contradicts the header of its batch");
 
 /// A SplitMix64 generator, so that every run uses the same numbers.
 pub struct Random(pub u64);

@@ -236,7 +236,9 @@ fn sequence_numbers_end_at_the_largest_exact_json_integer() {
     });
     assert_eq!(
         open(TOPIC, &beyond),
-        Err(Fault::Malformed("its numbers cannot be"))
+        Err(Fault::Malformed(
+            "the event count or sequence numbers are invalid"
+        ))
     );
     for first in [0, MAX_SEQ + 1, u64::MAX] {
         assert!(
