@@ -135,8 +135,8 @@ impl<'a, H: Host> Node<'a, H> {
         self.handle(InEvent::Command(Command::Broadcast(content, Scope::Swarm)));
     }
 
-    /// Sends a chunk to the whole swarm, as if this node only forwarded it. Released versions know no chunks: they forward
-    /// them like anything else, but disconnect a neighbour that is their origin.
+    /// Sends a chunk to the whole swarm, as if this node only forwarded it. Released versions know no chunks: they
+    /// forward them like anything else, but disconnect a neighbour that is their origin.
     pub fn broadcast_chunk(&mut self, content: &Bytes) {
         if let Some(message) = message::from_origin(content) {
             self.handle(InEvent::RecvMessage(self.host.node_id(), message));
