@@ -77,7 +77,8 @@ class FanOut:
         self._acks_due.pop(state.topic, None)
         if state.ring.blocked or state.acks_withheld:
             return
-        state.ingress.on_acknowledged(state.unacked)
+        if not state.ingress.is_direct:
+            state.ingress.on_acknowledged(state.unacked)
         state.unacked = 0
         for head in state.ring.newly_ackable():
             self.ack(state, *head)
@@ -88,7 +89,7 @@ class FanOut:
         if peer is None:
             return
         detail = {"topic": state.topic, "epoch": epoch, "seq": seq}
-        if (window := state.ingress.window((publisher, epoch), seq)) is not None:
+        if not state.ingress.is_direct and (window := state.ingress.window((publisher, epoch), seq)) is not None:
             detail["window"] = window
         if state.durable:
             detail["durable"] = True

@@ -83,6 +83,8 @@ class LaggingSubscribers:
         """Recent repair replies with their expiry times, by topic, publisher, epoch and range."""
         self._packed: dict[tuple[TopicState, int, int], ext.Frames] = {}
         """Framed batches that lagging subscribers share, by topic, first topic index and number of events."""
+        self.has_caches = False
+        """Whether any repair reply or shared batch is cached, so that `expire_caches` has work to do."""
         self.topics: dict[TopicState, None] = {}
         """Topics that have lagging subscribers or reservations, whose backpressure budgets must be checked as time
         passes."""
@@ -265,6 +267,7 @@ class LaggingSubscribers:
             while len(self._packed) >= MAX_PACKED_BATCHES:
                 del self._packed[next(iter(self._packed))]
             packed = self._packed[key] = self._transport.pack(frames)
+            self.has_caches = True
         return ReadBatch(packed, events)
 
     def _count_read(self, state: TopicState, events: int, *, repaired: bool = True) -> None:
@@ -440,6 +443,7 @@ class LaggingSubscribers:
             while len(self._repair_cache) >= MAX_CACHED_REPAIRS:
                 del self._repair_cache[next(iter(self._repair_cache))]
             self._repair_cache[key] = self._clock.monotonic() + REPAIR_CACHE_TTL, reply
+            self.has_caches = True
         return reply
 
     def _begin_frames(self, state: TopicState, publisher: str, epoch: str, asked: int) -> list[bytes]:
@@ -459,6 +463,7 @@ class LaggingSubscribers:
         now = self._clock.monotonic() if self._repair_cache else 0.0
         while self._repair_cache and self._repair_cache[oldest := next(iter(self._repair_cache))][0] <= now:
             del self._repair_cache[oldest]
+        self.has_caches = bool(self._packed or self._repair_cache)
 
     def release_acks(self) -> None:
         """Release the acknowledgements that lagging subscribers no longer block.

@@ -68,7 +68,8 @@ class IngressHandler:
     name = "stream"
     """The topic's delivery mode, as shown in metrics and listings."""
     is_direct = False
-    """Whether events go straight to the ring, with no swarm in between."""
+    """Whether events go straight to the ring, with no swarm in between. Such a handler has no send window, and is not
+    told of acknowledgements."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
         """Accept an event that arrived on its publisher's connection, or refuse it by raising TopicError."""

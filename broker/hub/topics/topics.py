@@ -398,7 +398,8 @@ class Topics(Component, StoreListener):
         registry, lagging = self._registry, self.lagging
         if lagging.replies:
             lagging.send_replies()
-        lagging.expire_caches()
+        if lagging.has_caches:
+            lagging.expire_caches()
         if self._ingress.dirty:
             for state in self._ingress.take_dirty():
                 if self.by_name.get(state.topic) is not state:
