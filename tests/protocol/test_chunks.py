@@ -1,4 +1,4 @@
-"""Messages in parts: each fits, nothing is lost, and what was put together is what was cut."""
+"""Splitting and reassembling large control messages: each chunk fits in a frame, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ CUT = ("list", "other", "map")
 
 
 @given(DETAILS, st.integers(256, 2_048))
-def test_each_part_fits_and_together_they_are_the_whole(detail: dict[str, Any], most: int) -> None:
-    frames = split_message("x", detail, most, cut=CUT, first=MORE)
-    assert all(len(frame) <= most for frame in frames)
+def test_each_chunk_fits_and_reassembly_restores_the_message(detail: dict[str, Any], max_bytes: int) -> None:
+    frames = split_message("x", detail, max_bytes, cut=CUT, first=MORE)
+    assert all(len(frame) <= max_bytes for frame in frames)
     gathered = ChunkAssembler(1_000)
     *some, last = [gathered.add(decode(frame).detail) for frame in frames]
     assert not any(some)
@@ -34,23 +34,23 @@ def test_each_part_fits_and_together_they_are_the_whole(detail: dict[str, Any], 
 
 
 @given(DETAILS)
-def test_what_fits_stays_as_it_is(detail: dict[str, Any]) -> None:
+def test_a_message_that_fits_is_not_split(detail: dict[str, Any]) -> None:
     assert split_message("x", detail, 1 << 20, cut=CUT, first=MORE) == [encode("x", detail)]
 
 
 @given(DETAILS)
-def test_what_no_cut_makes_small_enough_is_one_entry_a_part(detail: dict[str, Any]) -> None:
+def test_a_message_that_can_never_fit_is_split_into_single_entries(detail: dict[str, Any]) -> None:
     frames = split_message("x", detail, 1, cut=CUT)
     assert all(sum(len(decode(frame).detail[key]) for key in CUT) <= 1 for frame in frames)
 
 
-def test_only_the_first_part_begins_anew() -> None:
+def test_the_rest_fields_apply_to_all_chunks_but_the_first() -> None:
     frames = split_message("x", {"list": ["a" * 20] * 50, "full": True}, 300, cut=("list",), rest={"full": False})
     assert [decode(frame).detail["full"] for frame in frames] == [True, *[False] * (len(frames) - 1)]
     assert len(frames) > 2
 
 
-def test_what_is_held_is_bounded() -> None:
+def test_reassembly_is_bounded() -> None:
     gathered = ChunkAssembler(10)
     assert gathered.add({"list": [1] * 6, **MORE}) is None
     with pytest.raises(ValueError, match="more than 10"):

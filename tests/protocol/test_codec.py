@@ -1,4 +1,4 @@
-"""Bytes to messages and back, and the splitting of streams: whatever the bytes are, a result or one FrameError."""
+"""Encoding, decoding and frame splitting. Any input gives either a result or one FrameError."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from broker.protocol.codec import (
     frame,
     request_id_of,
 )
+from tests.protocol.topics.internals_rig import buffered_bytes
 
 READABLE = {16, 19, 20, 21, 22}
 
@@ -47,7 +48,7 @@ def nested(levels: int, value: Any = 1) -> Any:
     return value
 
 
-def tried(data: bytes) -> tuple[int | None, Message | None]:
+def try_decode(data: bytes) -> tuple[int | None, Message | None]:
     try:
         return None, decode(data)
     except FrameError as error:
@@ -55,20 +56,20 @@ def tried(data: bytes) -> tuple[int | None, Message | None]:
 
 
 @given(st.text(), json, st.none() | st.dictionaries(st.text(), json, max_size=3))
-def test_what_is_written_is_read(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
+def test_encoding_and_decoding_round_trips(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
     assert decode(encode(type, detail, meta)) == Message(type, detail, meta)
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_give_a_message_or_one_frame_error(data: bytes) -> None:
-    code, message = tried(data)
+    code, message = try_decode(data)
     assert (message is None) == (code in READABLE)
     assert message is None or isinstance(message.type, str)
 
 
 @given(json)
 def test_any_json_gives_a_message_or_one_frame_error(value: Any) -> None:
-    code, message = tried(orjson.dumps(value))
+    code, message = try_decode(orjson.dumps(value))
     if message is None:
         assert code == (22 if isinstance(value, dict) else 21)
     else:
@@ -117,7 +118,7 @@ def test_meta_that_is_not_an_object_is_none(meta: bytes) -> None:
     assert decode(b'{"type":"a","meta":' + meta + b"}").meta is None
 
 
-def test_what_is_just_nested_enough_can_be_written_again_with_more_around_it() -> None:
+def test_a_message_at_the_nesting_limit_can_be_wrapped_and_encoded_again() -> None:
     deep = nested(MAX_NESTING - 1)  # the message's own object is a level
     message = decode(encode("a", deep))
     encode_again("listing", {"output": [[message.detail]]})
@@ -132,7 +133,7 @@ def test_brackets_in_strings_are_not_nesting() -> None:
 
 
 @pytest.mark.parametrize("levels", [MAX_NESTING, MAX_NESTING + 3, 5_000])
-def test_what_no_peer_would_read_is_not_written(levels: int) -> None:
+def test_a_message_that_no_peer_could_decode_is_not_encoded(levels: int) -> None:
     with pytest.raises(ValueError, match="nested deeper than 250 levels"):
         encode("a", nested(levels))
 
@@ -146,7 +147,7 @@ def test_a_call_without_a_request_id_is_a_bad_message(detail: Any) -> None:
     assert caught.value.close_code == 24
 
 
-def test_a_request_id_has_a_longest() -> None:
+def test_a_request_id_has_a_maximum_length() -> None:
     assert request_id_of({"requestId": "x" * MAX_REQUEST_ID}, "call.error") == "x" * MAX_REQUEST_ID
     with pytest.raises(FrameError, match="1 to 128"):
         request_id_of({"requestId": "x" * (MAX_REQUEST_ID + 1)}, "call.error")
@@ -161,7 +162,7 @@ def cut(data: bytes, at: list[int]) -> list[bytes]:
 
 
 def read(chunks: list[bytes], limit: int = 100) -> tuple[list[bytes], int | None]:
-    """The frames, and the close code that the stream ended with."""
+    """Return the frames of a stream, and the close code with which it ended."""
     reader, frames = FrameReader(limit), []
     try:
         for chunk in chunks:
@@ -207,7 +208,7 @@ def test_a_reader_holds_less_than_a_frame() -> None:
     for _ in range(1_000):
         reader.feed(frame(b"x" * 100) + frame(b"y" * 50)[:30])
         reader.feed(frame(b"y" * 50)[30:])
-        assert len(reader._buffer) <= 104
+        assert len(buffered_bytes(reader)) <= 104
 
 
 @pytest.mark.parametrize("payload", [b""])
@@ -216,7 +217,7 @@ def test_an_empty_frame_is_not_written(payload: bytes) -> None:
         frame(payload)
 
 
-def test_a_message_is_read_as_what_the_caller_wants_it_to_be() -> None:
+def test_a_message_is_decoded_into_the_requested_class() -> None:
     written = encode("a.b", [1], {"author": "x", "seq": 7})
     event = decode(written, Event)
     assert type(event) is Event
@@ -226,13 +227,13 @@ def test_a_message_is_read_as_what_the_caller_wants_it_to_be() -> None:
 
 
 @given(st.lists(st.tuples(st.text(), json, st.dictionaries(st.text(), json, max_size=3)), max_size=5))
-def test_a_batch_is_read_as_its_messages_are(said: list[tuple[str, Any, dict[str, Any]]]) -> None:
+def test_a_batch_decodes_to_the_same_messages_as_its_frames(said: list[tuple[str, Any, dict[str, Any]]]) -> None:
     frames = [encode(*one) for one in said]
     assert decode_batch(frames, Event) == [decode(frame) for frame in frames] == [Message(*one) for one in said]
 
 
 @pytest.mark.parametrize("detail", [b"tru", b"01", b'"\xff"', b"[1}", b"NaN", orjson.dumps(nested(MAX_NESTING))])
-def test_of_a_batch_with_one_that_is_unreadable_nothing_is_read(detail: bytes) -> None:
+def test_one_invalid_event_fails_the_whole_batch(detail: bytes) -> None:
     right, wrong = encode("a", 1, {"seq": 1}), b'{"type":"a","detail":%b,"meta":{"seq":2}}' % detail
     with pytest.raises(FrameError) as alone:
         decode(wrong)
@@ -242,7 +243,7 @@ def test_of_a_batch_with_one_that_is_unreadable_nothing_is_read(detail: bytes) -
         assert caught.value.close_code == alone.value.close_code
 
 
-def test_of_a_batch_whose_frames_are_not_one_message_each_nothing_is_read() -> None:
+def test_a_batch_whose_frames_are_not_one_message_each_is_refused() -> None:
     one, two = encode("a", 1, {"seq": 1}), encode("a", 2, {"seq": 2})
     for frames in ([one + b"," + two], [one + b"," + two, one], [one[:-1], two[1:]]):
         with pytest.raises(FrameError):
@@ -250,12 +251,14 @@ def test_of_a_batch_whose_frames_are_not_one_message_each_nothing_is_read() -> N
 
 
 def parts(*events: tuple[Any, dict[str, Any]]) -> tuple[int, bytes]:
-    """As the extension makes them."""
+    """Return events in the compact form that the extension produces."""
     return len(events), orjson.dumps([one for event in events for one in event])
 
 
 @given(st.lists(st.tuples(json, st.dictionaries(st.text(), json, max_size=3)), max_size=5), st.integers(1, 2**53 - 6))
-def test_a_batch_in_parts_is_read_as_its_messages_are(said: list[tuple[Any, dict[str, Any]]], first: int) -> None:
+def test_a_compact_batch_decodes_to_the_same_messages_as_its_frames(
+    said: list[tuple[Any, dict[str, Any]]], first: int
+) -> None:
     told = [(detail, {k: v for k, v in more.items() if k not in ("author", "epoch", "seq")}) for detail, more in said]
     place = {"author": "a" * 64, "epoch": "e" * 16}
     messages = [Message("t.x", detail, {**more, **place, "seq": seq}) for seq, (detail, more) in enumerate(told, first)]
@@ -266,21 +269,21 @@ def test_a_batch_in_parts_is_read_as_its_messages_are(said: list[tuple[Any, dict
 
 
 @pytest.mark.parametrize("detail", [b"tru", b"01", b'"\xff"', b"[1}", b"NaN", b"", b"{", b"]"])
-def test_of_parts_with_one_that_is_unreadable_nothing_is_read(detail: bytes) -> None:
+def test_one_invalid_event_fails_the_whole_compact_batch(detail: bytes) -> None:
     for text in (b"[%b,{}]", b"[1,{},%b,{}]", b"[%b,{},1,{}]", b'[1,{"ts":%b},1,{}]'):
         with pytest.raises(FrameError):
             decode_parts((text.count(b"{}"), text % detail), "t", "a", "e", 1, Event)
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_parts_that_are_not_as_many_as_they_say_are_not_read(count: int) -> None:
+def test_a_compact_batch_with_a_wrong_count_is_refused(count: int) -> None:
     with pytest.raises(FrameError, match=f"{count} events of a batch read as 4 values"):
         decode_parts((count, b"[1,{},2,{}]"), "t", "a", "e", 1, Event)
 
 
 @pytest.mark.parametrize("told", [True, False])
 @given(count=st.integers(0, 5), first=st.integers(1, 2**53 - 6), a=st.integers(-7, 7), b=st.integers(-7, 7))
-def test_messages_of_a_run_are_made_when_they_are_looked_at(told: bool, count: int, first: int, a: int, b: int) -> None:
+def test_the_messages_of_a_run_are_built_on_access(told: bool, count: int, first: int, a: int, b: int) -> None:
     seqs, more = range(first, first + count), {"ts": 1} if told else {}
     details = [[seq] if told else None for seq in seqs]
     place = {"author": "a" * 64, "epoch": "e" * 16}
@@ -298,8 +301,8 @@ def test_messages_of_a_run_are_made_when_they_are_looked_at(told: bool, count: i
     assert run[a:b].details == details[a:b]
 
 
-def test_a_whole_number_over_64_bits_of_another_make_is_read_as_floating_point() -> None:
-    """As docs/protocol.md says; ours refuse to send it (tests/protocol/test_values.py)."""
+def test_an_integer_over_64_bits_from_another_implementation_is_read_as_a_float() -> None:
+    """docs/protocol.md documents this. Our own peers refuse to send such a number (tests/protocol/test_values.py)."""
     detail = decode(b'{"type":"a","detail":[18446744073709551615,18446744073709551617]}').detail
     assert detail == [2**64 - 1, 2.0**64]
     assert [type(number) for number in detail] == [int, float]

@@ -1,4 +1,4 @@
-"""Python's values as JSON and back: what arrives is what was meant, or its place is named and what to send instead."""
+"""Python values as JSON and back: a value arrives unchanged, or the error gives its path and an alternative."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_json_is_written_as_it_is(value: Any) -> None:
         ({"p": (Order(id=1), -math.inf)}, r"p\[1\] is -inf"),
     ],
 )
-def test_what_json_cannot_carry_is_named_with_its_place(value: Any, says: str) -> None:
+def test_an_unserializable_value_is_reported_with_its_path(value: Any, says: str) -> None:
     with pytest.raises(ValueError, match=rf"^orders\.created: cannot be sent as JSON: {says}"):
         encode("orders.created", value)
 
@@ -73,11 +73,11 @@ def test_models_and_dataclasses_are_written_and_read_back() -> None:
     assert convert_to(list[Order], [{"id": 1, "price": "3"}]) == [Order(id=1, Price=Decimal(3))]
 
 
-def test_a_strict_type_takes_what_json_has_for_it() -> None:
+def test_a_strict_type_accepts_its_json_representation() -> None:
     assert convert_to(Strict, {"day": "2026-01-02"}) == Strict(day=date(2026, 1, 2))
 
 
-def test_what_is_no_such_thing_is_said_in_one_line() -> None:
+def test_a_validation_error_is_described_in_one_line() -> None:
     with pytest.raises(ValueError, match=r"^\{'id': 'x'\} is not a valid Order: id: [^\n]*$"):
         convert_to(Order, {"id": "x"})
 
@@ -100,7 +100,7 @@ def test_files_of_other_systems_are_read(encoding: str) -> None:
     assert loads((mark + text).encode(encoding)) == orjson.loads(text)
 
 
-def test_what_could_not_be_part_of_a_message_is_not_read() -> None:
+def test_json_too_deep_for_a_message_is_not_parsed() -> None:
     assert loads(orjson.dumps(nested(249))) == nested(249)
     with pytest.raises(ValueError, match="nested deeper"):
         loads(orjson.dumps(nested(250)))

@@ -1,8 +1,8 @@
-"""A simulated hub with authors and subscribers, for tests of Publication, Ring and Sequences together.
+"""A simulated hub with publishers and subscribers, for testing Publication, Ring and Sequences together.
 
-The hub and the spokes of this file are the smallest shells that keep the machines' rules. Links are in order and of
-bounded room; they break at any point and lose what is in them. Hubs lose their memory, authors their epoch, subscribers
-fall behind. Not here: the judge, who compares the verdicts with what was published, in test_topics_together.py.
+The hub and the spokes here are the smallest drivers that follow the state machines' rules. Links preserve order and
+have bounded capacity; they can break at any point and lose their contents. Hubs lose their memory, publishers start new
+epochs, and subscribers fall behind. test_end_to_end.py compares the verdicts with what was published.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Key = tuple[str, str, str]
 
 @dataclass(eq=False)
 class Link:
-    """One connection. ``down`` towards the spoke has room for a few events; what is said besides always fits."""
+    """One connection. ``down``, towards the spoke, has capacity for a few events. Control messages always fit."""
 
     id: int
     room: int
@@ -37,7 +37,7 @@ class Link:
     open: bool = True
 
     def offer(self, frames: list[tuple[str, Any]]) -> int:
-        """How many were taken."""
+        """Queue as many frames as fit, and return their number."""
         taken = max(0, min(len(frames), self.room - len(self.down)))
         self.down.extend(frames[:taken])
         return taken
@@ -48,8 +48,8 @@ class Hub:
         self.sim = sim
         self.rings = {topic: Ring(sim.capacity, sim.capacity_bytes) for topic in TOPICS}
         self.links: dict[int, Link] = {}
-        self.authors: dict[Key, Link] = {}
-        self.to_come: dict[Key, tuple[int, int]] = {}
+        self.publishers: dict[Key, Link] = {}
+        self.expected: dict[Key, tuple[int, int]] = {}
         self.options: dict[int, SubscribeOptions] = {}
         self.group: dict[str, set[int]] = {topic: set() for topic in TOPICS}
 
@@ -57,9 +57,9 @@ class Hub:
         match kind:
             case "event":
                 message = orjson.loads(detail)
-                place = parse_origin(message["meta"])
-                assert place is not None
-                self.publish(link, message["type"], place, detail)
+                origin = parse_origin(message["meta"])
+                assert origin is not None
+                self.publish(link, message["type"], origin, detail)
             case "head":
                 self.announced(link, detail)
             case "subscribe":
@@ -75,36 +75,39 @@ class Hub:
             case "repair":
                 self.repair(link, *detail)
 
-    def publish(self, link: Link, topic: str, place: Origin, frame: bytes) -> None:
+    def publish(self, link: Link, topic: str, origin: Origin, frame: bytes) -> None:
         ring = self.rings[topic]
-        self.authors[topic, place.publisher, place.epoch] = link
-        if ring.append(*place, frame) is AppendOutcome.DUPLICATE:
+        self.publishers[topic, origin.publisher, origin.epoch] = link
+        if ring.append(*origin, frame) is AppendOutcome.DUPLICATE:
             return
-        self.sim.accepted(self, topic, place)
+        self.sim.accepted(self, topic, origin)
         for peer in sorted(self.group[topic]):
             if not self.links[peer].offer([("event", frame)]):
                 ring.start_lagging(peer, ring.next_index - 1, self.options[peer], self.sim.now)
                 self.group[topic].discard(peer)
 
     def announced(self, link: Link, detail: dict[str, Any]) -> None:
-        topic, author, epoch = detail["topic"], detail["author"], detail["epoch"]
+        topic, publisher, epoch = detail["topic"], detail["author"], detail["epoch"]
         ring = self.rings[topic]
-        self.authors[topic, author, epoch] = link
-        link.down.append(("ack", (topic, epoch, ring.ackable(author, epoch))))
-        if detail["seq"] > ring.newest(author, epoch):
-            self.to_come[topic, author, epoch] = (detail["acked"], detail["seq"])
+        self.publishers[topic, publisher, epoch] = link
+        link.down.append(("ack", (topic, epoch, ring.ackable(publisher, epoch))))
+        if detail["seq"] > ring.newest(publisher, epoch):
+            self.expected[topic, publisher, epoch] = (detail["acked"], detail["seq"])
             for peer in sorted(self.group[topic]):
-                self.tell_to_come(topic, self.links[peer])
+                self.announce_expected(topic, self.links[peer])
 
-    def tell_to_come(self, topic: str, link: Link) -> None:
-        """What authors have and the hub has not. Of one that it knows nothing of, a new subscriber begins after what
-        some hub has acknowledged."""
-        for (of, author, epoch), (acked, seq) in self.to_come.items():
-            known = self.rings[topic].newest(author, epoch)
+    def announce_expected(self, topic: str, link: Link) -> None:
+        """Announce the events that publishers have and the hub still lacks.
+
+        For a publisher that this hub does not know, a new subscriber starts after the last event that any hub
+        acknowledged.
+        """
+        for (of, publisher, epoch), (acked, seq) in self.expected.items():
+            known = self.rings[topic].newest(publisher, epoch)
             if of == topic and seq > known:
                 if not known:
-                    link.down.append(("head", (topic, author, epoch, acked, True)))
-                link.down.append(("head", (topic, author, epoch, seq, False)))
+                    link.down.append(("head", (topic, publisher, epoch, acked, True)))
+                link.down.append(("head", (topic, publisher, epoch, seq, False)))
 
     def subscribe(self, link: Link, since: Any, options: SubscribeOptions) -> None:
         self.options[link.id] = options
@@ -113,23 +116,23 @@ class Hub:
         for topic, ring in self.rings.items():
             at: RingSince = parsed.get(topic, {}) if isinstance(parsed, Mapping) else parsed
             heads = ring.seek(link.id, at, options, self.sim.now)
-            said = [("head", (topic, *head, parsed is None)) for head in heads]
+            messages = [("head", (topic, *head, parsed is None)) for head in heads]
             if self.sim.rng.random() < 0.2:
-                link.down.extendleft(reversed(said))
+                link.down.extendleft(reversed(messages))
             else:
-                link.down.extend(said)
+                link.down.extend(messages)
             self.group[topic].discard(link.id)
             if not ring.is_lagging(link.id):
                 self.group[topic].add(link.id)
-                self.tell_to_come(topic, link)
+                self.announce_expected(topic, link)
 
-    def repair(self, link: Link, topic: str, author: str, epoch: str, a: int, b: int) -> None:
-        frames, missing = self.rings[topic].read_range(author, epoch, a, b, self.sim.rng.randint(1, 20))
+    def repair(self, link: Link, topic: str, publisher: str, epoch: str, a: int, b: int) -> None:
+        frames, missing = self.rings[topic].read_range(publisher, epoch, a, b, self.sim.rng.randint(1, 20))
         link.down.extend(("event", frame) for frame in frames)
-        link.down.extend(("lost", (topic, author, epoch, *gap)) for gap in missing)
+        link.down.extend(("lost", (topic, publisher, epoch, *gap)) for gap in missing)
 
     def turn(self) -> None:
-        """Feeds readers, acknowledges, ends who is to be ended."""
+        """Serve lagging subscribers, disconnect overtaken ones, and send acknowledgements."""
         rng, now = self.sim.rng, self.sim.now
         for topic, ring in self.rings.items():
             for peer, link in list(self.links.items()):
@@ -138,13 +141,13 @@ class Hub:
             for effect in ring.tick(now):
                 if isinstance(effect, Disconnect):
                     self.sim.cut(self.links.get(effect.peer))
-            for author, epoch, seq in ring.newly_ackable():
-                link_ = self.authors.get((topic, author, epoch))
+            for publisher, epoch, seq in ring.newly_ackable():
+                link_ = self.publishers.get((topic, publisher, epoch))
                 if link_ is not None and link_.open:
                     link_.down.append(("ack", (topic, epoch, seq)))
 
-    def feed(self, topic: str, ring: Ring, peer: int, link: Link, most: int) -> None:
-        batch = ring.read(peer, most, 2_000, self.sim.now)
+    def feed(self, topic: str, ring: Ring, peer: int, link: Link, limit: int) -> None:
+        batch = ring.read(peer, limit, 2_000, self.sim.now)
         link.down.extend(("lost", (topic, *lost)) for lost in batch.lost)
         taken = link.offer([("event", frame) for frame in batch.frames])
         if taken < len(batch.frames):
@@ -152,10 +155,10 @@ class Hub:
         elif batch.caught_up:
             ring.remove_cursor(peer)
             self.group[topic].add(peer)
-            self.tell_to_come(topic, link)
+            self.announce_expected(topic, link)
 
     def heads(self) -> None:
-        """Said when a topic falls quiet."""
+        """Send all subscribers the newest numbers, as a hub does when a topic becomes idle."""
         for topic, ring in self.rings.items():
             for peer in self.options:
                 for head in ring.heads():
@@ -169,7 +172,7 @@ class Hub:
             self.group[topic].discard(link.id)
 
 
-class Author:
+class Publisher:
     def __init__(self, sim: Sim, name: str) -> None:
         self.sim, self.name = sim, name
         self.epochs = 0
@@ -177,34 +180,36 @@ class Author:
         self.restart()
 
     def restart(self) -> None:
-        """A new process: what it had not sent is gone, and its sequence begins anew."""
+        """Simulate a new process: unsent events are gone, and numbering starts again in a new epoch."""
         self.epochs += 1
-        self.books = {topic: Publication(topic, self.name, f"{self.epochs:016x}", self.sim.limits) for topic in TOPICS}
+        self.publications = {
+            topic: Publication(topic, self.name, f"{self.epochs:016x}", self.sim.limits) for topic in TOPICS
+        }
         self.unsent: dict[str, deque[bytes]] = {topic: deque() for topic in TOPICS}
         self.live = dict.fromkeys(TOPICS, False)
 
     def connected(self, link: Link) -> None:
         self.link = link
-        for topic, book in self.books.items():
+        for topic, publication in self.publications.items():
             self.live[topic] = False
             self.unsent[topic].clear()
-            link.up.append(("head", {**book.head(), "author": self.name, "acked": book.acked}))
+            link.up.append(("head", {**publication.head(), "author": self.name, "acked": publication.acked}))
 
     def take(self, kind: str, detail: Any) -> None:
         topic, epoch, seq = detail
-        book = self.books[topic]
-        if kind != "ack" or epoch != book.epoch:
+        publication = self.publications[topic]
+        if kind != "ack" or epoch != publication.epoch:
             return
         if not self.live[topic]:
-            self.unsent[topic] = deque(book.resume(seq).frames)
+            self.unsent[topic] = deque(publication.resume(seq).frames)
             self.live[topic] = True
-        book.ack(seq)
+        publication.ack(seq)
 
     def publish(self, topic: str, size: int) -> None:
-        book = self.books[topic]
-        if not book.full:
-            self.unsent[topic].append(book.publish("x" * size, 1))
-            self.sim.published[topic, self.name, book.epoch] = book.next_seq - 1
+        publication = self.publications[topic]
+        if not publication.full:
+            self.unsent[topic].append(publication.publish("x" * size, 1))
+            self.sim.published[topic, self.name, publication.epoch] = publication.next_seq - 1
 
     def turn(self) -> None:
         for topic, unsent in self.unsent.items():
@@ -220,16 +225,16 @@ class Subscriber:
         self.read: dict[Key, list[int]] = {}
         self.dropped: dict[Key, set[int]] = {}
         self.due: set[tuple[str, Origin]] = set()
-        """What some hub took for the first time after it had heard of this subscription."""
+        """The events that a hub first accepted after it had received this subscription."""
         self.link: Link | None = None
-        self.began = self.heard = self.paused = self.gaps = False
+        self.subscribed = self.heard = self.paused = self.gaps = False
 
     def connected(self, link: Link) -> None:
         self.link = link
-        if self.began:
+        if self.subscribed:
             self.sequences.on_resubscribe(self.sim.now)
-        at: Any = self.sequences.positions() if self.began else self.since
-        self.began, self.gaps = True, False
+        at: Any = self.sequences.positions() if self.subscribed else self.since
+        self.subscribed, self.gaps = True, False
         link.up.append(("subscribe", (at, self.options)))
         if self.paused:
             link.up.append(("pause", None))
@@ -240,27 +245,27 @@ class Subscriber:
         match kind:
             case "event":
                 message = orjson.loads(detail)
-                place = parse_origin(message["meta"])
-                assert place is not None
+                origin = parse_origin(message["meta"])
+                assert origin is not None
                 if self.paused and len(self.queue) >= 2 * self.bound:
                     self.gaps = True
-                    self.sequences.on_overflow(message["type"], *place, now)
+                    self.sequences.on_overflow(message["type"], *origin, now)
                     return
-                out = self.sequences.on_event(message["type"], *place, (message["type"], place), now)
+                out = self.sequences.on_event(message["type"], *origin, (message["type"], origin), now)
             case "head":
-                topic, author, epoch, seq, baseline = detail
-                self.sequences.on_head(topic, author, epoch, seq, now, baseline=baseline)
+                topic, publisher, epoch, seq, baseline = detail
+                self.sequences.on_head(topic, publisher, epoch, seq, now, baseline=baseline)
             case "lost":
-                topic, author, epoch, a, b = detail
-                out = self.sequences.on_lost(topic, author, epoch, a, b, now)
+                topic, publisher, epoch, a, b = detail
+                out = self.sequences.on_lost(topic, publisher, epoch, a, b, now)
         self.admit(out)
 
     def admit(self, items: list[tuple[str, Origin]]) -> None:
         self.queue.extend(items)
         while self.options.policy == "drop_oldest" and len(self.queue) > self.bound:
-            topic, place = self.queue.popleft()
-            self.sequences.on_dropped(topic, *place)
-            self.dropped.setdefault((topic, place.publisher, place.epoch), set()).add(place.seq)
+            topic, origin = self.queue.popleft()
+            self.sequences.on_dropped(topic, *origin)
+            self.dropped.setdefault((topic, origin.publisher, origin.epoch), set()).add(origin.seq)
         if self.options.policy == "block" and len(self.queue) > self.bound and not self.paused:
             self.paused = True
             if self.link is not None:
@@ -268,8 +273,8 @@ class Subscriber:
 
     def consume(self, count: int) -> None:
         for _ in range(min(count, len(self.queue))):
-            topic, place = self.queue.popleft()
-            self.read.setdefault((topic, place.publisher, place.epoch), []).append(place.seq)
+            topic, origin = self.queue.popleft()
+            self.read.setdefault((topic, origin.publisher, origin.epoch), []).append(origin.seq)
         if self.paused and len(self.queue) <= self.bound // 2:
             self.paused = False
             if self.link is not None:
@@ -288,7 +293,7 @@ class Subscriber:
 
 class Sim:
     def __init__(self, seed: int, *, gentle: bool = False) -> None:
-        """``gentle``: links break and readers are slow, but nothing has to be lost."""
+        """Draw a random world. If ``gentle``, links break and subscribers are slow, but nothing has to be lost."""
         self.rng = rng = random.Random(seed)
         self.gentle = gentle
         self.now = 0.0
@@ -301,9 +306,9 @@ class Sim:
         self.published: dict[Key, int] = {}
         self.taken: set[tuple[str, Origin]] = set()
         self.hub = Hub(self)
-        self.authors = [Author(self, name) for name in "ab"[: rng.randint(1, 2)]]
+        self.publishers = [Publisher(self, name) for name in "ab"[: rng.randint(1, 2)]]
         self.subscribers = [self.subscriber() for _ in range(rng.randint(1, 3))]
-        self.spokes: list[Author | Subscriber] = [*self.authors, *self.subscribers]
+        self.spokes: list[Publisher | Subscriber] = [*self.publishers, *self.subscribers]
 
     def subscriber(self) -> Subscriber:
         rng = self.rng
@@ -312,22 +317,22 @@ class Sim:
         options = SubscribeOptions(policy=policy, max_block=rng.choice([0.0, 2.0]))
         return Subscriber(self, rng.choice([None, None, "start", 3]), options, rng.choice([2, 10, 1_000]))
 
-    # -- what the hub tells the judge
+    # Records for the final check.
 
-    def accepted(self, hub: Hub, topic: str, place: Origin) -> None:
-        if hub is self.hub and (topic, place) not in self.taken:
-            self.taken.add((topic, place))
+    def accepted(self, hub: Hub, topic: str, origin: Origin) -> None:
+        if hub is self.hub and (topic, origin) not in self.taken:
+            self.taken.add((topic, origin))
             for one in self.subscribers:
-                if one.heard and place.seq >= (one.since if isinstance(one.since, int) else 1):
-                    one.due.add((topic, place))
+                if one.heard and origin.seq >= (one.since if isinstance(one.since, int) else 1):
+                    one.due.add((topic, origin))
 
     def subscribed(self, link: Link) -> None:
         for one in self.subscribers:
             one.heard = one.heard or one.link is link
 
-    # -- what can happen
+    # Actions and faults.
 
-    def connect(self, spoke: Author | Subscriber) -> None:
+    def connect(self, spoke: Publisher | Subscriber) -> None:
         self.ids += 1
         link = Link(self.ids, self.rng.choice([1, 5, 50]))
         self.hub.links[link.id] = link
@@ -347,8 +352,8 @@ class Sim:
             self.cut(link)
         self.hub = Hub(self)
 
-    def carry(self, link: Link, spoke: Author | Subscriber, most: int) -> None:
-        for _ in range(most):
+    def carry(self, link: Link, spoke: Publisher | Subscriber, limit: int) -> None:
+        for _ in range(limit):
             if link.open and link.up:
                 self.hub.take(link, *link.up.popleft())
             if link.open and link.down:
@@ -360,19 +365,19 @@ class Sim:
         spoke = rng.choice(self.spokes)
         if spoke.link is None and rng.random() < 0.4:
             self.connect(spoke)
-        chance = rng.random()
-        if chance < 0.04:
+        roll = rng.random()
+        if roll < 0.04:
             self.cut(spoke.link)
-        elif chance < 0.05 and not self.gentle:
+        elif roll < 0.05 and not self.gentle:
             self.wipe()
-        elif chance < 0.055 and not self.gentle and isinstance(spoke, Author):
+        elif roll < 0.055 and not self.gentle and isinstance(spoke, Publisher):
             self.cut(spoke.link)
             spoke.restart()
-        elif chance < 0.5 and isinstance(spoke, Author):
+        elif roll < 0.5 and isinstance(spoke, Publisher):
             topic = rng.choice(TOPICS)
             for _ in range(rng.randint(1, 15)):
                 spoke.publish(topic, rng.choice([0, 0, 20, 400]))
-        elif chance < 0.8 and isinstance(spoke, Subscriber):
+        elif roll < 0.8 and isinstance(spoke, Subscriber):
             spoke.consume(rng.randint(1, 12))
         for one in self.spokes:
             one.turn()
@@ -382,7 +387,7 @@ class Sim:
             self.hub.turn()
 
     def settle(self) -> None:
-        """Everyone is there, reads, and time passes, until nothing is under way."""
+        """Reconnect everyone, read everything and advance the time, until nothing is in transit."""
         spokes = self.spokes
         quiet = 0
         for round_ in range(4_000):
@@ -399,7 +404,9 @@ class Sim:
             busy = any(spoke.link is None or spoke.link.up or spoke.link.down for spoke in spokes)
             busy = busy or any(one.sequences.next_due() is not None for one in self.subscribers)
             busy = busy or any(ring.lagging_count for ring in self.hub.rings.values())
-            busy = busy or any(book.unacked for author in self.authors for book in author.books.values())
+            busy = busy or any(
+                publication.unacked for publisher in self.publishers for publication in publisher.publications.values()
+            )
             if busy:
                 quiet = 0
             elif quiet < 2:

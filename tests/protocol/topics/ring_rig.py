@@ -1,4 +1,4 @@
-"""Rings for tests: events whose frame is their place, and who reads them. Not here: any test."""
+"""Helpers to fill and read a ring in tests. Each test event's frame spells out its publisher, epoch and number."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ E = "0" * 16
 ALL = (10**9, 10**9)
 
 
-def name(author: str, seq: int, epoch: str = E, size: int = 0) -> bytes:
-    return f"{author}/{epoch}/{seq}".encode().ljust(size)
+def name(publisher: str, seq: int, epoch: str = E, size: int = 0) -> bytes:
+    return f"{publisher}/{epoch}/{seq}".encode().ljust(size)
 
 
-def fill(ring: Ring, *seqs: int, author: str = "a", epoch: str = E) -> None:
+def fill(ring: Ring, *seqs: int, publisher: str = "a", epoch: str = E) -> None:
     for seq in seqs:
-        assert ring.append(author, epoch, seq, name(author, seq, epoch)) is AppendOutcome.ACCEPTED
+        assert ring.append(publisher, epoch, seq, name(publisher, seq, epoch)) is AppendOutcome.ACCEPTED
 
 
 def numbers(batch: ReadResult) -> list[int]:

@@ -1,4 +1,4 @@
-"""How readers hold the ring and the acknowledgements up, and how long they may."""
+"""Backpressure in the ring: how slow subscribers delay eviction and acknowledgements, and for how long they may."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.counting import functions_in
 from tests.protocol.topics.ring_rig import BLOCK, E, fill, numbers, read
 
 
-def test_a_blocking_reader_holds_the_ring_and_the_acknowledgements() -> None:
+def test_a_blocking_subscriber_prevents_eviction_and_acknowledgements() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, 1, 2)
     assert ring.newly_ackable() == [SequenceHead("a", E, 2)]
@@ -29,8 +29,8 @@ def test_a_blocking_reader_holds_the_ring_and_the_acknowledgements() -> None:
     assert numbers(read(ring, now=0.5)) == [3, 4, 5, 6]
 
 
-def test_who_has_just_caught_up_is_credited_before_another_that_lags_is_looked_at() -> None:
-    """Found by the simulator: with no patience it was found to have spent it, again and again, and the hub hung."""
+def test_a_subscriber_that_caught_up_is_refilled_before_another_is_charged() -> None:
+    """Found by the simulator: a subscriber with a zero budget was demoted over and over, and the hub hung."""
     ring, hasty = Ring(capacity_events=4), SubscribeOptions(policy="block", max_block=0.0)
     fill(ring, 1)
     ring.start_lagging(1, 0, hasty, 0.0)
@@ -44,27 +44,27 @@ def test_who_has_just_caught_up_is_credited_before_another_that_lags_is_looked_a
     assert not ring.blocked
 
 
-def test_beyond_twice_the_capacity_even_a_blocking_reader_loses() -> None:
+def test_beyond_twice_the_capacity_even_a_blocking_subscriber_loses_events() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, 1)
     ring.start_lagging(1, 0, BLOCK, 0.0)
     fill(ring, *range(2, 9))
     assert len(ring) == 8
     fill(ring, 9)
-    assert len(ring) == 4, "once it is lost for this reader nothing holds the rest"
+    assert len(ring) == 4, "once this subscriber is overtaken, nothing blocks eviction"
     batch = read(ring)
     assert batch.lost == [LostSpan("a", E, 1, 5)]
     assert numbers(batch) == [6, 7, 8, 9]
 
 
-def test_patience_runs_only_while_the_ring_is_held() -> None:
+def test_the_budget_is_used_only_while_the_ring_is_blocked() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, 1, 2, 3, 4)
     ring.start_lagging(1, 0, BLOCK, 0.0)
     assert ring.next_deadline() is None
     assert ring.tick(100.0) == []
     fill(ring, 5)
-    assert ring.next_deadline() == 0.0, "the time of an append is not known: tick says it"
+    assert ring.next_deadline() == 0.0, "append does not know the time; tick does"
     assert ring.tick(200.0) == []
     assert ring.next_deadline() == 202.0
     assert ring.tick(201.9) == []
@@ -77,10 +77,10 @@ def test_patience_runs_only_while_the_ring_is_held() -> None:
     ring.start_lagging(1, ring.next_index, BLOCK, 300.0)
     fill(ring, 6, 7, 8, 9, 10)
     ring.tick(300.0)
-    assert ring.blocked, "it has caught up: patient again"
+    assert ring.blocked, "it has caught up, so its budget is refilled"
 
 
-def test_a_quarter_read_gives_patience_back_and_less_does_not() -> None:
+def test_reading_a_quarter_refills_the_budget_and_less_does_not() -> None:
     ring = Ring(capacity_events=8)
     fill(ring, *range(1, 9))
     ring.start_lagging(1, 0, BLOCK, 0.0)
@@ -94,7 +94,7 @@ def test_a_quarter_read_gives_patience_back_and_less_does_not() -> None:
     assert ring.next_deadline() == pytest.approx(3.95)
 
 
-def test_of_two_that_hold_the_ring_each_spends_its_own_time() -> None:
+def test_two_blocking_subscribers_each_use_their_own_budget() -> None:
     ring = Ring(capacity_events=80)
     fill(ring, *range(1, 81))
     ring.start_lagging(1, 0, BLOCK, 0.0)
@@ -110,7 +110,7 @@ def test_of_two_that_hold_the_ring_each_spends_its_own_time() -> None:
     assert ring.tick(21.5) == [Demoted(1)]
 
 
-def test_what_all_may_hold_is_given_back_with_a_capacity_of_events() -> None:
+def test_the_shared_budget_is_refilled_after_a_capacity_of_events() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, 1, 2, 3, 4)
     for first in range(5, 60):
@@ -124,7 +124,7 @@ def test_what_all_may_hold_is_given_back_with_a_capacity_of_events() -> None:
         ring.tick(first + 0.999)
 
 
-def test_reading_everything_and_giving_it_back_is_no_progress() -> None:
+def test_refusing_a_complete_read_is_no_progress() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, *range(1, 5))
     ring.start_lagging(1, 0, BLOCK, 0.0)
@@ -136,7 +136,7 @@ def test_reading_everything_and_giving_it_back_is_no_progress() -> None:
     assert ring.tick(2.0) == [Demoted(1)]
 
 
-def test_who_gives_back_what_it_read_makes_no_progress() -> None:
+def test_refusing_a_batch_is_no_progress() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, *range(1, 5))
     ring.start_lagging(1, 0, BLOCK, 0.0)
@@ -154,7 +154,7 @@ def test_who_gives_back_what_it_read_makes_no_progress() -> None:
     assert effects == [Demoted(1)]
 
 
-def test_who_seeks_again_and_again_does_not_get_patience_back() -> None:
+def test_repeated_seeks_do_not_refill_the_budget() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, *range(1, 5))
     ring.seek(1, "start", BLOCK, 0.0)
@@ -169,7 +169,7 @@ def test_who_seeks_again_and_again_does_not_get_patience_back() -> None:
     assert now <= 3.0
 
 
-def test_many_that_take_turns_hold_the_ring_no_longer_than_four_patiences() -> None:
+def test_subscribers_that_take_turns_block_for_at_most_four_budgets() -> None:
     ring = Ring(capacity_events=1_000)
     fill(ring, *range(1, 1_001))
     for peer in range(1, 101):
@@ -186,7 +186,7 @@ def test_many_that_take_turns_hold_the_ring_no_longer_than_four_patiences() -> N
     assert held == pytest.approx(SHARED_BUDGET_FACTOR * 2.0)
 
 
-def test_two_slow_readers_spend_their_patience_together() -> None:
+def test_two_slow_subscribers_use_their_budgets_at_the_same_time() -> None:
     ring = Ring(capacity_events=4)
     fill(ring, *range(1, 5))
     ring.start_lagging(1, 0, BLOCK, 0.0)
@@ -201,7 +201,7 @@ def test_two_slow_readers_spend_their_patience_together() -> None:
     assert read(ring, 1).lost == read(ring, 2).lost == [LostSpan("a", E, 1, 1)]
 
 
-def held_by(readers: int) -> Ring:
+def blocked_by(readers: int) -> Ring:
     ring = Ring(capacity_events=100)
     fill(ring, *range(1, 101))
     for peer in range(readers):
@@ -212,10 +212,10 @@ def held_by(readers: int) -> Ring:
     return ring
 
 
-def test_what_one_reads_and_gives_back_of_a_held_ring_takes_no_step_for_each_other_reader() -> None:
+def test_a_read_from_a_blocked_ring_does_not_visit_the_other_cursors() -> None:
     costs = []
     for readers in (4, 400):
-        ring = held_by(readers)
+        ring = blocked_by(readers)
         reads = [functions_in(lambda peer=peer, ring=ring: ring.read(peer, 5, 10**6, 0.5)) for peer in range(4)]  # type: ignore[misc]
         backs = [
             functions_in(lambda peer=peer, ring=ring: ring.start_lagging(peer, peer, BLOCK, 0.5)) for peer in range(4)
@@ -225,10 +225,10 @@ def test_what_one_reads_and_gives_back_of_a_held_ring_takes_no_step_for_each_oth
     assert costs[0] == costs[1]
 
 
-def test_time_counts_alike_whether_or_not_others_read_meanwhile() -> None:
-    """A read counts its reader's time alone; the others' is counted with the next tick, from where it was."""
+def test_the_charged_time_does_not_depend_on_reads_by_others() -> None:
+    """A read charges only its own subscriber. The next tick charges the others from where they were last charged."""
     for reads in ((), (0.4, 0.9, 1.1)):
-        ring = held_by(3)
+        ring = blocked_by(3)
         for now in reads:
             assert ring.read(1, 1, 10**6, now).frames
         assert ring.tick(1.9) == []
@@ -236,13 +236,13 @@ def test_time_counts_alike_whether_or_not_others_read_meanwhile() -> None:
         assert ring.tick(2.0) == [Demoted(peer) for peer in range(3)]
 
 
-def test_who_spends_the_last_of_its_patience_as_it_reads_is_demoted() -> None:
-    ring = held_by(2)
+def test_a_subscriber_whose_budget_runs_out_during_a_read_is_demoted() -> None:
+    ring = blocked_by(2)
     ring.read(1, 1, 10**6, 2.0)
     assert ring.tick(2.0) == [Demoted(0), Demoted(1)]
 
 
-def test_no_patience_is_none() -> None:
+def test_a_zero_budget_never_blocks() -> None:
     ring = Ring(capacity_events=2)
     fill(ring, 1, 2)
     ring.start_lagging(1, 0, SubscribeOptions(max_block=0.0), 0.0)
@@ -251,7 +251,7 @@ def test_no_patience_is_none() -> None:
     assert len(ring) == 2
 
 
-def test_a_reader_that_leaves_releases_the_ring() -> None:
+def test_a_subscriber_that_leaves_unblocks_the_ring() -> None:
     ring = Ring(capacity_events=2)
     fill(ring, 1, 2)
     ring.start_lagging(1, 0, BLOCK, 0.0)

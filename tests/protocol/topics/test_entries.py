@@ -1,4 +1,4 @@
-"""The events of a ring by their place, beside a plain list of them."""
+"""The entry lists of a ring, compared with a plain list of events."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ SOURCE = RingSequence("a", "e", 1)
 Sizes = list[int]
 
 
-def filled(sizes: Sizes, at_once: int = 0) -> tuple[Entries, list[bytes]]:
-    """The last ones ``at_once``."""
+def filled(sizes: Sizes, in_bulk: int = 0) -> tuple[Entries, list[bytes]]:
+    """Return entries of which the last ``in_bulk`` were added with one `extend`."""
     entries, frames = Entries(), [bytes([number % 256]) * size for number, size in enumerate(sizes)]
-    single = max(0, len(frames) - at_once)
+    single = max(0, len(frames) - in_bulk)
     for seq, frame in enumerate(frames[:single], 1):
         entries.append(SOURCE, seq, frame)
     assert entries.extend(SOURCE, single + 1, frames[single:]) == sum(sizes[single:])
@@ -24,7 +24,7 @@ def filled(sizes: Sizes, at_once: int = 0) -> tuple[Entries, list[bytes]]:
 
 
 def walked(sizes: Sizes, begin: int, max_events: int, max_bytes: int) -> int:
-    """Where a batch ends, one entry after the other."""
+    """Return where a batch ends, found by a linear scan."""
     end = begin
     while end < len(sizes):
         max_bytes -= sizes[end]
@@ -35,7 +35,9 @@ def walked(sizes: Sizes, begin: int, max_events: int, max_bytes: int) -> int:
 
 
 @given(st.lists(st.integers(1, 40), max_size=60), st.integers(1, 20), st.integers(0, 200), st.data())
-def test_a_batch_is_what_a_walk_would_find(sizes: Sizes, max_events: int, max_bytes: int, data: st.DataObject) -> None:
+def test_a_batch_ends_where_a_linear_scan_would_end_it(
+    sizes: Sizes, max_events: int, max_bytes: int, data: st.DataObject
+) -> None:
     entries, frames = filled(sizes, data.draw(st.integers(0, len(sizes))))
     gone = data.draw(st.integers(0, len(sizes)))
     for index in range(gone):
@@ -50,7 +52,7 @@ def test_a_batch_is_what_a_walk_would_find(sizes: Sizes, max_events: int, max_by
 
 
 @given(st.integers(1, 50))
-def test_places_are_the_same_after_what_was_given_up_is_cut_off(kept: int) -> None:
+def test_indexes_are_unchanged_by_compaction(kept: int) -> None:
     count = 2 * COMPACTION_THRESHOLD + kept
     entries, frames = filled([3] * count)
     for index in range(count - kept):

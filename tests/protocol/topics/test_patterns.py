@@ -1,4 +1,4 @@
-"""Names, patterns and the tables of who subscribed to what."""
+"""Topic names, patterns, and the tables of who is subscribed to what."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from broker.protocol.topics.patterns import (
     matches,
 )
 from broker.protocol.topics.trie import TopicTrie
+from tests.protocol.topics.internals_rig import match_cache, root_node, trie_roots
 
 OPTIONS = SubscribeOptions()
 DEEP = ".".join("abcdefghijklmnop")
@@ -36,7 +37,7 @@ def code(check: object, name: object) -> str:
 @pytest.mark.parametrize(
     "name", ["a", "orders.created", "A-b_9.0", DEEP, "x" * 255, "call", "hub", "topical.x", "a.__b"]
 )
-def test_topics(name: str) -> None:
+def test_valid_topics(name: str) -> None:
     check_topic(name)
     check_pattern(name)
 
@@ -45,7 +46,7 @@ def test_topics(name: str) -> None:
     "name",
     ["", ".", "a.", ".a", "a..b", "a b", "ä", "a\n", "a/b", "*", "a.*", ">", "a.>", DEEP + ".q", "x" * 256, None, 7],
 )
-def test_no_topics(name: object) -> None:
+def test_invalid_topics(name: object) -> None:
     assert code(check_topic, name) == "BAD_TOPIC"
 
 
@@ -61,7 +62,7 @@ def test_reserved_patterns(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["*", ">", "a.*", "*.b", "a.>", "*.*.*.>", "a.*.c"])
-def test_patterns(name: str) -> None:
+def test_valid_patterns(name: str) -> None:
     check_pattern(name)
 
 
@@ -69,7 +70,7 @@ def test_patterns(name: str) -> None:
     "name",
     ["", "a.>.b", ">.a", "a*", "a.b>", "**", "a..>", "*.*.*.a.*", DEEP + ".>", "x" * 256, None, ["a"], "a.\u2028"],
 )
-def test_no_patterns(name: object) -> None:
+def test_invalid_patterns(name: object) -> None:
     assert code(check_pattern, name) == "BAD_PATTERN"
 
 
@@ -115,7 +116,7 @@ def test_the_trie_finds_what_matches(steps: list[tuple[bool, int, str]], topic: 
     for peer in range(1, 5):
         assert sorted(table.remove_peer(peer)) == sorted(pattern for one, pattern in model if one == peer)
     assert table.match(topic) == {}
-    assert table._root.is_empty()
+    assert root_node(table).is_empty()
 
 
 @given(st.lists(st.tuples(st.booleans(), patterns | topics), max_size=40), patterns, topics)
@@ -137,10 +138,10 @@ def test_an_index_finds_topics_by_patterns_and_patterns_by_topics(
         )
     for name in model:
         index.remove(name)
-    assert index._roots == ({}, {})
+    assert trie_roots(index) == ({}, {})
 
 
-def test_of_several_patterns_the_strictest_options_hold() -> None:
+def test_the_strictest_options_of_several_patterns_apply() -> None:
     policies = [SubscribeOptions(policy=policy) for policy in get_args(Policy)]
     for (i, one), (j, two) in product(enumerate(policies), repeat=2):
         table = SubscriptionTable()
@@ -162,7 +163,7 @@ def test_subscribing_again_replaces_the_options() -> None:
     assert table.rows() == [("a", 1)]
 
 
-def test_covering_counts_patterns() -> None:
+def test_matching_patterns_are_counted() -> None:
     table = SubscriptionTable()
     for pattern in ("a", "*", ">", "b"):
         table.add(1, pattern, OPTIONS)
@@ -182,13 +183,13 @@ def test_patterns_of_one_peer_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     table.add(2, "c", OPTIONS)
 
 
-def test_what_is_remembered_of_matches_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_match_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "MAX_CACHED_MATCHES", 3)
     table = SubscriptionTable()
     table.add(1, ">", OPTIONS)
     for number in range(20):
         assert table.match(f"t{number}") == {1: OPTIONS}
-        assert len(table._cache) <= 3
+        assert len(match_cache(table)) <= 3
 
 
 @pytest.mark.parametrize(

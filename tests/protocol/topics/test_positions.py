@@ -1,4 +1,4 @@
-"""Places as peers may write them: the meta of an event, and where a subscriber says that it is."""
+"""Parsing offsets from a peer: the origin in an event's metadata, and a subscriber's ``since``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.protocol.topics.positions import Origin, parse_origin, parse_since
 T, A, E = "t", "a" * 64, "0" * 16
 
 
-def test_origin() -> None:
+def test_parse_origin() -> None:
     assert parse_origin(None) is None
     assert parse_origin({"id": 1}) is None
     assert parse_origin({"author": A, "epoch": E, "seq": 3, "x": 1}) == Origin(A, E, 3)

@@ -1,4 +1,4 @@
-"""The author's buffer: numbers without a hole, bounds, acknowledgements, and what is sent again."""
+"""The publisher's buffer: gapless numbering, bounds, acknowledgements and resending."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from broker.protocol.topics.publication import Publication, PublicationLimits, R
 A, E = "a" * 64, "0123456789abcdef"
 
 
-def book(**limits: int) -> Publication:
+def new_publication(**limits: int) -> Publication:
     return Publication("orders.created", A, E, PublicationLimits(**limits))
 
 
@@ -26,7 +26,7 @@ def seqs(frames: list[bytes]) -> list[int]:
 
 
 def test_an_event_on_the_wire() -> None:
-    pub = book()
+    pub = new_publication()
     assert orjson.loads(pub.publish({"n": 1})) == {
         "type": "orders.created",
         "detail": {"n": 1},
@@ -39,9 +39,9 @@ def test_an_event_on_the_wire() -> None:
 
 
 @pytest.mark.parametrize("size", [20, 200, 5_000])
-def test_what_is_kept_takes_the_memory_that_the_bounds_count(size: int) -> None:
+def test_buffered_events_take_the_memory_that_the_bounds_count(size: int) -> None:
     def published() -> int:
-        pub = book()
+        pub = new_publication()
         kept.append(pub)
         return sum(len(pub.publish("x" * size)) for _ in range(200))
 
@@ -55,21 +55,23 @@ def test_what_is_kept_takes_the_memory_that_the_bounds_count(size: int) -> None:
         tracemalloc.start()
         try:
             counted = make()
-            assert tracemalloc.get_traced_memory()[0] < counted + 200 * 200, "200 bytes are an object and its place"
+            assert tracemalloc.get_traced_memory()[0] < counted + 200 * 200, (
+                "200 bytes allow for an object and its slot"
+            )
         finally:
             tracemalloc.stop()
 
 
 @pytest.mark.parametrize("bad", [object(), {1: 2}, 2**64, "\ud800", {"a": {1, 2}}])
-def test_what_is_not_json_takes_no_number(bad: Any) -> None:
-    pub = book()
+def test_an_unserializable_event_takes_no_number(bad: Any) -> None:
+    pub = new_publication()
     with pytest.raises(ValueError, match=r"orders\.created.* JSON"):
         pub.publish(bad)
     assert (pub.next_seq, pub.unacked) == (1, 0)
 
 
-def test_what_is_too_large_takes_no_number() -> None:
-    pub = book(max_event_bytes=200)
+def test_an_oversized_event_takes_no_number() -> None:
+    pub = new_publication(max_event_bytes=200)
     with pytest.raises(EventTooLarge) as caught:
         pub.publish("x" * 200)
     assert (caught.value.limit, pub.next_seq) == (200, 1)
@@ -78,26 +80,26 @@ def test_what_is_too_large_takes_no_number() -> None:
 
 
 def sizes(*widths: int, **limits: int) -> Publication:
-    """A publication of events that are some 130 bytes and so many more."""
-    pub = book(**limits)
+    """Return a publication whose events each have about 130 bytes plus the given size."""
+    pub = new_publication(**limits)
     for width in widths:
         pub.publish("x" * width)
     return pub
 
 
-def test_what_is_too_large_for_the_next_hub_is_given_up_and_the_rest_goes_on() -> None:
+def test_events_too_large_for_the_next_hub_are_discarded_and_the_rest_are_sent() -> None:
     pub = sizes(1, 1_000, 1, 2_000, 1)
     pub.ack(1)
     gone = pub.set_max_event_bytes(500)
     assert [seq for seq, _ in gone] == [2, 4]
     assert all(1_000 < size < 2_200 for _, size in gone)
-    assert (pub.acked, pub.unacked) == (2, 3), "nobody acknowledges a number that nobody gets"
+    assert (pub.acked, pub.unacked) == (2, 3), "the hub never acknowledges a number that it does not receive"
     resume = pub.resume(1)
     assert (seqs(resume.frames), resume.gone) == ([3, 5], None)
     assert pub.unacked_bytes == sum(map(len, resume.frames))
     assert pub.ack(3) == 1
     assert pub.acked == 4
-    assert pub.set_max_event_bytes(500) == [], "each is told once"
+    assert pub.set_max_event_bytes(500) == [], "each is reported once"
     with pytest.raises(EventTooLarge) as caught:
         pub.publish("x" * 1_000)
     assert caught.value.limit == 500
@@ -105,7 +107,7 @@ def test_what_is_too_large_for_the_next_hub_is_given_up_and_the_rest_goes_on() -
     assert (pub.unacked, pub.unacked_bytes) == (0, 0)
 
 
-def test_the_newest_that_is_given_up_is_waited_for_by_nobody() -> None:
+def test_a_discarded_newest_event_is_not_awaited() -> None:
     pub = sizes(1, 1_000, 1_000)
     assert len(pub.set_max_event_bytes(500)) == 2
     assert pub.ack(1) == 1
@@ -113,7 +115,7 @@ def test_the_newest_that_is_given_up_is_waited_for_by_nobody() -> None:
     assert pub.resume(0).frames == [pub.resume(0).frames[0]], "the first refills a hub without memory"
 
 
-def test_what_was_acknowledged_is_not_told_when_a_smaller_hub_cannot_be_refilled_with_it() -> None:
+def test_discarding_an_acknowledged_event_is_not_reported() -> None:
     pub = sizes(1, 1_000, 1, retained_events=2)
     pub.ack(3)
     assert pub.set_max_event_bytes(500) == []
@@ -123,14 +125,14 @@ def test_what_was_acknowledged_is_not_told_when_a_smaller_hub_cannot_be_refilled
     assert (pub.retained, seqs(pub.resume(0).frames)) == (2, [3, 4])
 
 
-def test_a_given_up_event_makes_room() -> None:
+def test_a_discarded_event_frees_capacity() -> None:
     pub = sizes(1_000, 1_000, unacked_bytes=2_000)
     assert pub.full
     pub.set_max_event_bytes(500)
     assert not pub.full
 
 
-def test_an_acknowledgement_past_a_given_up_event_settles_the_bytes_of_the_others() -> None:
+def test_an_acknowledgement_past_a_discarded_event_frees_the_bytes_of_the_others() -> None:
     pub = sizes(1, 1_000, 1, 1)
     pub.set_max_event_bytes(500)
     kept = pub.unacked_bytes
@@ -139,7 +141,7 @@ def test_an_acknowledgement_past_a_given_up_event_settles_the_bytes_of_the_other
 
 
 def test_full_by_events_and_by_bytes() -> None:
-    pub = book(unacked_events=2)
+    pub = new_publication(unacked_events=2)
     pub.publish(1)
     assert not pub.full
     pub.publish(2)
@@ -148,7 +150,7 @@ def test_full_by_events_and_by_bytes() -> None:
         pub.publish(3)
     assert pub.ack(1) == 1
     assert not pub.full
-    pub = book(unacked_bytes=300)
+    pub = new_publication(unacked_bytes=300)
     pub.publish("x" * 300)
     assert pub.full
     assert pub.unacked_bytes > 300
@@ -157,7 +159,7 @@ def test_full_by_events_and_by_bytes() -> None:
 
 
 def test_stale_and_wrong_acknowledgements_are_ignored() -> None:
-    pub = book()
+    pub = new_publication()
     for number in range(5):
         pub.publish(number)
     assert [pub.ack(seq) for seq in (3, 3, 1, 0, -1, 6, 99)] == [3, 0, 0, 0, 0, 0, 0]
@@ -165,7 +167,7 @@ def test_stale_and_wrong_acknowledgements_are_ignored() -> None:
 
 
 def test_a_hub_that_has_some_gets_the_rest() -> None:
-    pub = book()
+    pub = new_publication()
     for number in range(5):
         pub.publish(number)
     pub.ack(2)
@@ -176,7 +178,7 @@ def test_a_hub_that_has_some_gets_the_rest() -> None:
 
 
 def test_a_hub_that_lost_its_memory_is_refilled() -> None:
-    pub = book()
+    pub = new_publication()
     for number in range(5):
         pub.publish(number)
     pub.ack(4)
@@ -184,8 +186,8 @@ def test_a_hub_that_lost_its_memory_is_refilled() -> None:
     assert pub.acked == 4, "another hub did have them"
 
 
-def test_what_is_kept_no_longer_is_named() -> None:
-    pub = book(retained_events=2)
+def test_events_that_are_no_longer_retained_are_reported_as_gone() -> None:
+    pub = new_publication(retained_events=2)
     for number in range(6):
         pub.publish(number)
     pub.ack(5)
@@ -194,11 +196,11 @@ def test_what_is_kept_no_longer_is_named() -> None:
     assert (seqs(resume.frames), resume.first, resume.gone) == ([4, 5, 6], 4, (1, 3))
     assert pub.head()["first"] == 4
     assert pub.resume(3).gone is None
-    assert book(retained_events=0).resume(0) == ResumeResult([], 1, None)
+    assert new_publication(retained_events=0).resume(0) == ResumeResult([], 1, None)
 
 
-def test_a_hub_that_claims_more_than_was_sent_is_not_believed() -> None:
-    pub = book()
+def test_an_acknowledgement_beyond_the_newest_number_is_ignored() -> None:
+    pub = new_publication()
     pub.publish(1)
     assert pub.resume(2) == ResumeResult([], 2, None)
     assert pub.unacked == 1
@@ -212,7 +214,9 @@ def test_a_hub_that_claims_more_than_was_sent_is_not_believed() -> None:
 def test_against_a_list(
     steps: list[tuple[str, int]], events: int, size: int, retained: int, retained_bytes: int
 ) -> None:
-    pub = book(unacked_events=events, unacked_bytes=size, retained_events=retained, retained_bytes=retained_bytes)
+    pub = new_publication(
+        unacked_events=events, unacked_bytes=size, retained_events=retained, retained_bytes=retained_bytes
+    )
     log: list[bytes] = []
     acked = 0
     for what, number in steps:

@@ -1,5 +1,5 @@
-"""The author's buffer while the hub is away and a swarm hears the events: it goes on in bounds, and says what is
-gone."""
+"""The publisher's buffer while the hub is disconnected and a swarm takes the events: bounded, and it
+reports evictions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.protocol.topics.publication import Publication, PublicationLimits
 A, E = "a" * 64, "0123456789abcdef"
 
 
-def book(**limits: int) -> Publication:
+def new_publication(**limits: int) -> Publication:
     return Publication("t", A, E, PublicationLimits(**limits))
 
 
@@ -20,8 +20,8 @@ def seqs(frames: list[bytes]) -> list[int]:
     return [orjson.loads(frame)["meta"]["seq"] for frame in frames]
 
 
-def test_what_others_have_had_makes_room_and_is_named_when_the_hub_is_back() -> None:
-    pub = book(unacked_events=3, retained_events=4)
+def test_gossiped_events_are_evicted_and_reported_when_the_hub_is_back() -> None:
+    pub = new_publication(unacked_events=3, retained_events=4)
     for number in range(3):
         pub.publish(number)
     assert pub.full
@@ -38,8 +38,8 @@ def test_what_others_have_had_makes_room_and_is_named_when_the_hub_is_back() -> 
     assert (pub.full, pub.unacked, pub.unacked_bytes, pub.retained) == (False, 0, 0, 4)
 
 
-def test_what_was_acknowledged_makes_room_before_what_was_not() -> None:
-    pub = book(retained_events=4)
+def test_acknowledged_events_are_evicted_before_unacknowledged_ones() -> None:
+    pub = new_publication(retained_events=4)
     for number in range(4):
         pub.publish(number)
     pub.ack(2)
@@ -51,8 +51,8 @@ def test_what_was_acknowledged_makes_room_before_what_was_not() -> None:
     assert seqs(pub.resume(2).frames) == [3, 4, 5, 6]
 
 
-def test_bytes_bound_it_too_and_the_newest_stays() -> None:
-    pub = book(retained_bytes=500)
+def test_the_byte_limit_applies_too_and_the_newest_event_stays() -> None:
+    pub = new_publication(retained_bytes=500)
     for number in range(10):
         pub.gossiped_offline = number
         pub.publish("x" * 100)
@@ -62,17 +62,17 @@ def test_bytes_bound_it_too_and_the_newest_stays() -> None:
     assert pub.first == pub.next_seq - 1, "an event larger than the bound is kept alone"
 
 
-def test_what_nobody_has_had_makes_no_room_and_is_waited_for() -> None:
-    pub = book(unacked_bytes=1_000, retained_bytes=1_500)
+def test_events_that_were_not_gossiped_are_never_evicted() -> None:
+    pub = new_publication(unacked_bytes=1_000, retained_bytes=1_500)
     pub.publish("x")
     pub.gossiped_offline = 1
     while not pub.full:
         pub.publish("x" * 100)
-    assert pub.first == 2, "all that others have had is gone, and nothing else"
+    assert pub.first == 2, "all gossiped events are evicted, and no others"
     assert 1_000 <= pub.unacked_bytes <= 1_700
     pub.gossiped_offline = 2
     assert not pub.full
-    few = book(unacked_events=3)
+    few = new_publication(unacked_events=3)
     few.gossiped_offline = 0
     for number in range(3):
         assert not few.full
@@ -80,8 +80,8 @@ def test_what_nobody_has_had_makes_no_room_and_is_waited_for() -> None:
     assert few.full
 
 
-def test_runs_are_consecutive_and_stop_at_what_was_given_up() -> None:
-    pub = book()
+def test_runs_are_consecutive_and_stop_at_discarded_events() -> None:
+    pub = new_publication()
     for width in (1, 1, 900, 1, 1):
         pub.publish("x" * width)
     assert [(first, seqs(frames)) for first, frames in pub.runs(2, 9)] == [(2, [2, 3, 4, 5])]
@@ -108,10 +108,10 @@ def test_runs_are_consecutive_and_stop_at_what_was_given_up() -> None:
     st.integers(1, 6),
     st.integers(100, 900),
 )
-def test_every_number_is_sent_again_acknowledged_or_named(
+def test_every_number_is_resent_acknowledged_or_reported_as_gone(
     steps: list[tuple[str, int]], events: int, retained: int, retained_bytes: int
 ) -> None:
-    pub = book(unacked_events=events, retained_events=retained, retained_bytes=retained_bytes)
+    pub = new_publication(unacked_events=events, retained_events=retained, retained_bytes=retained_bytes)
     log: list[bytes] = []
     given_up: set[int] = set()
     given = 0
@@ -141,6 +141,6 @@ def test_every_number_is_sent_again_acknowledged_or_named(
         after = [frame for _, run in pub.runs(pub.acked + 1, len(log)) for frame in run]
         assert pub.unacked_bytes == sum(map(len, after))
         assert pub.acked + pub.unacked == len(log)
-        assert pub.first - 1 <= max(given, pub.acked), "nobody has had it"
+        assert pub.first - 1 <= max(given, pub.acked), "an event that was not gossiped must stay"
         if pub.gossiped_offline is not None and what == "pub":
             assert len(log) + 1 - pub.first <= max(events, retained)

@@ -1,4 +1,4 @@
-"""Keep rules, against every topic of a small world."""
+"""Retention rules, checked against every topic of a small alphabet."""
 
 import itertools
 import random
@@ -10,7 +10,7 @@ TOPICS = [".".join(one) for length in (1, 2, 3) for one in itertools.product("ab
 PATTERNS = [*"ab*>", *map(".".join, itertools.product("ab*", "ab*>"))]
 
 
-def test_no_pattern_is_called_kept_that_has_a_topic_which_is_not():
+def test_no_pattern_counts_as_durable_if_one_of_its_topics_is_not():
     chance = random.Random(1)
     for _ in range(150):
         rules = {pattern: chance.random() < 0.5 for pattern in chance.sample(PATTERNS, 3)}
@@ -22,7 +22,7 @@ def test_no_pattern_is_called_kept_that_has_a_topic_which_is_not():
                 assert [all_durable(rules, pattern)] == [any_durable(rules, pattern)] == kept
 
 
-def test_the_longer_rule_counts_and_then_the_narrower():
+def test_the_longer_rule_applies_and_then_the_narrower():
     rules = {">": False, "jobs.>": True, "jobs.x": False}
     assert matching_rule(rules, "jobs.x") == "jobs.x"
     assert all_durable(rules, "jobs.a.*")

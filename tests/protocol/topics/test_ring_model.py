@@ -1,4 +1,4 @@
-"""The ring against the list of all events that it ever took, with readers that lag, seek, pause and give back."""
+"""The ring compared with a list of all accepted events, with subscribers that lag, seek, pause and refuse batches."""
 
 from __future__ import annotations
 
@@ -10,28 +10,29 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from broker.protocol.topics.patterns import SubscribeOptions
 from broker.protocol.topics.ring import AppendOutcome, Demoted, Disconnect, ReadResult, Ring, SequenceHead
+from tests.protocol.topics.internals_rig import cursors, has_stale_bounds
 
 BLOCK = SubscribeOptions()
 DROP = SubscribeOptions(policy="drop_oldest")
 CUT = SubscribeOptions(policy="disconnect")
 
 
-def name(author: str, seq: int, epoch: str, size: int = 0) -> bytes:
-    return f"{author}/{epoch}/{seq}".encode().ljust(size)
+def name(publisher: str, seq: int, epoch: str, size: int = 0) -> bytes:
+    return f"{publisher}/{epoch}/{seq}".encode().ljust(size)
 
 
 class Entry(NamedTuple):
-    author: str
+    publisher: str
     epoch: str
     seq: int
 
     @property
     def source(self) -> tuple[str, str]:
-        return self.author, self.epoch
+        return self.publisher, self.epoch
 
 
 class Model:
-    """A reader as a list: what it is to get, what it got, what it was told is lost."""
+    """The model of one subscriber: the events that it is due, has received, and was told are lost."""
 
     def __init__(self, due: list[int], options: SubscribeOptions) -> None:
         self.due, self.options = due, options
@@ -57,27 +58,29 @@ class Against(RuleBasedStateMachine):
         self.blocked: set[int] = set()
         """Whose policy was to block at any time since the last tick: it may have another one when it hears of that."""
 
-    @rule(author=st.sampled_from("ab"), epoch=st.sampled_from("123"), skip=st.sampled_from([0, 0, 0, 0, 1, 2, -1]),
+    @rule(publisher=st.sampled_from("ab"), epoch=st.sampled_from("123"), skip=st.sampled_from([0, 0, 0, 0, 1, 2, -1]),
           size=st.sampled_from([10, 10, 10, 50, 200]), count=st.integers(1, 4))  # fmt: skip
-    def append(self, author: str, epoch: str, skip: int, size: int, count: int) -> None:
+    def append(self, publisher: str, epoch: str, skip: int, size: int, count: int) -> None:
         for _ in range(count):
-            entry = Entry(author, epoch, max(1, self.next.get((author, epoch), 1) + skip))
+            entry = Entry(publisher, epoch, max(1, self.next.get((publisher, epoch), 1) + skip))
             fresh = entry.seq >= self.next.get(entry.source, 1)
-            frame = name(author, entry.seq, epoch, size)
+            frame = name(publisher, entry.seq, epoch, size)
             outcome = self.ring.append(*entry, frame)
             assert outcome is (AppendOutcome.ACCEPTED if fresh else AppendOutcome.DUPLICATE)
             if fresh:
                 self.accepted(entry, len(frame))
             self.overtaken()
 
-    @rule(author=st.sampled_from("ab"), epoch=st.sampled_from("123"), skip=st.sampled_from([0, 0, 0, 1, -1, -3]),
+    @rule(publisher=st.sampled_from("ab"), epoch=st.sampled_from("123"), skip=st.sampled_from([0, 0, 0, 1, -1, -3]),
           sizes=st.lists(st.sampled_from([10, 10, 50, 200]), max_size=10))  # fmt: skip
-    def extend(self, author: str, epoch: str, skip: int, sizes: list[int]) -> None:
-        known = self.next.get((author, epoch), 1)
-        entries = [Entry(author, epoch, seq) for seq in range(max(1, known + skip), max(1, known + skip) + len(sizes))]
-        frames = [name(author, one.seq, epoch, size) for one, size in zip(entries, sizes, strict=True)]
+    def extend(self, publisher: str, epoch: str, skip: int, sizes: list[int]) -> None:
+        known = self.next.get((publisher, epoch), 1)
+        entries = [
+            Entry(publisher, epoch, seq) for seq in range(max(1, known + skip), max(1, known + skip) + len(sizes))
+        ]
+        frames = [name(publisher, one.seq, epoch, size) for one, size in zip(entries, sizes, strict=True)]
         fresh = [(one, len(frame)) for one, frame in zip(entries, frames, strict=True) if one.seq >= known]
-        assert self.ring.extend(author, epoch, max(1, known + skip), frames) == len(fresh)
+        assert self.ring.extend(publisher, epoch, max(1, known + skip), frames) == len(fresh)
         for entry, size in fresh:
             self.accepted(entry, size)
         self.overtaken()
@@ -154,10 +157,11 @@ class Against(RuleBasedStateMachine):
             self.overtaken()
 
     def check(self, model: Model, batch: ReadResult) -> None:
-        """What is named lost was due, and is out of the ring, and was not named before; what is read comes in order."""
-        for author, epoch, a, b in batch.lost:
+        """Check that lost events were due, have left the ring and are reported once, and that events are
+        read in order."""
+        for publisher, epoch, a, b in batch.lost:
             assert a <= b
-            gone = {entry for entry in self.log if entry.source == (author, epoch) and a <= entry.seq <= b}
+            gone = {entry for entry in self.log if entry.source == (publisher, epoch) and a <= entry.seq <= b}
             assert not gone & model.lost
             assert gone <= {self.log[at] for at in model.due}
             assert not gone & {self.log[at] for at in model.got}
@@ -168,7 +172,7 @@ class Against(RuleBasedStateMachine):
             assert index in model.due
             assert not model.got or index > model.got[-1]
             before = {at for at in model.due if at < index and self.log[at].source == self.log[index].source}
-            assert before <= set(model.got) | self.indexes(model.lost), "left out in silence"
+            assert before <= set(model.got) | self.indexes(model.lost), "skipped without being reported as lost"
             model.got.append(index)
 
     def indexes(self, entries: set[Entry]) -> set[int]:
@@ -205,26 +209,26 @@ class Against(RuleBasedStateMachine):
     def acknowledge(self) -> None:
         told = self.ring.newly_ackable()
         assert not (told and self.ring.blocked)
-        for author, epoch, seq in told:
-            assert seq == self.next[author, epoch] - 1
-            assert seq >= self.acked.get((author, epoch), 0)
-            self.acked[author, epoch] = seq
+        for publisher, epoch, seq in told:
+            assert seq == self.next[publisher, epoch] - 1
+            assert seq >= self.acked.get((publisher, epoch), 0)
+            self.acked[publisher, epoch] = seq
         if not self.ring.blocked:
             assert self.acked == {source: seq - 1 for source, seq in self.next.items()}
 
-    @rule(author=st.sampled_from("ab"), epoch=st.sampled_from("123"), a=st.integers(1, 12), count=st.integers(1, 8))
-    def repair(self, author: str, epoch: str, a: int, count: int) -> None:
-        frames, missing = self.ring.read_range(author, epoch, a, a + count - 1)
-        newest = self.next.get((author, epoch), 1) - 1
-        here = {entry.seq for entry in self.log[self.ring.first_index :] if entry.source == (author, epoch)}
+    @rule(publisher=st.sampled_from("ab"), epoch=st.sampled_from("123"), a=st.integers(1, 12), count=st.integers(1, 8))
+    def repair(self, publisher: str, epoch: str, a: int, count: int) -> None:
+        frames, missing = self.ring.read_range(publisher, epoch, a, a + count - 1)
+        newest = self.next.get((publisher, epoch), 1) - 1
+        here = {entry.seq for entry in self.log[self.ring.first_index :] if entry.source == (publisher, epoch)}
         asked = range(a, min(a + count - 1, newest) + 1)
         assert [int(frame.rsplit(b"/", 1)[1]) for frame in frames] == [seq for seq in asked if seq in here]
         assert [n for x, y in missing for n in range(x, y + 1)] == [seq for seq in asked if seq not in here]
 
     def overtaken(self) -> None:
-        """A blocking reader with patience left is overtaken only when it needs more than twice the capacity."""
+        """A blocking subscriber with budget left is overtaken only when it needs more than twice the capacity."""
         for reader, model in self.readers.items():
-            one = self.ring._cursors[reader]
+            one = cursors(self.ring)[reader]
             if one.overtaken_at is None or model.options.policy != "block" or model.demoted or one.demoted:
                 continue
             needed = self.sizes[one.index :]
@@ -240,18 +244,18 @@ class Against(RuleBasedStateMachine):
         assert len(ring) <= 2 * events
         assert ring.bytes <= max(2 * size, self.sizes[-1] if self.sizes else 0)
         over = len(ring) > 1 and (len(ring) > events or ring.bytes > size)
-        assert ring.blocked == over or not any(one.blocks for one in ring._cursors.values())
-        if ring.blocked and not ring._bounds_stale:
-            assert any(one.blocks and one.index == ring.first_index for one in ring._cursors.values())
-        for (author, epoch), seq in self.next.items():
-            ackable = ring.ackable(author, epoch)
-            assert self.acked.get((author, epoch), 0) <= ackable <= seq - 1
-            self.acked[author, epoch] = max(ackable, self.first[author, epoch] - 1)
+        assert ring.blocked == over or not any(one.blocks for one in cursors(ring).values())
+        if ring.blocked and not has_stale_bounds(ring):
+            assert any(one.blocks and one.index == ring.first_index for one in cursors(ring).values())
+        for (publisher, epoch), seq in self.next.items():
+            ackable = ring.ackable(publisher, epoch)
+            assert self.acked.get((publisher, epoch), 0) <= ackable <= seq - 1
+            self.acked[publisher, epoch] = max(ackable, self.first[publisher, epoch] - 1)
         for reader in self.readers:
             assert ring.is_lagging(reader)
 
     def teardown(self) -> None:
-        """In the end everyone reads: everything due was read or named lost."""
+        """Let every subscriber read to the end, and check that each due event was read or reported as lost."""
         if not hasattr(self, "ring"):
             return
         for reader, model in self.readers.items():

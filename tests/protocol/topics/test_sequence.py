@@ -1,4 +1,4 @@
-"""Sequences and trackers: order, no doubles, and a verdict that is never better than the truth."""
+"""Sequences and trackers: events in order, no duplicates, and a verdict that is never better than the truth."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_in_order_is_delivered_at_once() -> None:
     assert seqs.next_due() is None
 
 
-def test_a_gap_holds_back_is_asked_for_and_repaired() -> None:
+def test_a_gap_holds_later_events_and_is_requested_and_repaired() -> None:
     seqs = one()
     assert feed(seqs, 1, 4, 5) == [1]
     assert verdict(seqs).status == "pending"
@@ -68,7 +68,7 @@ def test_duplicates_are_dropped_wherever_they_are() -> None:
     assert verdict(seqs).status == "repaired(1)"
 
 
-def test_lost_releases_what_waited_and_stays_lost() -> None:
+def test_a_loss_releases_the_held_events_and_is_final() -> None:
     seqs = one()
     feed(seqs, 1, 4)
     assert seqs.on_lost(T, A, E, 2, 3, 0.0) == [4]
@@ -79,7 +79,7 @@ def test_lost_releases_what_waited_and_stays_lost() -> None:
     assert verdict(seqs).lost == ((2, 3),)
 
 
-def test_lost_ahead_of_a_hole_is_not_delivered_past() -> None:
+def test_a_loss_beyond_a_gap_releases_nothing() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     assert seqs.on_lost(T, A, E, 4, 5, 0.0) == []
@@ -88,7 +88,7 @@ def test_lost_ahead_of_a_hole_is_not_delivered_past() -> None:
     assert verdict(seqs).status == "lost([4,5])"
 
 
-def test_the_last_event_lost_is_seen_by_a_head() -> None:
+def test_a_head_reveals_a_missing_last_event() -> None:
     seqs = one()
     feed(seqs, 1, 2)
     seqs.on_head(T, A, E, 3, 10.0)
@@ -100,7 +100,7 @@ def test_the_last_event_lost_is_seen_by_a_head() -> None:
     assert verdict(seqs).status == "repaired(1)"
 
 
-def test_a_baseline_is_where_it_begins() -> None:
+def test_a_sequence_starts_after_its_baseline() -> None:
     seqs = one()
     seqs.on_head(T, A, E, 7, 0.0, baseline=True)
     assert verdict(seqs).status == "complete"
@@ -110,21 +110,21 @@ def test_a_baseline_is_where_it_begins() -> None:
     assert verdict(seqs).missing == ((9, 9),)
 
 
-def test_an_event_lost_right_after_the_baseline_is_a_hole() -> None:
+def test_a_missing_event_right_after_the_baseline_is_a_gap() -> None:
     seqs = one()
     seqs.on_head(T, A, E, 7, 0.0, baseline=True)
     assert feed(seqs, 9) == []
     assert verdict(seqs).status == "pending"
 
 
-def test_a_head_of_an_unknown_author_is_a_hole_from_one() -> None:
+def test_a_head_of_an_unknown_publisher_opens_a_gap_from_one() -> None:
     seqs = one()
     seqs.on_head(T, A, E, 7, 0.0)
     assert verdict(seqs).missing == ((1, 7),)
 
 
 @pytest.mark.parametrize(("since", "first"), [("start", 1), (1, 1), (0, 1), (5, 5)])
-def test_since_says_where_it_begins(since: Since, first: int) -> None:
+def test_since_sets_the_start(since: Since, first: int) -> None:
     seqs = one(since)
     assert feed(seqs, first + 1) == []
     assert verdict(seqs).missing == ((first, first),)
@@ -132,11 +132,11 @@ def test_since_says_where_it_begins(since: Since, first: int) -> None:
     seqs.on_head(T, A, E, first + 1, 0.0)
     assert verdict(seqs).status == "pending"
     assert feed(seqs, first, first + 1) == [first, first + 1]
-    assert verdict(seqs).status == "complete", "what was still to come was no hole"
+    assert verdict(seqs).status == "complete", "announced history does not count as repaired"
     assert feed(seqs, *range(1, first)) == []
 
 
-def test_after_a_reconnect_an_unknown_author_began_at_one() -> None:
+def test_after_a_reconnect_an_unknown_publisher_starts_at_one() -> None:
     seqs = one()
     assert feed(seqs, 40) == [40], "before: it may have sent 39 to others before us"
     seqs.on_resubscribe(0.0)
@@ -148,14 +148,14 @@ def test_after_a_reconnect_an_unknown_author_began_at_one() -> None:
     assert verdict(seqs, "3" * 16).missing == ((1, 5),)
 
 
-def test_positions_given_at_the_beginning_are_where_it_goes_on() -> None:
+def test_sequences_resume_from_the_initial_positions() -> None:
     seqs = one({T: {A: (E, 7)}})
     assert feed(seqs, 7, 8) == [8]
     assert seqs.on_event(T, "b", E, 2, 2, 0.0) == [], "unknown there, so it began later: 1 is missing"
     assert seqs.positions() == {T: {A: (E, 8), "b": (E, 0)}}
 
 
-def test_positions_speak_of_the_oldest_epoch_with_a_hole() -> None:
+def test_positions_use_the_oldest_epoch_with_a_gap() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     seqs.on_event(T, A, "f" * 16, 1, 1, 0.0)
@@ -173,7 +173,7 @@ def test_positions_keep_within_their_size() -> None:
     assert sum(map(len, seqs.positions().values())) == 100
 
 
-def test_holes_are_asked_for_with_growing_pauses_then_given_up() -> None:
+def test_gaps_are_requested_at_growing_intervals_and_then_lost() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     times: list[float] = []
@@ -192,7 +192,7 @@ def test_holes_are_asked_for_with_growing_pauses_then_given_up() -> None:
     assert verdict(seqs).status == "lost([2,2])"
 
 
-def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
+def test_a_gap_that_is_being_filled_does_not_expire() -> None:
     seqs = one()
     feed(seqs, 1)
     seqs.on_head(T, A, E, 1_000, 0.0)
@@ -205,7 +205,7 @@ def test_a_hole_that_is_being_filled_is_not_given_up() -> None:
     assert verdict(seqs).status == "repaired(999)"
 
 
-def test_an_answer_in_parts_is_asked_on_after_a_short_silence() -> None:
+def test_the_rest_of_a_partial_answer_is_requested_after_a_short_silence() -> None:
     seqs = one()
     feed(seqs, 1, 2_000)
     assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 1_999)]
@@ -214,7 +214,7 @@ def test_an_answer_in_parts_is_asked_on_after_a_short_silence() -> None:
     assert seqs.due_repairs(0.2) == [Repair(T, A, E, 500, 1_999)]
 
 
-def test_a_reconnect_starts_the_questions_anew() -> None:
+def test_a_reconnect_resets_the_count_of_repair_requests() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     for now in (0.0, 1.0, 3.0, 7.0, 15.0):
@@ -225,8 +225,8 @@ def test_a_reconnect_starts_the_questions_anew() -> None:
     assert seqs.due_repairs(101.0)
 
 
-def test_a_subscribe_over_the_same_connection_goes_on_with_the_questions() -> None:
-    """Who does so every few seconds would never be told that a thing is lost."""
+def test_a_resubscribe_on_the_same_connection_keeps_the_count_of_repair_requests() -> None:
+    """Otherwise a subscriber that resubscribes every few seconds would never learn that an event is lost."""
     seqs = one()
     feed(seqs, 1, 3)
     now, asked = 0.0, 0
@@ -251,7 +251,7 @@ def test_a_local_drop_is_lost() -> None:
     assert verdict(seqs).status == "lost([2,2])"
 
 
-def test_changed_tells_each_word_once() -> None:
+def test_each_status_change_is_returned_once() -> None:
     seqs = one()
     feed(seqs, 1, 2)
     assert [one.status for one in seqs.take_changed()] == ["complete"]
@@ -280,7 +280,7 @@ def test_a_run_is_the_same_as_its_events() -> None:
             assert single.summary() == runs.summary()
 
 
-def test_held_back_is_bounded_and_the_rest_stays_a_hole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_held_events_are_bounded_and_the_rest_stays_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker_module, "MAX_HELD_EVENTS", 3)
     seqs = one()
     assert feed(seqs, 1, 3, 4, 5, 6, 8) == [1]
@@ -290,18 +290,18 @@ def test_held_back_is_bounded_and_the_rest_stays_a_hole(monkeypatch: pytest.Monk
     assert (verdict(seqs).received, verdict(seqs).status) == (8, "repaired(4)")
 
 
-def test_held_back_is_bounded_over_all_sequences() -> None:
+def test_held_events_are_bounded_over_all_sequences() -> None:
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(held_total=2))
-    for author in ("a", "b", "c"):
-        seqs.on_event(T, author, E, 1, 1, 0.0)
-        seqs.on_event(T, author, E, 3, 3, 0.0)
+    for publisher in ("a", "b", "c"):
+        seqs.on_event(T, publisher, E, 1, 1, 0.0)
+        seqs.on_event(T, publisher, E, 3, 3, 0.0)
     assert [one.missing for one in seqs.verdicts()] == [((2, 2),), ((2, 2),), ((2, 3),)]
     assert seqs.on_event(T, "a", E, 2, 2, 0.0) == [2, 3]
     assert seqs.on_event(T, "c", E, 3, 3, 0.0) == [], "room again"
     assert seqs.on_event(T, "c", E, 2, 2, 0.0) == [2, 3]
 
 
-def test_holes_are_bounded_and_none_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gaps_are_bounded_and_none_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker_module, "MAX_RANGES", 3)
     seqs = one("start")
     assert feed(seqs, *range(2, 41, 2)) == []
@@ -315,7 +315,7 @@ def test_holes_are_bounded_and_none_is_forgotten(monkeypatch: pytest.MonkeyPatch
     assert verdict(seqs).missing == ()
 
 
-def test_what_was_known_beyond_the_holes_is_repaired_when_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_known_beyond_the_last_gap_count_as_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker_module, "MAX_RANGES", 1)
     seqs = one("start")
     assert feed(seqs, 2, 5, 3) == []
@@ -340,7 +340,7 @@ def test_lost_ranges_are_bounded_and_merge_towards_worse(monkeypatch: pytest.Mon
     assert found.received == 94
 
 
-def test_a_giant_hole_costs_nothing() -> None:
+def test_a_huge_gap_costs_nothing() -> None:
     seqs = one()
     feed(seqs, 1, MAX_SEQ)
     assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, MAX_SEQ - 1)]
@@ -349,7 +349,7 @@ def test_a_giant_hole_costs_nothing() -> None:
 
 
 @pytest.mark.parametrize("bad", [0, -1, MAX_SEQ + 1, 1.5, "1", None])
-def test_numbers_that_are_none_end_the_connection(bad: Any) -> None:
+def test_invalid_sequence_numbers_end_the_connection(bad: Any) -> None:
     seqs = one()
     feed(seqs, 1)
     with pytest.raises(FrameError) as caught:
@@ -371,7 +371,7 @@ def test_json() -> None:
     assert shown["missing"] == [[2, 3]]
 
 
-def test_a_long_word_is_cut() -> None:
+def test_a_long_status_is_truncated() -> None:
     seqs = one()
     feed(seqs, *range(1, 41, 2))
     for number in range(2, 40, 2):
@@ -393,7 +393,7 @@ def test_ranges_against_a_set() -> None:
             assert all(x[1] + 1 < y[0] for x, y in pairwise(ranges))
 
 
-def test_what_a_former_life_may_have_read_is_not_called_lost() -> None:
+def test_events_that_an_earlier_run_may_have_read_are_not_reported_as_lost() -> None:
     """The hub has lost its memory, and cannot say where the program was."""
     sequences = Sequences[int]({WATERMARKS_KEY: {"h": ("l", 1)}})
     sequences.expect_starts()

@@ -1,5 +1,4 @@
-"""Sequences whose events come by more than one path: the order is not kept on the way, and the first event seen may not
-be the first one sent."""
+"""Sequences that arrive by gossip: events may be reordered, and the first one seen may not be the first one sent."""
 
 from __future__ import annotations
 
@@ -7,13 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.protocol.topics.sequence import Repair, Sequences, Verdict
+from tests.protocol.topics.internals_rig import trackers
 
 T, A, E = "t", "a" * 64, "0" * 16
-PATIENCE = 0.2
+REPAIR_DELAY = 0.2
 
 
 def one(*, patience: dict[str, float] | None = None) -> Sequences[int]:
-    return Sequences(repair_delays={T: PATIENCE} if patience is None else patience)
+    return Sequences(repair_delays={T: REPAIR_DELAY} if patience is None else patience)
 
 
 def verdict(seqs: Sequences[int]) -> Verdict:
@@ -26,8 +26,8 @@ def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0, new: bool = True
     return [out for seq in numbers for out in seqs.on_event(T, A, E, seq, seq, now, new=new)]
 
 
-def test_a_gap_is_asked_for_when_the_patience_is_over_and_in_a_stream_at_once() -> None:
-    for patience, due in (({T: PATIENCE}, PATIENCE), ({"another": PATIENCE}, 0.0)):
+def test_a_gap_is_requested_after_the_repair_delay_and_on_a_stream_immediately() -> None:
+    for patience, due in (({T: REPAIR_DELAY}, REPAIR_DELAY), ({"another": REPAIR_DELAY}, 0.0)):
         seqs = one(patience=patience)
         feed(seqs, 1, 4)
         assert verdict(seqs).status == "pending"
@@ -36,21 +36,21 @@ def test_a_gap_is_asked_for_when_the_patience_is_over_and_in_a_stream_at_once() 
         assert seqs.due_repairs(due) == [Repair(T, A, E, 2, 3)]
 
 
-def test_the_table_of_patience_may_change_under_way() -> None:
+def test_repair_delays_may_change_at_any_time() -> None:
     table: dict[str, float] = {}
     seqs = one(patience=table)
     feed(seqs, 1, 3)
     assert seqs.due_repairs(0.0) == [Repair(T, A, E, 2, 2)]
-    table[T] = PATIENCE
+    table[T] = REPAIR_DELAY
     feed(seqs, 5)
     assert seqs.due_repairs(0.0) == []
-    assert seqs.due_repairs(PATIENCE) == [Repair(T, A, E, 4, 4)]
+    assert seqs.due_repairs(REPAIR_DELAY) == [Repair(T, A, E, 4, 4)]
     del table[T]
     feed(seqs, 7)
-    assert seqs.due_repairs(PATIENCE) == [Repair(T, A, E, 6, 6)]
+    assert seqs.due_repairs(REPAIR_DELAY) == [Repair(T, A, E, 6, 6)]
 
 
-def test_what_comes_out_of_order_in_time_is_not_repaired_and_what_was_asked_for_is() -> None:
+def test_only_events_that_had_to_be_requested_count_as_repaired() -> None:
     seqs = one()
     assert feed(seqs, 2, 3, 1, now=0.0) == [1, 2, 3]
     assert verdict(seqs).status == "complete"
@@ -60,14 +60,14 @@ def test_what_comes_out_of_order_in_time_is_not_repaired_and_what_was_asked_for_
     assert verdict(seqs).status == "repaired(2)"
 
 
-def test_a_hole_that_is_filled_in_part_waits_for_its_rest_no_longer_than_the_patience() -> None:
+def test_the_rest_of_a_partly_filled_gap_waits_no_longer_than_the_repair_delay() -> None:
     seqs = one()
     feed(seqs, 5, now=0.0)
     feed(seqs, 3, now=0.1)
-    assert seqs.next_due() == 0.1 + PATIENCE
+    assert seqs.next_due() == 0.1 + REPAIR_DELAY
 
 
-def test_what_was_missed_while_away_is_repaired_even_if_nobody_asked() -> None:
+def test_events_missed_while_disconnected_count_as_repaired_without_a_request() -> None:
     seqs = one()
     feed(seqs, 1, 3)
     seqs.on_resubscribe(0.1)
@@ -75,8 +75,8 @@ def test_what_was_missed_while_away_is_repaired_even_if_nobody_asked() -> None:
     assert verdict(seqs).status == "repaired(1)"
 
 
-def test_the_first_of_a_new_author_seen_is_not_the_first_that_it_sent() -> None:
-    """Its first batch was lost on the way: to begin where it is first heard would say complete of what is missing."""
+def test_a_new_publisher_starts_at_one_and_not_at_the_first_event_seen() -> None:
+    """Its first batch was lost in transit. Starting at the first event seen would give a false ``complete``."""
     seqs = one()
     assert seqs.on_run(T, A, E, 5, [5, 6], 0.0, new=True) == []
     assert verdict(seqs).status == "pending"
@@ -91,11 +91,11 @@ def test_a_head_of_the_swarm_shows_what_is_missing_at_the_end() -> None:
     feed(seqs, 1, 2)
     seqs.on_swarm_head(T, A, E, 4, 1.0)
     assert verdict(seqs).missing == ((3, 4),)
-    assert seqs.next_due() == 1.0 + PATIENCE
-    assert seqs.due_repairs(1.0 + PATIENCE) == [Repair(T, A, E, 3, 4)]
+    assert seqs.next_due() == 1.0 + REPAIR_DELAY
+    assert seqs.due_repairs(1.0 + REPAIR_DELAY) == [Repair(T, A, E, 3, 4)]
 
 
-def test_a_head_of_an_unknown_author_is_a_hole_and_of_one_with_a_baseline_what_comes_after_it() -> None:
+def test_a_swarm_head_opens_a_gap_from_one_or_from_the_baseline() -> None:
     seqs = one()
     seqs.on_swarm_head(T, A, E, 3, 0.0)
     assert verdict(seqs).missing == ((1, 3),)
@@ -106,7 +106,9 @@ def test_a_head_of_an_unknown_author_is_a_hole_and_of_one_with_a_baseline_what_c
 
 
 @given(st.permutations(range(1, 13)), st.lists(st.integers(1, 12), max_size=8), st.integers(1, 4))
-def test_all_arrive_in_order_whatever_the_order_on_the_way(order: list[int], again: list[int], size: int) -> None:
+def test_events_are_delivered_in_order_whatever_their_arrival_order(
+    order: list[int], again: list[int], size: int
+) -> None:
     """Batches of up to ``size``, in any order, some twice: everything once, in order, and complete in the end."""
     seqs, out = one(), list[int]()
     batches = [list(range(seq, min(seq + size, 13))) for seq in (*order, *again)]
@@ -121,7 +123,7 @@ def test_all_arrive_in_order_whatever_the_order_on_the_way(order: list[int], aga
 
 
 @given(st.data())
-def test_every_number_that_is_heard_of_is_out_or_missing(data: st.DataObject) -> None:
+def test_every_known_number_is_delivered_or_missing(data: st.DataObject) -> None:
     seqs, out, known, now = one(), set[int](), 0, 0.0
     for _ in range(data.draw(st.integers(1, 25))):
         now += data.draw(st.sampled_from([0.0, 0.1, 0.3, 2.0]))
@@ -143,7 +145,7 @@ def test_every_number_that_is_heard_of_is_out_or_missing(data: st.DataObject) ->
                 assert not asked & out
         if (found := seqs.verdict(T, A, E)) is None:
             continue
-        held = set(seqs._trackers[T, A, E].held)
+        held = set(trackers(seqs)[T, A, E].held)
         missing, lost = ({seq for a, b in ranges for seq in range(a, b + 1)} for ranges in (found.missing, found.lost))
         assert out | held | missing | lost >= set(range(found.start, known + 1))
         assert found.status != "complete" or not (missing | lost | held)

@@ -1,4 +1,4 @@
-"""A sequence against sets of numbers, whatever arrives in whatever order."""
+"""One sequence compared with sets of numbers, for any arrivals in any order."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from broker.protocol.topics import tracker as tracker_module
 from broker.protocol.topics.sequence import Sequences, Verdict
+from tests.protocol.topics.internals_rig import reorder_budget, trackers
 
 T, A, E = "t", "a" * 64, "0" * 16
 
@@ -22,7 +23,8 @@ def verdict(seqs: Sequences[int]) -> Verdict:
 
 
 class Against(RuleBasedStateMachine):
-    """One author in any order, with loss, heads, drops and questions, against sets of numbers."""
+    """One publisher's events in any order, with losses, heads, drops and repair requests, compared with sets of
+    numbers."""
 
     held: int
     ranges: int
@@ -101,7 +103,7 @@ class Against(RuleBasedStateMachine):
 
     @rule()
     def answered(self) -> None:
-        """The hub answers every question: what it is asked for arrives."""
+        """Let the hub answer every repair request in full."""
         for repair in self.seqs.due_repairs(self.now):
             for seq in range(repair.first, repair.last + 1):
                 self.event(seq)
@@ -114,10 +116,10 @@ class Against(RuleBasedStateMachine):
         missing = self.missing()
         assert found.repaired == self.repaired
         lost = {n for a, b in found.lost for n in range(a, b + 1)}
-        assert self.out == sorted(set(self.out)), "in order, no doubles"
+        assert self.out == sorted(set(self.out)), "in order, no duplicates"
         assert found.known == max(self.known, self.start - 1)
         everything = set(range(self.start, found.known + 1))
-        tracker = self.seqs._trackers[T, A, E]
+        tracker = trackers(self.seqs)[T, A, E]
         held = set(tracker.held)
         delivered = set(self.out) - self.dropped
         assert delivered | held | missing | lost == everything
@@ -128,12 +130,12 @@ class Against(RuleBasedStateMachine):
         assert len(lost & delivered) == found.merged
         assert lost <= self.told_lost | self.dropped | (lost & delivered)
         assert found.received == len(delivered) + len(held)
-        assert self.seqs._budget.events_left == 65_536 - len(held)
+        assert reorder_budget(self.seqs).events_left == 65_536 - len(held)
         assert (found.status in ("complete", f"repaired({found.repaired})")) == (not missing and not lost)
         assert (found.status == "complete") == (not missing and not lost and not found.repaired)
         assert len(tracker.gaps) <= tracker_module.MAX_RANGES
         assert len(held) <= tracker_module.MAX_HELD_EVENTS
-        # Each range ahead of the first hole is followed by a hole, or by something held.
+        # Each range ahead of the first gap is followed by a gap or by a held event.
         assert len(tracker.lost) <= 2 * tracker_module.MAX_RANGES + tracker_module.MAX_HELD_EVENTS + 1
         at = self.seqs.positions()[T][A][1] + 1
         assert all(seq >= at for seq in missing | held)

@@ -1,4 +1,4 @@
-"""A process that offers ``shop.count`` to the hub of the ticket, until it is killed. Not here: any expectation."""
+"""A helper process that offers ``shop.count`` at the hub of the given ticket until it is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A consumer that goes on from its positions gets the rest, each event once, however often its authors began anew."""
+"""A consumer that resumes from saved positions gets each remaining event once, however often publishers restarted."""
 
 from __future__ import annotations
 
@@ -17,53 +17,53 @@ from tests.spoke.topics.rig import INCARNATION, A, E, FakeHub, T, read
 B, F = "b" * 64, "1" * 16
 
 
-def run(author, epoch, *numbers):
-    return [Event(T, (author, epoch, seq), {"author": author, "epoch": epoch, "seq": seq}) for seq in numbers]
+def run(publisher, epoch, *numbers):
+    return [Event(T, (publisher, epoch, seq), {"author": publisher, "epoch": epoch, "seq": seq}) for seq in numbers]
 
 
 async def rest(positions, *runs):
-    """What the next process gets when all of these are sent again."""
+    """Return what a new process receives from ``positions`` when all these runs are sent again."""
     hub = FakeHub()
-    one = hub.subscribe(since=json.loads(json.dumps(positions)))
+    subscription = hub.subscribe(since=json.loads(json.dumps(positions)))
     for events in runs:
         hub.send(events)
-    return [tuple(detail) for detail in await read(one)]
+    return [tuple(detail) for detail in await read(subscription)]
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_whatever_waits_and_whatever_is_missing_they_name_what_was_read(seed):
+async def test_positions_cover_exactly_the_events_read_despite_queued_and_missing_ones(seed):
     rng, hub = random.Random(seed), FakeHub()
-    runs = [run(author, epoch, 1, 2, 3, 4) for author in (A, B) for epoch in (E, F, "2" * 16)]
+    runs = [run(publisher, epoch, 1, 2, 3, 4) for publisher in (A, B) for epoch in (E, F, "2" * 16)]
     everything = [event for events in runs for event in events]
-    one, taken = hub.subscribe(), []
+    subscription, taken = hub.subscribe(), []
     for event in rng.sample(everything, len(everything)):
         hub.send([event])
-        if one.queued and rng.random() < 0.5:
-            taken.append((await anext(one)).detail)
-        assert sorted(taken + await rest(one.positions(), *runs)) == details(everything)
+        if subscription.queued and rng.random() < 0.5:
+            taken.append((await anext(subscription)).detail)
+        assert sorted(taken + await rest(subscription.positions(), *runs)) == details(everything)
 
 
-async def test_events_of_two_authors_whose_holes_are_given_up_together_wait_apart():
+async def test_events_of_two_publishers_released_together_stay_in_separate_runs():
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(run(A, E, 2) + run(B, E, 2))
-    while (due := one.next_due()) is not None:
-        one.wanted(due + 1)
-    assert one.positions()[T] == {A: (E, 1), B: (E, 1)}
-    assert list(await anext(one.runs())) == run(A, E, 2)
+    while (due := subscription.next_due()) is not None:
+        subscription.wanted(due + 1)
+    assert subscription.positions()[T] == {A: (E, 1), B: (E, 1)}
+    assert list(await anext(subscription.runs())) == run(A, E, 2)
 
 
-async def test_former_epochs_are_left_out_once_a_mark_covers_them():
+async def test_earlier_epochs_are_left_out_once_a_watermark_covers_them():
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(run(A, E, 1, 2) + run(A, F, 1))
-    await read(one)
-    assert one.positions()[T] == {f"{A}/{E}": (E, 2), A: (F, 1)}
+    await read(subscription)
+    assert subscription.positions()[T] == {f"{A}/{E}": (E, 2), A: (F, 1)}
     hub.send_begin(mark=[INCARNATION, 2])
-    assert one.positions()[T] == {A: (F, 1)}
+    assert subscription.positions()[T] == {A: (F, 1)}
 
 
-async def test_a_hub_is_told_of_one_epoch_of_each_author():
+async def test_the_hub_is_sent_one_epoch_per_publisher():
     hub = FakeHub()
     hub.subscribe(since={T: {f"{A}/{E}": (E, 2), A: (F, 1)}})
     assert hub.requested_since() == [{T: {A: (F, 1)}}]
@@ -76,20 +76,20 @@ async def consume(spoke, since, count):
 
 
 @pytest.mark.parametrize("marked", [False, True])
-async def test_a_backlog_of_a_program_that_ran_many_times_is_read_in_parts(marked):
+async def test_the_backlog_of_a_publisher_with_many_epochs_is_read_over_several_restarts(marked):
     secret = os.urandom(32)
     async with a_hub() as hub, spokes(hub.ticket, "reader") as (reader,):
         since = (await consume(reader, None, 0))[1] if marked else "start"
         for number in range(6):
-            async with connect(hub.ticket, secret=secret) as author:
-                await author.publish(T, number)
-                await author.flush(PATIENCE)
+            async with connect(hub.ticket, secret=secret) as publisher:
+                await publisher.publish(T, number)
+                await publisher.flush(PATIENCE)
         for expected in ([0, 1], [2, 3], [4, 5], []):
             got, since = await consume(reader, since, 2)
             assert got == expected
 
 
-async def test_the_older_of_two_programs_with_one_key_goes_on_while_the_consumer_is_away():
+async def test_the_older_of_two_programs_with_one_key_publishes_while_the_consumer_is_disconnected():
     secret = os.urandom(32)
     async with (
         a_hub() as hub,
@@ -97,9 +97,9 @@ async def test_the_older_of_two_programs_with_one_key_goes_on_while_the_consumer
         connect(hub.ticket, secret=secret) as older,
         connect(hub.ticket, secret=secret) as newer,
     ):
-        for number, author in enumerate((older, newer, newer)):
-            await author.publish(T, number)
-            await author.flush(PATIENCE)
+        for number, publisher in enumerate((older, newer, newer)):
+            await publisher.publish(T, number)
+            await publisher.flush(PATIENCE)
         got, since = await consume(reader, "start", 2)
         assert got == [0, 1]
         assert WATERMARKS_KEY not in since

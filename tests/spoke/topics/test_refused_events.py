@@ -89,7 +89,7 @@ async def test_an_unreported_event_is_tried_again_on_the_next_connection():
         await spoke.flush()
 
 
-async def test_each_task_hears_of_its_own_events_only():
+async def test_each_task_is_told_of_its_own_events_only():
     async with restricted() as (_, spoke):
         published, go = asyncio.Barrier(3), asyncio.Event()
 
@@ -109,7 +109,7 @@ async def test_each_task_hears_of_its_own_events_only():
         await asyncio.gather(*tasks)
 
 
-async def test_a_thread_hears_of_its_own_events_across_event_loops():
+async def test_a_thread_is_told_of_its_own_events_across_event_loops():
     async with restricted() as (_, spoke):
         with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
 
@@ -137,7 +137,7 @@ async def test_events_of_ended_tasks_are_reported_to_the_flushes_that_wait_for_t
         await spoke.flush()
 
 
-async def test_a_task_that_only_flushes_hears_of_the_events_of_others():
+async def test_a_task_that_only_flushes_is_told_of_the_events_of_others():
     published = asyncio.Event()
 
     async def flush_twice():

@@ -1,4 +1,4 @@
-"""Events that come together by stream are read as one text, and are the same as if each were read alone."""
+"""Consecutive events on the stream are decoded as one text, with the same result as decoding each alone."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ def take(hub, frames):
     ],
     ids=itertools.count(),
 )
-def test_a_run_ends_before_what_is_not_plainly_the_next_event(third):
+def test_a_run_ends_before_a_frame_that_is_not_clearly_the_next_event(third):
     assert ext.run_parts([b"", frame(1), frame(2), third, frame(4)], 1, 9, (T, A, E), 1)[0] == 2
 
 
 @given(st.lists(st.tuples(st.text('"\\{}[],:é') | st.lists(st.none()), st.text('"\\},')), min_size=1, max_size=5))
-def test_together_they_are_what_they_are_alone(told):
+def test_a_run_decodes_to_the_same_events_as_its_frames(told):
     frames = [frame(seq, detail, id=id) for seq, (detail, id) in enumerate(told, 8)]
     parts = ext.run_parts(frames, 0, 4, (T, A, E), 8)
     assert list(decode_parts(parts, T, A, E, 8, Event)) == [decode(one) for one in frames[:4]]
 
 
-async def test_what_comes_before_an_event_that_is_no_json_is_delivered():
+async def test_events_before_one_with_invalid_json_are_delivered():
     hub = FakeHub()
     events = hub.subscribe()
     with pytest.raises(FrameError, match="bad JSON"):

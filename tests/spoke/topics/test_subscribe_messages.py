@@ -1,4 +1,4 @@
-"""What subscriptions send to the hub: their patience, and long lists of patterns."""
+"""What subscriptions send to the hub: their ``max_block``, and long lists of patterns."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -18,14 +18,14 @@ PATTERNS = [f"t.{number}" for number in range(MAX_PATTERNS_PER_MESSAGE + 1)]
     [
         (0, [{}], 0),
         (6, [{}], 6),
-        (6, [{"patience": 2}], 2),
-        (0, [{"patience": 1}, {}], 1),
-        (6, [{}, {"patience": 3}], 6),
+        (6, [{"max_block": 2}], 2),
+        (0, [{"max_block": 1}, {}], 1),
+        (6, [{}, {"max_block": 3}], 6),
     ],
 )
-async def test_the_hubs_patience_applies_unless_the_program_gives_one(configured, given, expected):
+async def test_the_hubs_max_block_applies_unless_the_program_gives_one(configured, given, expected):
     async with (
-        a_hub(topics={"patience": configured}) as hub,
+        a_hub(topics={"max_block": configured}) as hub,
         spokes(hub.ticket, "one") as (spoke,),
         AsyncExitStack() as stack,
     ):
@@ -53,7 +53,7 @@ async def test_a_stalled_subscriber_with_default_options_delays_flush_only_if_th
         await publisher.flush(None)
 
     async with (
-        a_hub(topics={"patience": max_block, "ring_events": 5_000}) as hub,
+        a_hub(topics={"max_block": max_block, "ring_events": 5_000}) as hub,
         spokes(hub.ticket, "publisher") as (publisher,),
         spokes(hub.ticket, "stalled", options=replace(FAST, subscription_events=64)) as (subscriber,),
         subscriber.subscribe("a") as events,

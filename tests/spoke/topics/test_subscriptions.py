@@ -16,208 +16,210 @@ from tests.clock import ManualClock
 from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, events, read, row
 
 
-async def test_nothing_is_taken_before_the_hub_has_said_where_it_begins() -> None:
+async def test_nothing_is_accepted_before_the_hub_has_confirmed_the_start() -> None:
     hub = FakeHub()
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     hub.manager.on_lost({"topic": T, "author": A, "epoch": E, "from": 1, "to": 2})
     hub.send(events(3, 4))
     hub.send_begin(row(1, 6))
-    assert (one.queued, one.verdicts, one.verdict) == (0, [], "pending")
+    assert (subscription.queued, subscription.verdicts, subscription.verdict) == (0, [], "pending")
     hub.reply(row(6, 5))
-    assert one.verdict == "complete"
+    assert subscription.verdict == "complete"
     hub.send(events(5, 6))
-    assert await read(one) == [6]
-    assert [verdict.start for verdict in one.verdicts] == [6]
+    assert await read(subscription) == [6]
+    assert [verdict.start for verdict in subscription.verdicts] == [6]
 
 
-async def test_who_is_not_named_begins_at_one() -> None:
+async def test_an_unlisted_publisher_starts_at_one() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(2, 2))
-    assert (one.verdict, one.verdicts[0].missing) == ("pending", ((1, 1),))
+    assert (subscription.verdict, subscription.verdicts[0].missing) == ("pending", ((1, 1),))
     hub.send(events(1, 1))
-    assert await read(one) == [1, 2]
+    assert await read(subscription) == [1, 2]
 
 
-async def test_what_is_missing_before_the_beginning_is_none_when_the_hub_says_so() -> None:
-    """By gossip the first event may come before the hub's word that its author goes on with a number above 1."""
+async def test_a_gap_before_the_confirmed_start_is_dropped() -> None:
+    """By gossip, the first event may arrive before the hub reports that its sequence starts above 1."""
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.manager.on_gossip(T, A, E, 7, events(7, 8))
-    assert one.verdicts[0].missing == ((1, 6),)
+    assert subscription.verdicts[0].missing == ((1, 6),)
     hub.send_begin(row(6, 6))
-    assert one.verdicts[0].missing == ((6, 6),)
+    assert subscription.verdicts[0].missing == ((6, 6),)
     hub.manager.on_gossip(T, A, E, 6, events(6, 6))
-    assert await read(one) == [6, 7, 8]
+    assert await read(subscription) == [6, 7, 8]
 
 
-async def test_a_beginning_that_nobody_knows_is_not_called_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unconfirmed_start_is_unknown_rather_than_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.manager.on_gossip(T, A, E, 7, events(7, 7), 0.0)
     for now in range(60):
-        one.wanted(float(now))
-    assert await read(one) == [7]
-    assert (one.verdict, one.verdicts[0].lost, one.verdicts[0].start) == ("unknown", (), 7)
+        subscription.wanted(float(now))
+    assert await read(subscription) == [7]
+    assert (subscription.verdict, subscription.verdicts[0].lost, subscription.verdicts[0].start) == ("unknown", (), 7)
 
 
-async def test_what_gossip_overtook_before_the_hub_has_answered_is_not_passed_over() -> None:
+async def test_events_gossiped_before_the_hubs_reply_are_not_skipped() -> None:
     hub = FakeHub()
     hub.manager.repair_delays[T] = 0.3
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     hub.manager.on_gossip(T, A, E, 111, events(111, 120))
-    assert one.verdict == "pending"
+    assert subscription.verdict == "pending"
     hub.reply(row(101, 100))
-    assert one.verdicts[0].missing == ((101, 120),), "known, and asked for if it does not come again"
+    assert subscription.verdicts[0].missing == ((101, 120),), "known, and requested if it does not arrive again"
     hub.manager.on_gossip(T, A, E, 101, events(101, 120))
-    assert await read(one) == list(range(101, 121))
-    assert one.verdict == "complete"
+    assert await read(subscription) == list(range(101, 121))
+    assert subscription.verdict == "complete"
 
 
-async def test_authors_that_gossip_names_before_the_hub_has_answered_are_bounded() -> None:
+async def test_swarm_heads_before_the_hubs_reply_are_bounded() -> None:
     hub = FakeHub()
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     for number in range(MAX_TRACKERS + 9):
         hub.manager.on_swarm_head(T, f"b{number}", E, 1)
     hub.reply()
-    assert len(one.verdicts) == MAX_TRACKERS
-    assert one.verdicts[0].missing == ((1, 1),)
+    assert len(subscription.verdicts) == MAX_TRACKERS
+    assert subscription.verdicts[0].missing == ((1, 1),)
 
 
-async def test_a_loss_is_told_for_ever_also_when_there_are_too_many_sequences_to_name_it() -> None:
+async def test_a_loss_stays_in_the_verdict_after_its_sequence_is_parked() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(1, 1))
     hub.manager.on_lost({"topic": T, "author": A, "epoch": E, "from": 2, "to": 3})
-    assert one.verdict == "lost([2, 3])"
+    assert subscription.verdict == "lost([2, 3])"
     hub.send([Event(T, 1, {"author": f"b{number}", "epoch": E, "seq": 1}) for number in range(MAX_TRACKERS)])
-    assert {verdict.status for verdict in one.verdicts} == {"complete"}
-    assert one.verdict == "lost(2 more)"
+    assert {verdict.status for verdict in subscription.verdicts} == {"complete"}
+    assert subscription.verdict == "lost(2 more)"
 
 
-async def test_who_comes_back_names_its_mark_and_is_told_what_has_spoken_since() -> None:
+async def test_a_reconnect_sends_the_watermark_and_learns_what_has_changed() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(1, 50))
     hub.send_begin(mark=[INCARNATION, 7])
     hub.manager.on_hub_disconnected()
-    assert one.verdict == "pending"
+    assert subscription.verdict == "pending"
     hub.connect()
     assert hub.requested_since() == [None, {WATERMARKS_KEY: {HUB: (INCARNATION, 7)}}]
     assert hub.received[-1][1]["again"] is True
-    assert one.verdict == "pending", "the hub has not said what was missed"
+    assert subscription.verdict == "pending", "the hub has not said what was missed"
     hub.reply(row(1, 52), mark=8)
-    assert one.verdicts[0].missing == ((51, 52),)
+    assert subscription.verdicts[0].missing == ((51, 52),)
     hub.send(events(51, 52))
-    assert one.verdict == "repaired(2)"
+    assert subscription.verdict == "repaired(2)"
 
 
-async def test_what_the_hub_cannot_say_is_unknown_for_good_and_of_whom_it_names_all_is_known() -> None:
+async def test_unknown_history_is_permanent_but_listed_sequences_are_complete() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(1, 2))
     hub.send([Event(T, 1, {"author": "b", "epoch": E, "seq": 1})])
     hub.manager.on_hub_disconnected()
     hub.connect()
     hub.reply(row(1, 2), gap="life")
-    assert (one.verdict, "killed" in one.why) == ("unknown", True)
-    assert {verdict.author: verdict.status for verdict in one.verdicts} == {A: "complete", "b": "unknown"}
+    assert (subscription.verdict, "killed" in subscription.why) == ("unknown", True)
+    assert {verdict.author: verdict.status for verdict in subscription.verdicts} == {A: "complete", "b": "unknown"}
     hub.send_begin(row(1, 1, author="b"))
-    assert [verdict.status for verdict in one.verdicts] == ["complete", "complete"], "it is back, and has no more"
-    assert one.verdict == "unknown", "another that spoke only then is not"
+    assert [verdict.status for verdict in subscription.verdicts] == ["complete", "complete"], (
+        "the publisher is back, and has no newer events"
+    )
+    assert subscription.verdict == "unknown", "another publisher may have been active only in between"
 
 
-async def test_of_several_answers_the_first_mark_counts() -> None:
-    """What came between the two may still be on its way when the connection ends."""
+async def test_the_first_watermark_of_several_replies_counts() -> None:
+    """Events published between the two replies may still be in transit when the connection ends."""
     hub = FakeHub()
-    one = hub.subscribe(T, *(f"u.{number}" for number in range(1_000)), replied=False)
-    assert len(one.questions) == 2
+    subscription = hub.subscribe(T, *(f"u.{number}" for number in range(1_000)), replied=False)
+    assert len(subscription.questions) == 2
     hub.reply(mark=3)
-    assert one.verdict == "pending"
+    assert subscription.verdict == "pending"
     hub.reply(mark=5)
-    assert (one.verdict, one.marks) == ("complete", {HUB: (INCARNATION, 3)})
+    assert (subscription.verdict, subscription.marks) == ("complete", {HUB: (INCARNATION, 3)})
 
 
-async def test_an_answer_in_parts_counts_when_it_is_whole() -> None:
+async def test_a_chunked_reply_counts_only_when_complete() -> None:
     hub = FakeHub()
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     hub.reply(row(3, 2), more=True)
-    assert one.verdict == "pending"
+    assert subscription.verdict == "pending"
     hub.reply(row(1, 0, author="b"))
-    assert one.verdict == "complete"
-    assert len(one.verdicts) == 2
+    assert subscription.verdict == "complete"
+    assert len(subscription.verdicts) == 2
 
 
-async def test_one_whose_beginning_the_hub_has_still_to_say_asks_for_it_again() -> None:
+async def test_an_unconfirmed_subscription_repeats_its_original_request() -> None:
     hub = FakeHub()
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     hub.manager.switch_to_stream(T)
     hub.connect()
     assert hub.requested_since() == [None, None, None]
     hub.reply()
-    assert one.verdict == "complete"
+    assert subscription.verdict == "complete"
 
 
-async def test_after_a_pause_it_is_pending_until_it_has_all_that_was_held_back() -> None:
+async def test_after_a_pause_the_verdict_is_pending_until_the_hub_has_replied() -> None:
     hub = FakeHub()
-    one = hub.subscribe(bound=10)
+    subscription = hub.subscribe(bound=10)
     hub.send(events(1, 10))
     hub.send_begin(mark=[INCARNATION, 2])
     for _ in range(10):
-        await anext(one)
+        await anext(subscription)
     assert [type for type, _ in hub.received] == ["__subscribe", "topic.pause", "topic.resume"]
     hub.send(events(11, 12))
-    assert one.verdict == "pending", "there may be more"
+    assert subscription.verdict == "pending", "there may be more"
     hub.reply(mark=3)
-    assert one.verdict == "complete"
+    assert subscription.verdict == "complete"
 
 
-async def test_positions_are_of_what_the_program_has_taken() -> None:
+async def test_positions_cover_only_the_events_that_the_program_has_read() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(1, 5))
     hub.send_begin(mark=[INCARNATION, 2])
     for _ in range(3):
-        await anext(one)
-    assert one.positions() == {T: {A: (E, 3)}, WATERMARKS_KEY: {HUB: (INCARNATION, 1)}}
+        await anext(subscription)
+    assert subscription.positions() == {T: {A: (E, 3)}, WATERMARKS_KEY: {HUB: (INCARNATION, 1)}}
     for _ in range(2):
-        await anext(one)
-    assert one.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (INCARNATION, 2)}}
+        await anext(subscription)
+    assert subscription.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (INCARNATION, 2)}}
     hub.send(events(7, 7))
     hub.send_begin(mark=[INCARNATION, 3])
-    assert one.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (INCARNATION, 2)}}, (
+    assert subscription.positions() == {T: {A: (E, 5)}, WATERMARKS_KEY: {HUB: (INCARNATION, 2)}}, (
         "with mark 3 nobody would ask for 6"
     )
-    again = hub.subscribe(since=one.positions(), replied=False)
+    again = hub.subscribe(since=subscription.positions(), replied=False)
     assert hub.requested_since()[-1] == {WATERMARKS_KEY: {HUB: (INCARNATION, 2)}}
     hub.reply(row(1, 7), mark=4)
     hub.send(events(4, 7))
     assert await read(again) == [6, 7]
 
 
-async def test_positions_of_an_author_that_began_anew_are_those_of_its_oldest_event_that_waits() -> None:
+async def test_positions_of_a_restarted_publisher_use_the_epoch_of_its_oldest_unread_event() -> None:
     hub = FakeHub()
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     hub.send(events(1, 3))
     hub.send([Event(T, "new", {"author": A, "epoch": "1" * 16, "seq": 1})])
-    await anext(one)
-    assert one.positions()[T][A] == (E, 1)
+    await anext(subscription)
+    assert subscription.positions()[T][A] == (E, 1)
     for _ in range(3):
-        await anext(one)
-    assert one.positions()[T][A] == ("1" * 16, 1)
+        await anext(subscription)
+    assert subscription.positions()[T][A] == ("1" * 16, 1)
 
 
-async def test_with_a_hub_that_does_not_say_where_sequences_begin_they_begin_where_they_are_seen() -> None:
+async def test_with_a_hub_that_reports_no_starts_sequences_start_where_first_seen() -> None:
     hub = FakeHub(reports_starts=False)
-    one = hub.subscribe(replied=False)
+    subscription = hub.subscribe(replied=False)
     hub.send(events(5, 6))
-    assert (await read(one), one.verdict) == ([5, 6], "unknown")
-    assert "does not report" in one.why
+    assert (await read(subscription), subscription.verdict) == ([5, 6], "unknown")
+    assert "does not report" in subscription.why
     hub.manager.on_hub_disconnected()
     hub.connect()
     assert hub.requested_since() == [None, {T: {A: (E, 6)}}]
     hub.manager.on_head({"topic": T, "author": A, "epoch": E, "seq": 8})
-    assert one.verdicts[0].missing == ((7, 8),)
+    assert subscription.verdicts[0].missing == ((7, 8),)
 
 
 @pytest.mark.parametrize(
@@ -235,22 +237,22 @@ def test_invalid_options_are_refused(wrong: dict[str, Any], message: str) -> Non
 @pytest.mark.parametrize(
     "wrong", [[], {"mark": 7}, {"at": [[T, A, E, 1]]}, {"at": [[T, A, E, "1", 2]]}, {"tag": 5}, {"at": {}}]
 )
-async def test_nonsense_about_beginnings_ends_the_connection(wrong: Any) -> None:
+async def test_a_malformed_begin_message_ends_the_connection(wrong: Any) -> None:
     with pytest.raises(FrameError) as error:
         FakeHub().manager.on_begin(wrong)
     assert error.value.close_code == 24
 
 
-async def test_the_log_tells_of_losses_once_and_of_further_ones_together(caplog: pytest.LogCaptureFixture) -> None:
+async def test_losses_are_logged_in_batches(caplog: pytest.LogCaptureFixture) -> None:
     """Listeners have no verdict to look at."""
     clock = ManualClock()
     hub = FakeHub(clock=clock)
-    one = hub.subscribe()
+    subscription = hub.subscribe()
     for first, last in ((1, 2), (4, 4)):
         hub.manager.on_lost({"topic": T, "author": A, "epoch": E, "from": first, "to": last})
     assert caplog.messages == []
     clock.advance(FIRST_LOSS_LOG_DELAY)
     assert caplog.messages == [f"3 events of {T} are lost: the hub no longer has them"]
     hub.manager.on_lost({"topic": T, "author": A, "epoch": E, "from": 6, "to": 6})
-    one.finish(None)
+    subscription.finish(None)
     assert caplog.messages[1:] == [f"1 events of {T} are lost: the hub no longer has them"]

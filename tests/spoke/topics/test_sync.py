@@ -1,4 +1,4 @@
-"""A spoke sends ``topic.sync`` before it asks for a gap or gives it up. No network: the test is the hub."""
+"""A spoke sends ``topic.sync`` before it requests a gap or reports it as lost. The test plays the hub."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to":
 
 
 class Hub:
-    """The hub of one subscription that has events 1 and 3."""
+    """A fake hub for one subscription that has received the events 1 and 3."""
 
     def __init__(self, *capabilities: str) -> None:
-        self.clock, self.said = ManualClock(), list[tuple[str, Any]]()
-        self.spoke = SubscriptionManager(lambda type, detail: self.said.append((type, detail)), self.clock)
+        self.clock, self.received = ManualClock(), list[tuple[str, Any]]()
+        self.spoke = SubscriptionManager(lambda type, detail: self.received.append((type, detail)), self.clock)
         self.capabilities = (BEGIN, *capabilities)
         self.events = Subscription(
             (T,), since=None, policy="block", patience=2.0, bound=64, owner=self.spoke, gap_patience={}
@@ -35,9 +35,9 @@ class Hub:
         self.spoke.on_hub_connected(
             ConnectedHub(HUB, Registration(operations=(), capabilities=self.capabilities), 1 << 20)
         )
-        for tag in [detail["tag"] for _, detail in self.said if "tag" in detail]:
+        for tag in [detail["tag"] for _, detail in self.received if "tag" in detail]:
             self.spoke.on_begin({"at": [], "tag": tag, "mark": [INCARNATION, 1]})
-        self.said.clear()
+        self.received.clear()
 
     def send(self, seq: int) -> None:
         (event,) = events(seq, seq)
@@ -47,53 +47,53 @@ class Hub:
     def sync(self) -> None:
         self.spoke.controls[SYNC]({})
 
-    def hears_within(self, seconds: float) -> list[tuple[str, Any]]:
-        """Advances the clock, and returns what the spoke has sent since the last call."""
+    def received_within(self, seconds: float) -> list[tuple[str, Any]]:
+        """Advance the clock, and return what the spoke has sent since the last call."""
         for _ in range(int(seconds * 10)):
             self.clock.advance(0.1)
-        said, self.said = self.said, []
-        return said
+        received, self.received = self.received, []
+        return received
 
 
-async def test_an_event_that_is_only_late_is_not_asked_for() -> None:
+async def test_an_event_that_is_only_late_is_not_requested() -> None:
     hub = Hub(SYNC)
-    assert hub.hears_within(100) == [(SYNC, {})]
+    assert hub.received_within(100) == [(SYNC, {})]
     hub.send(2)
     hub.sync()
-    assert hub.hears_within(100) == []
+    assert hub.received_within(100) == []
     assert await anext(hub.events.details()) == [1, 2, 3]
 
 
-async def test_a_late_answer_is_neither_asked_for_twice_nor_called_lost() -> None:
+async def test_a_late_answer_is_neither_requested_twice_nor_reported_as_lost() -> None:
     hub = Hub(SYNC)
-    assert hub.hears_within(1) == [(SYNC, {})]
+    assert hub.received_within(1) == [(SYNC, {})]
     hub.sync()
-    assert hub.hears_within(200) == [REPAIR, (SYNC, {})]
+    assert hub.received_within(200) == [REPAIR, (SYNC, {})]
     assert hub.events.verdict == "pending"
     hub.send(2)
     hub.sync()
-    assert hub.hears_within(100) == []
+    assert hub.received_within(100) == []
     assert await anext(hub.events.details()) == [1, 2, 3]
     assert hub.events.verdict == "repaired(1)"
 
 
 async def test_a_hub_that_never_answers_the_sync_is_asked_after_the_timeout() -> None:
     hub = Hub(SYNC)
-    assert hub.hears_within(SYNC_TIMEOUT - 1) == [(SYNC, {})]
-    assert hub.hears_within(2)[0] == REPAIR
+    assert hub.received_within(SYNC_TIMEOUT - 1) == [(SYNC, {})]
+    assert hub.received_within(2)[0] == REPAIR
 
 
 async def test_a_sync_is_not_awaited_from_a_connection_that_has_ended() -> None:
     hub = Hub(SYNC)
-    assert hub.hears_within(1) == [(SYNC, {})]
+    assert hub.received_within(1) == [(SYNC, {})]
     hub.spoke.on_hub_disconnected()
     hub.connect()
-    assert hub.hears_within(20) == [(SYNC, {})]
+    assert hub.received_within(20) == [(SYNC, {})]
     hub.sync()
-    assert hub.said == [REPAIR]
+    assert hub.received == [REPAIR]
 
 
 async def test_a_released_hub_is_asked_without_a_sync() -> None:
-    said = Hub().hears_within(1)
-    assert said[0] == REPAIR
-    assert (SYNC, {}) not in said
+    received = Hub().received_within(1)
+    assert received[0] == REPAIR
+    assert (SYNC, {}) not in received

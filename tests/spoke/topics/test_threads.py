@@ -306,10 +306,10 @@ async def test_a_thread_that_the_spokes_loop_waits_for_gets_an_error_when_the_qu
 
 async def test_a_handlers_thread_retries_and_acknowledges_its_event():
     asyncio.get_running_loop().set_debug(True)  # the loop then raises when another thread schedules on it
-    async with a_hub() as hub, spokes(hub.ticket, "a") as (a,), a.subscribe("jobs", name="workers") as jobs:
+    async with a_hub() as hub, spokes(hub.ticket, "a") as (a,), a.subscribe("jobs", group="workers") as jobs:
         await a.publish("jobs", 1)
         await asyncio.to_thread((await anext(jobs)).retry, 0)
         job = await anext(jobs)
         assert job.tries == 1
-        await elsewhere(job.done())
+        await elsewhere(job.ack())
         assert await jobs.settle() == "complete"

@@ -1,4 +1,4 @@
-"""What waits for a reader: each event once and in order, whichever way it is read."""
+"""The queue of unread events returns each event once and in order, whichever way it is read."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Steps = st.lists(
 
 @given(Steps)
 def test_each_event_is_read_once_and_in_order(steps: list[tuple[str, int]]) -> None:
-    """Against a list of numbers."""
+    """The queue is compared with a plain list of numbers."""
     unread, waiting, newest = UnreadQueue(), list[int](), 0
     for what, number in steps:
         match what:
@@ -55,8 +55,8 @@ def test_each_event_is_read_once_and_in_order(steps: list[tuple[str, int]]) -> N
         assert len(unread) == len(waiting)
 
 
-def test_runs_are_handed_on_as_they_came() -> None:
-    """So of a reader that looks at none no event is made."""
+def test_runs_are_returned_unchanged() -> None:
+    """No event object is built for a reader that accesses none."""
     unread, run, events = UnreadQueue(), run_of(1, 3), list(run_of(4, 2))
     for _ in range(2):
         unread.add(run)
@@ -66,7 +66,7 @@ def test_runs_are_handed_on_as_they_came() -> None:
     assert [one is other for one, other in zip(unread.pop_all_runs(), (run, events), strict=True)] == [True, True]
 
 
-def test_of_a_run_that_was_begun_the_rest_comes_first() -> None:
+def test_the_rest_of_a_partly_read_run_comes_first() -> None:
     unread = UnreadQueue()
     unread.add(run_of(1, 3))
     unread.add(run_of(4, 2))

@@ -1,4 +1,5 @@
-"""What cannot be sent is refused where it is given, and costs neither a connection nor others' events."""
+"""A value that cannot be sent is refused at the call that passes it, and costs neither the connection nor
+other events."""
 
 from __future__ import annotations
 
@@ -19,32 +20,36 @@ UNSENDABLE = [
 ]
 
 
-@pytest.mark.parametrize(("value", "says"), UNSENDABLE)
-async def test_as_an_event_or_input(value: Any, says: str) -> None:
+@pytest.mark.parametrize(("value", "message"), UNSENDABLE)
+async def test_as_an_event_or_input(value: Any, message: str) -> None:
     async def echo(value: Any) -> Any:
         return value
 
-    async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo), spokes(hub.ticket, "a", "b") as (author, reader):
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "s", t__echo=echo),
+        spokes(hub.ticket, "a", "b") as (publisher, reader),
+    ):
         async with reader.subscribe("t.events") as events:
             assert await events.settle() == "complete"
             for carrier in ("auto", "datagram"):
-                with pytest.raises(ValueError, match=says):
-                    await author.publish("t.events", [value, value], carrier=carrier)
-            with pytest.raises(ValueError, match=says):
-                await author.call("t.echo", {"value": value})
-            await author.publish("t.events", "next")
-            await author.flush()
+                with pytest.raises(ValueError, match=message):
+                    await publisher.publish("t.events", [value, value], carrier=carrier)
+            with pytest.raises(ValueError, match=message):
+                await publisher.call("t.echo", {"value": value})
+            await publisher.publish("t.events", "next")
+            await publisher.flush()
             assert details(await take(events, 1)) == ["next"]
-        assert author.counts()["connects"] == 1
+        assert publisher.counts()["connects"] == 1
 
 
-@pytest.mark.parametrize(("value", "says"), UNSENDABLE)
-async def test_as_an_output(value: Any, says: str) -> None:
+@pytest.mark.parametrize(("value", "message"), UNSENDABLE)
+async def test_as_an_output(value: Any, message: str) -> None:
     async def give() -> Any:
         return value
 
     async with a_hub() as hub, serving(hub.ticket, "s", t__give=give) as server, spokes(hub.ticket, "c") as (caller,):
         for _ in range(2):
-            with pytest.raises(ExecutionFailed, match=f"the output cannot be sent.*{says}"):
+            with pytest.raises(ExecutionFailed, match=f"the output cannot be sent.*{message}"):
                 await caller.call("t.give")
         assert server.counts()["connects"] == 1
