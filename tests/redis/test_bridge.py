@@ -122,7 +122,7 @@ async def test_a_restarted_bridge_resumes_and_sends_nothing_older(scene):
     assert (await scene.out(2), await scene.came_in(2)) == ([1, 2], [1, 2])
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("stop_signal", [signal.SIGKILL, signal.SIGSTOP])
 async def test_of_two_bridges_one_works_and_the_other_takes_over(scene, stop_signal):
     first = await scene.bridge()
     second = await scene.bridge(first="waiting")
@@ -192,7 +192,7 @@ async def test_inbound_events_that_overflow_the_queue_are_counted(scene, server,
     assert "does not keep up" in caplog.text
 
 
-@pytest.mark.parametrize("way", ["--out", "--in"])
+@pytest.mark.parametrize("direction", ["--out", "--in"])
 async def test_denied_access_ends_the_bridge(server, start, direction):
     async with a_hub(access={"scopes": {"nobodys": {}}}) as hub:
         bridge = start("bridge", hub.ticket, server.url, direction, "t", "--history", 9)

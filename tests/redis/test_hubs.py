@@ -152,7 +152,7 @@ async def test_a_hub_of_another_cluster_is_refused_until_it_can_replace_the_firs
         assert await handle(work, 2) == [3, 4]
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("stop_signal", [signal.SIGKILL, signal.SIGSTOP])
 async def test_members_at_two_hubs_share_a_group_and_survive_its_coordinator(hubs, server, stop_signal):
     a = await hubs.start("a")
     b = await hubs.start("b", joins=a)
