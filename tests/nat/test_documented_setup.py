@@ -17,7 +17,7 @@ from tests.faults.gossiping import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
-TITLE = "## At home behind NAT, in ten lines"
+TITLE = "## Run a hub at home behind NAT"
 LINE = re.compile(r"^(server|home|away)\$ +(.+?)( &)?$", re.MULTILINE)
 WITHIN = 30.0
 
