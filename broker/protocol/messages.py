@@ -1,8 +1,11 @@
-"""The shapes of control messages: one class a message, checked on reading. docs/protocol.md is tested against them.
+"""Schemas of control messages: one dataclass for each message, validated with pydantic. docs/protocol.md is tested
+against them.
 
-A detail is wholly right or refused, with FrameError 24 and the field's name. Unknown keys are ignored, and so is a
-wrong value of a field that is `LENIENT`. Not here: ``hub.register`` (registration.py), ``call.*``, where each
-microsecond counts (calls/), and what follows from a message.
+A message's detail is accepted whole or refused with a FrameError (close code 24) that names the field. Unknown keys are
+ignored, and an invalid value of a `LENIENT` field is replaced by its default.
+
+Other modules define further schemas, such as that of ``hub.register`` (registration.py). Only ``call.*`` messages are
+parsed by hand, for speed.
 """
 
 from __future__ import annotations
@@ -31,11 +34,11 @@ __all__ = [
 
 MAX_PATTERNS_PER_MESSAGE: Final = 10_000
 MAX_TAG_LENGTH: Final = 64
-"""Characters of what a subscriber calls its subscription."""
+"""Maximum characters of a tag, the id by which a subscriber matches the hub's replies to a subscription."""
 MAX_CONTACTS: Final = 64
-"""Of one invitation, and addresses of each."""
+"""Maximum number of bootstrap contacts in a swarm invitation, and of addresses for each contact."""
 MAX_NODES: Final = 100_000
-"""NodeIds in one list."""
+"""Maximum number of NodeIds in one list of a message."""
 
 
 def _or_default(value: Any, check: Callable[[Any], Any]) -> Any:
@@ -46,8 +49,9 @@ def _or_default(value: Any, check: Callable[[Any], Any]) -> Any:
 
 
 LENIENT: Final = WrapValidator(_or_default)
+"""Field annotation that replaces an invalid value with the field's default instead of refusing the message."""
 
-# Lists fail fast: a frame has room for half a million wrong items.
+# Lists stop at the first invalid item, because a frame can hold half a million of them.
 Flag = Annotated[StrictBool, LENIENT]
 Number = Annotated[StrictInt, Field(ge=0, le=MAX_SEQ)]
 Seq = Annotated[StrictInt, Field(ge=1, le=MAX_SEQ)]
@@ -59,7 +63,7 @@ Addresses = Annotated[tuple[str, ...], Field(max_length=MAX_CONTACTS, fail_fast=
 
 
 class Schema:
-    """The detail of one type of message, as a dataclass."""
+    """Base class of the dataclasses that describe and validate the detail of one message type, ``TYPE``."""
 
     TYPE: ClassVar[str]
     CLOSE_CODE: ClassVar[CloseCode] = CloseCode.BAD_MESSAGE
@@ -87,7 +91,7 @@ class Schema:
         return describe_validation_error(error)
 
     def to_json(self) -> dict[str, Any]:
-        """Without the fields that are None."""
+        """Return the message's detail as JSON values, omitting fields that are None."""
         kind: Any = type(self)
         detail: dict[str, Any] = type_adapter(kind).dump_python(self, by_alias=True, exclude_none=True)
         return detail
@@ -98,7 +102,8 @@ class Schema:
 
 @dataclass(frozen=True)
 class HubError(Schema):
-    """A complaint that does not end the connection. ``action``: what was wanted with what it is ``about``."""
+    """An error report that does not end the connection. ``about`` is the topic or operation, and ``action`` what was
+    refused."""
 
     TYPE = "hub.error"
     code: Annotated[str, LENIENT] = ""
@@ -140,13 +145,17 @@ class _PatternsMessage(Schema):
 
     def __post_init__(self) -> None:
         if len(self.topics) > MAX_PATTERNS_PER_MESSAGE:
-            why = f"{self.TYPE}: more than {MAX_PATTERNS_PER_MESSAGE} topics in one message"
-            raise FrameError(why, close_code=CloseCode.LIMIT)
+            problem = f"{self.TYPE}: more than {MAX_PATTERNS_PER_MESSAGE} topics in one message"
+            raise FrameError(problem, close_code=CloseCode.LIMIT)
 
 
 @dataclass(frozen=True)
 class SubscribeMessage(_PatternsMessage):
-    """A wrong ``policy`` or ``patience`` is answered, and ends no connection; ``since`` is for `parse_since`."""
+    """A request to subscribe to the patterns in ``topics``.
+
+    The hub checks ``policy`` and ``patience`` (the backpressure budget) later, so that a wrong value gets an error
+    reply and does not close the connection. ``since`` is validated by `parse_since`.
+    """
 
     TYPE = "__subscribe"
     policy: Any = "block"
@@ -172,7 +181,11 @@ class ResumeMessage(_PatternsMessage):
 
 @dataclass(frozen=True)
 class BeginMessage(Schema):
-    """``at``: topic, author, epoch, first and newest number of sequences. ``mark``: the hub's life and its number."""
+    """The hub's notice of where a subscription starts in each publisher's sequence.
+
+    Each row of ``at`` is topic, publisher, epoch, first and newest sequence number. ``mark`` is the hub's incarnation
+    id and watermark. ``gap`` is the reason code if the hub cannot tell what the subscriber missed.
+    """
 
     TYPE = "topic.begin"
     at: Annotated[list[tuple[str, str, str, StrictInt, StrictInt]], Field(fail_fast=True)] | None = None
@@ -180,7 +193,7 @@ class BeginMessage(Schema):
     tag: str = ""
     gap: str | None = None
     topics: Annotated[list[str], Field(fail_fast=True)] | None = None
-    """With a ``gap`` and no ``tag``: the topics or patterns that the gap concerns. None: all."""
+    """The topics or patterns that a ``gap`` without a ``tag`` concerns; None means all."""
     asked: Flag = False
     more: Flag = False
 
@@ -190,7 +203,7 @@ class BeginMessage(Schema):
 
 @dataclass(frozen=True)
 class HeadMessage(Schema):
-    """From a hub: the newest number of a sequence."""
+    """The hub's notice of the newest sequence number of one publisher on a topic."""
 
     TYPE = "topic.head"
     topic: str
@@ -203,7 +216,8 @@ class HeadMessage(Schema):
 
 @dataclass(frozen=True)
 class ProgressMessage(Schema):
-    """To a hub: how far the sender's own sequence is, or how far it has heard that of another ``author``."""
+    """A report to the hub of the newest sequence number of the sender, or of the publisher ``author`` as the sender has
+    seen it."""
 
     TYPE = "topic.head"
     topic: str
@@ -218,6 +232,8 @@ class ProgressMessage(Schema):
 
 @dataclass(frozen=True)
 class AckMessage(Schema):
+    """The hub's acknowledgement that it has all of a publisher's events on a topic up to ``seq``."""
+
     TYPE = "topic.ack"
     topic: str
     epoch: str
@@ -228,7 +244,7 @@ class AckMessage(Schema):
 
 @dataclass(frozen=True)
 class _RangeMessage(Schema):
-    """Numbers of one sequence, both ends included."""
+    """Base class of the messages about an inclusive range of sequence numbers of one publisher on a topic."""
 
     topic: str
     author: Name
@@ -238,7 +254,7 @@ class _RangeMessage(Schema):
 
     def __post_init__(self) -> None:
         if self.a > self.b:
-            raise ValueError("from is above to")
+            raise ValueError("from must not be greater than to")
 
     @property
     def range(self) -> Repair:
@@ -246,24 +262,29 @@ class _RangeMessage(Schema):
 
 
 class RepairMessage(_RangeMessage):
+    """A request to resend a range of events."""
+
     TYPE = "topic.repair"
 
 
 @dataclass(frozen=True)
 class LostMessage(_RangeMessage):
+    """A notice that a range of events cannot be recovered, with an optional reason code."""
+
     TYPE = "topic.lost"
     why: Annotated[str | None, LENIENT] = None
 
 
 class PendingMessage(_RangeMessage):
-    """From a hub, in answer to ``topic.repair``: the publisher is still sending these events to the hub."""
+    """The hub's reply to ``topic.repair`` when the publisher is still sending these events to the hub."""
 
     TYPE = "topic.pending"
 
 
 @dataclass(frozen=True)
 class SyncMessage(Schema):
-    """To a hub, and its answer: that comes behind all events and repairs that the hub has sent or owes the asker."""
+    """A barrier. The hub replies with the same message after all events and repairs that it has sent or owes to the
+    sender."""
 
     TYPE = "topic.sync"
 
@@ -271,11 +292,14 @@ class SyncMessage(Schema):
 # Gossip.
 
 Mode = Literal["gossip", "hub", "standby"]
-"""What a swarm carries: events that publishers put there themselves, events that the hub puts there, or nothing yet."""
+"""The source of a swarm's events: the publishers themselves (``gossip``), the hub (``hub``), or none yet
+(``standby``)."""
 
 
 @dataclass(frozen=True)
 class PeerList(Schema):
+    """A change to the set of NodeIds that may take part in gossip. With ``full``, ``add`` replaces the whole set."""
+
     TYPE = "hub.peers"
     add: Ids = ()
     remove: Ids = ()
@@ -284,7 +308,7 @@ class PeerList(Schema):
 
 @dataclass(frozen=True)
 class Contact:
-    """One to join by way of, and where it is."""
+    """The NodeId and addresses of a swarm member through which a spoke can join the swarm."""
 
     id: str
     addrs: Addresses = ()
@@ -293,8 +317,11 @@ class Contact:
 
 @dataclass(frozen=True)
 class InvitationMessage(Schema):
-    """From a hub. ``id`` None: the swarm is to be left. ``authors`` None: every member may publish. ``mode`` None:
-    the hub lacks the capability ``gossip/2``. ``reserve``: the swarm is to be joined only while no hub is connected."""
+    """The hub's invitation to join a topic's gossip swarm, or, if ``id`` is None, its instruction to leave it.
+
+    If ``authors`` is None, every member may publish. ``mode`` is None if the hub lacks the capability ``gossip/2``.
+    With ``reserve``, the spoke joins the swarm only while it has no hub.
+    """
 
     TYPE = "topic.swarm"
     topic: str
@@ -310,8 +337,11 @@ class InvitationMessage(Schema):
 
 @dataclass(frozen=True)
 class SwarmStateMessage(Schema):
-    """To a hub: whether the sender hears a swarm, or wants one. ``linked``: it has a neighbour that is no hub.
-    ``pin``: its program asks for gossip on this topic."""
+    """A spoke's report to the hub of whether it has joined a topic's swarm, or wants one.
+
+    ``linked`` means that it has a neighbour other than a hub, and ``pin`` that its program asks for gossip on this
+    topic.
+    """
 
     TYPE = "topic.swarm"
     topic: str
@@ -326,7 +356,7 @@ class SwarmStateMessage(Schema):
 
 @dataclass(frozen=True)
 class SignedBatch(Schema):
-    """``data`` is base64, of which ``more`` may follow."""
+    """A signed batch of gossip events sent as a repair. ``data`` is base64; with ``more``, further chunks follow."""
 
     TYPE = "topic.batch"
     topic: str

@@ -1,19 +1,17 @@
-"""Whether a hub can be reached through its relays, and what to do when it cannot.
+"""A sans-I/O state machine that checks whether a hub is reachable through its relays, and decides how to recover.
 
-A hub is reachable through one relay at a time, its home; the others in its ticket are where it goes when that one
-fails. It is probed through its home: a dial to itself that has no other way. Pure: ``handle(event, now) -> effects``.
-Seconds, on any clock that does not go back.
+A hub is reachable through one relay at a time, its home relay; the others in its ticket are fallbacks. A probe is a
+dial from the hub to itself that can only go through that relay. Times are seconds on a monotonic clock.
 
-A relay that is away is left for another one, and comes back into the choice after a while. A relay that is there, but
-does not bring the probe through, holds a connection of ours that is dead without anybody knowing: it is made anew, and
-if that does not help the relay is left as well. Whoever has one relay can only ask it again.
+A relay that is down is excluded for a while, so that the hub moves to another. If a relay is up but does not deliver
+the probe, the hub's connection to it is silently dead: the hub reconnects, and excludes the relay if that does not
+help. A hub with a single relay can only retry it.
 
-And there is a case in which no relay brings anything, although all but one are well: the endpoint itself is stuck on
-what it has for the one that is dead (docs/decisions/0008). So when a relay that is there is silent while another one is
-known to be gone, or a new connection to it did not help, the endpoint is made anew first. That costs those who come by
-relay their connections, so the times between grow.
+The iroh endpoint itself can also get stuck on data queued for a dead relay, and then no relay delivers anything (see
+decision 0008 in docs/decisions). So if a running relay is silent while another is known to be down, or reconnecting did
+not help, the endpoint is rebuilt first. That drops all relayed connections, so the interval between rebuilds grows.
 
-Not here: how a probe is made (the extension), what is shown of all this (hub/relay_watch.py).
+The extension makes the probes, and hub/relay_watch.py carries out the effects.
 """
 
 from __future__ import annotations
@@ -34,34 +32,36 @@ __all__ = [
 ]
 
 PROBE_INTERVAL: Final = 2.0
-"""Between a probe that came through and the next. With the limits below, the worst relay (it takes what is sent and is
-silent) is found out in 2 + 2 + 2 seconds, so that the hub is elsewhere within 10."""
+"""Seconds between a successful probe and the next. With the timeouts below, the worst case, a relay that accepts
+packets and delivers none, is detected in 2 + 2 + 2 s, so that the hub has moved within 10 s."""
 PROBE_TIMEOUT: Final = 2.0
-"""For a probe: two round trips by relay."""
+"""Seconds that a probe may take; it needs two round trips through the relay."""
 FIRST_PROBE_TIMEOUT: Final = 4.0
-"""For one that begins with making its own connection to the relay: six round trips."""
+"""Seconds for a probe that must first connect to the relay; it needs six round trips."""
 RECHECK_DELAY: Final = 0.5
-"""For what was done to have its effect, before it is looked at."""
+"""Seconds between a recovery action and the probe that checks its effect."""
 REFUSED_PROBE_INTERVAL: Final = 10.0
-"""Between probes of a relay that does not let them in."""
+"""Seconds between probes of a relay that does not admit the probing endpoint."""
 INITIAL_EXCLUSION: Final = 30.0
 MAX_EXCLUSION: Final = 600.0
-"""A relay that failed is out of the choice for so long; twice as long each time that it fails again."""
+"""Maximum seconds for which a failed relay is excluded. The time starts at INITIAL_EXCLUSION and doubles with each
+failure."""
 HEALTHY_AFTER: Final = 120.0
-"""A relay that has brought probes through for so long is as good as one that never failed."""
+"""Seconds of successful probes after which a relay's earlier failures are forgotten."""
 STUCK_WINDOW: Final = 90.0
-"""For so long after a relay was found to be gone the endpoint may be stuck on it: iroh's paths by it end after 30 s,
-and the actor that takes nothing out of its queue 60 s after that."""
+"""Seconds after a relay went down during which the endpoint may be stuck on it. iroh's paths through the relay end
+after 30 s, and the actor that has stopped reading its queue 60 s later."""
 INITIAL_REBUILD_INTERVAL: Final = 60.0
 MAX_REBUILD_INTERVAL: Final = 600.0
-"""Between two times that the endpoint is made anew; twice as long each time, unless all was well for GOOD meanwhile."""
+"""Upper limit of the pause between endpoint rebuilds, in seconds. The pause doubles each time, and resets after
+HEALTHY_AFTER seconds of successful probes."""
 PROBE_RESULT_TIMEOUT: Final = 15.0
-"""A probe whose end was not told by then is over."""
+"""Seconds after which a probe whose result was never reported counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeRelay:
-    """Dial this hub through ``url``."""
+    """Effect: dial this hub through the relay at ``url``, waiting at most ``timeout`` seconds."""
 
     url: str
     timeout: float
@@ -69,56 +69,58 @@ class ProbeRelay:
 
 @dataclass(frozen=True, slots=True)
 class RemoveRelay:
-    """Leave the relay."""
+    """Effect: remove a failed relay from the endpoint, so that the hub moves to another one."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRelay:
-    """It may be home again."""
+    """Effect: add an excluded relay back to the endpoint, so that it can become the home relay again."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReconnectRelay:
-    """Make the connection to it anew."""
+    """Effect: close and reopen the hub's connection to this relay."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class RebuildEndpoint:
-    """Make the endpoint that talks to relays anew."""
+    """Effect: replace the endpoint that holds the hub's relay connections with a new one."""
 
 
 Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay | RebuildEndpoint
 Outcome = str
-"""``ok``, ``unreachable``, ``silent``, ``refused``: see ``Endpoint.probed`` in _gossip_ext.pyi."""
+"""The result of a probe: ``ok``, ``unreachable``, ``silent`` or ``refused`` (see ``Endpoint.probed`` in
+_gossip_ext.pyi)."""
 
 
 @dataclass(slots=True)
 class _RelayHealth:
     reachable: bool | None = None
-    """None: not known."""
+    """Whether the hub is reachable through this relay; None if that is unknown."""
     message: str = ""
     needs_connection: bool = True
-    """The next probe makes its own connection first."""
+    """Whether the next probe must first open its own connection to the relay."""
     failed_probes: int = 0
-    """Probes that it did not bring through: after the first one the next makes sure, then it is renewed, then the
-    endpoint made anew, then it is left."""
+    """The number of consecutive failed probes. Successive failures lead to a second probe, a reconnect, an endpoint
+    rebuild, and the relay's exclusion."""
     down_at: float | None = None
-    """When it was last found to be away."""
+    """The time at which the relay was last found to be down."""
     healthy_since: float = 0.0
-    """When its probes began to come through."""
+    """The time at which the current run of successful probes began."""
     excluded_until: float | None = None
-    """It is out of the choice, at most until then."""
+    """The latest time until which the relay is excluded; None if it is eligible."""
     next_exclusion: float = INITIAL_EXCLUSION
 
 
 class RelayMonitor:
-    """All relays of one hub. ``moves``, ``renewals`` and ``rebuilds`` count what was done."""
+    """The health of all relays of one hub. ``moves``, ``renewals`` and ``rebuilds`` count failovers, reconnects and
+    endpoint rebuilds."""
 
     def __init__(self, urls: Sequence[str], now: float) -> None:
         self._relays = {url: _RelayHealth() for url in urls}
@@ -129,11 +131,14 @@ class RelayMonitor:
         self._rebuild_from, self._rebuild_pause = now, INITIAL_REBUILD_INTERVAL
         self.moves = self.renewals = self.rebuilds = 0
 
-    # What happens.
+    # Inputs.
 
     def poll(self, now: float, home: str | None, home_error: str | None = None) -> list[Effect]:
-        """To be called some times a second. ``home``: the relay that the endpoint is connected to, or would be.
-        ``trouble``: what it says of it, when it will not be let in there."""
+        """Start a probe if one is due, and restore relays whose exclusion has ended. Call this several times a second.
+
+        ``home`` is the relay that the endpoint is connected or connecting to, and ``home_error`` the endpoint's error
+        if that relay refuses it.
+        """
         known = home is not None and home in self._relays
         self.home, self._home_error = (home, home_error) if known else (None, None)
         effects: list[Effect] = []
@@ -151,7 +156,7 @@ class RelayMonitor:
         return effects
 
     def on_probe_result(self, now: float, outcome: Outcome, message: str) -> list[Effect]:
-        """The probe has ended."""
+        """Record the outcome of the running probe, and return the recovery actions that follow from it."""
         if self._probing is None:
             return []
         url, _ = self._probing
@@ -161,32 +166,34 @@ class RelayMonitor:
         if outcome == "ok":
             return self._on_probe_succeeded(relay, now)
         if outcome == "refused" and not (url == self.home and self._home_error):
-            relay.reachable, relay.message = None, f"it lets no probe in: {message}"
+            relay.reachable, relay.message = None, f"the relay does not admit probes: {message}"
             self._next_probe_at = now + REFUSED_PROBE_INTERVAL
             return []
         return self._on_probe_failed(url, relay, outcome, message, now)
 
     def on_relays_lost(self, now: float, urls: Iterable[str]) -> None:
-        """Connections to these have ended, and they let nobody in. What that means is asked at once."""
+        """Record that the connections to these relays have ended and they accept no new ones, and make a
+        probe due now."""
         for relay in [self._relays[url] for url in urls if url in self._relays]:
             relay.down_at = now
             self._next_probe_at = min(self._next_probe_at, now)
 
-    # What is known.
+    # Status.
 
     @property
     def reachable(self) -> bool | None:
-        """Through any relay. None: not known, or not yet."""
+        """Whether the hub is reachable through any relay; None if that is not known yet."""
         known = [relay.reachable for relay in self._relays.values()]
         if any(known):
             return True
         return False if False in known else None
 
     def relays(self) -> dict[str, tuple[bool | None, str]]:
-        """Of each: whether the hub can be reached through it, and what is wrong. Known is only what is home or was."""
+        """Return, by relay URL, whether the hub is reachable through it and the last error. Relays that were never
+        probed have None."""
         return {url: (relay.reachable, relay.message) for url, relay in self._relays.items()}
 
-    # Inside.
+    # Decisions.
 
     def _is_eligible(self, url: str) -> bool:
         return self._relays[url].excluded_until is None
@@ -210,22 +217,24 @@ class RelayMonitor:
     ) -> list[Effect]:
         if outcome == "unreachable":
             relay.down_at = now
-            relay.failed_probes = 1  # once it is there again, and not we on it, our connection is made anew at once
+            relay.failed_probes = 1  # if the relay comes back and stays silent, reconnect without a second probe
             return self._fail_over(url, message, now)
         relay.failed_probes += 1
-        why = self._home_error if outcome == "refused" else f"it does not bring this hub what is for it: {message}"
+        problem = (
+            self._home_error if outcome == "refused" else f"the relay does not deliver packets to this hub: {message}"
+        )
         if (
             outcome == "silent"
             and now >= self._rebuild_from
             and (relay.failed_probes >= 3 or self._may_be_stuck(url, now))
         ):
-            return self._rebuild(url, str(why), now)
+            return self._rebuild(url, str(problem), now)
         if outcome == "silent" and relay.failed_probes == 1:
             self._next_probe_at = now
             return []
         if relay.failed_probes == 2 or len(self._relays) == 1:
-            return self._reconnect(url, str(why), now)
-        return self._fail_over(url, str(why), now)
+            return self._reconnect(url, str(problem), now)
+        return self._fail_over(url, str(problem), now)
 
     def _reconnect(self, url: str, message: str, now: float) -> list[Effect]:
         self._relays[url].reachable, self._relays[url].message = False, message
@@ -246,7 +255,7 @@ class RelayMonitor:
         return [RebuildEndpoint()]
 
     def _fail_over(self, url: str, message: str, now: float) -> list[Effect]:
-        """Leaves it, if there is another one to go to."""
+        """Mark a relay as unreachable and exclude it, unless it is the only one."""
         relay = self._relays[url]
         relay.reachable, relay.message = False, message
         self._next_probe_at = now + RECHECK_DELAY
@@ -255,7 +264,7 @@ class RelayMonitor:
             return []
         effects: list[Effect] = []
         if not any(map(self._is_eligible, others)):
-            for one in others:  # each has failed: any may be there again
+            for one in others:  # all have failed, and any of them may have recovered
                 self._relays[one].excluded_until = None
                 effects.append(RestoreRelay(one))
         relay.failed_probes = 0

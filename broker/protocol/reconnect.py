@@ -1,4 +1,4 @@
-"""How long a restarted hub waits for the spokes that it had before."""
+"""The time for which a restarted hub waits for its previous spokes to reconnect."""
 
 from __future__ import annotations
 

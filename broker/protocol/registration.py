@@ -1,12 +1,10 @@
-"""``hub.register``: what a peer says about itself when it connects, read into frozen values.
+"""The ``hub.register`` message, in which a peer announces its name, operations and capabilities when it connects.
 
 Rules:
 
-1. A detail is wholly right or refused: FrameError 23 names the field. Nothing is half registered.
-2. Unknown keys are ignored, and every key may be absent: a peer that offers nothing is a caller.
-3. ``hub.*`` operations belong to the hub.
-
-Not here: who offers what (calls/choosing.py) and who may connect (access/policy.py).
+1. A registration is accepted whole or refused, with a FrameError (close code 23) that names the field.
+2. Unknown keys are ignored and every key is optional: a peer without operations is only a caller.
+3. Only the hub may provide ``hub.*`` operations.
 """
 
 from __future__ import annotations
@@ -44,28 +42,28 @@ HISTORY: Final = "hub.history"
 """The message type in which the hubs of a cluster exchange unknown history, and the capability that announces it."""
 
 MAX_OPERATIONS = 1_000
-"""Of one peer; a hub may allow fewer (limits.operations_per_peer). A spoke with more is several spokes; listings
-show all of them."""
+"""Maximum number of operations of one peer; a hub may allow fewer (``limits.operations_per_peer``). A program with more
+must use several spokes."""
 MAX_OPERATION_ID = 255
-"""Bytes, as for a topic: it is a metric label and a table cell."""
+"""Maximum bytes of an operation id. As with topic names, the id appears in metric labels and tables."""
 MAX_TOKENS = 16
 MAX_NAME = 128
-"""Characters of a peer's name: one cell of a table."""
+"""Maximum characters of a peer's name, which must fit a table cell."""
 MAX_DESCRIPTION = 4_096
 MAX_TOPICS = 1_000
 MAX_TOPIC = 255
 MAX_CAPABILITIES = 64
 MAX_CAPABILITY = 64
 MAX_ADDRS, MAX_RELAYS, MAX_ADDRESS_LENGTH = 16, 4, 300
-"""Of a peer: its interfaces, its relays, and the characters of each. Machines have more: no more are told, and of more
-the first are taken."""
+"""Maximum numbers of a peer's addresses and relays, and the maximum characters of each. Senders and receivers both
+drop surplus entries."""
 MAX_NODE_ID = 64
 MAX_CONNECTION_ID_LENGTH = 64
 MAX_HUBS = 64
-"""Of one realm."""
+"""Maximum number of hubs in a cluster."""
 DEFAULT_GOSSIP_MESSAGE_BYTES = 4_096
 MAX_GOSSIP_MESSAGE_BYTES = 65_536
-"""Bytes that a peer may name as its limit of a gossip message."""
+"""The largest gossip message size that a peer may announce."""
 
 Kind = Literal["query", "mutation", "subscription"]
 
@@ -74,9 +72,12 @@ _OPERATION_ID = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*")
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation that a peer offers. Schemas are JSON Schema (an object or a boolean), None when not told. They and
-    ``errors`` are given as values and kept as JSON text: values may take thirty times the room of the frame that
-    brought them, for as long as the peer is there."""
+    """The description of one operation that a peer provides.
+
+    The schemas are JSON Schema (an object or a boolean), or None if not given. They and ``errors`` are passed as values
+    but stored as JSON text, because parsed values can take thirty times the memory of their frame for as long as the
+    peer is connected.
+    """
 
     id: str
     kind: Kind = "query"
@@ -92,16 +93,18 @@ class Operation:
                 object.__setattr__(self, key, self._to_json_text(key, value))
 
     def _to_json_text(self, key: str, value: Any) -> bytes:
-        """A listing has five levels around it, and is a message itself (values.MAX_NESTING)."""
+        """Serialize a schema, or raise NotJson. The extra lists reserve the nesting that a listing and its message add
+        around it (``values.MAX_NESTING``)."""
         try:
             return orjson.dumps([[[[[[[[[value]]]]]]]]])[9:-9]
         except orjson.JSONEncodeError as error:
-            raise NotJson(f"{self.id}: its {key} is no JSON, or nested too deep: {error}") from None
+            raise NotJson(f"{self.id}: its {key} is not JSON, or is nested too deeply: {error}") from None
 
 
 @dataclass(frozen=True, slots=True)
 class GossipAddress:
-    """Where a peer can be dialled by gossip, and the largest message it takes."""
+    """The addresses and relays at which gossip peers can dial a node, and the largest gossip message that it accepts,
+    in bytes."""
 
     addrs: tuple[str, ...] = ()
     relays: tuple[str, ...] = ()
@@ -110,7 +113,7 @@ class GossipAddress:
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """All that one ``hub.register`` says. The later one of a connection replaces the earlier."""
+    """The content of one ``hub.register``. A later one on the same connection replaces the earlier."""
 
     operations: tuple[Operation, ...] = ()
     name: str | None = None
@@ -118,19 +121,19 @@ class Registration:
     protocol: int = PROTOCOL_VERSION
     capabilities: tuple[str, ...] = ()
     max_frame_bytes: int | None = None
-    """The largest frame that it takes, None when not told."""
+    """The largest frame that the peer accepts, or None if it announced no limit."""
     gossip: GossipAddress | None = None
     hubs: tuple[str, ...] = ()
-    """Of a hub: the NodeIds of its realm, its own among them."""
+    """In a hub's registration, the NodeIds of all hubs of its cluster, including its own."""
     addrs: tuple[str, ...] = ()
-    """Of a hub: where it can be dialled now."""
+    """In a hub's registration, the addresses at which it can currently be dialled."""
     relays: tuple[str, ...] = ()
     max_block: float | None = None
     """The hub's default backpressure budget, in seconds, for a subscriber that sends none."""
 
     @property
     def supports_gossip(self) -> bool:
-        """Whether it can be in a swarm."""
+        """Whether the peer can join gossip swarms."""
         return self.gossip is not None and GOSSIP in self.capabilities
 
 
@@ -300,7 +303,8 @@ def parse(detail: Any, *, from_hub: bool = False) -> Registration:
 
 
 def to_detail(registration: Registration) -> dict[str, Any]:
-    """The detail that :func:`parse` reads back as the same registration. What is not told is left out."""
+    """Build the ``hub.register`` detail for a registration, omitting unset fields. This is the inverse of
+    :func:`parse`."""
     detail: dict[str, Any] = {
         "operations": [operation_detail(operation) for operation in registration.operations],
         "protocol": registration.protocol,
@@ -315,11 +319,11 @@ def to_detail(registration: Registration) -> dict[str, Any]:
         detail["maxFrameBytes"] = registration.max_frame_bytes
     if registration.max_block is not None:
         detail["patience"] = registration.max_block
-    if (place := registration.gossip) is not None:
+    if (address := registration.gossip) is not None:
         detail["gossip"] = {
-            "addrs": list(place.addrs[:MAX_ADDRS]),
-            "relays": list(place.relays[:MAX_RELAYS]),
-            "max": place.max,
+            "addrs": list(address.addrs[:MAX_ADDRS]),
+            "relays": list(address.relays[:MAX_RELAYS]),
+            "max": address.max,
         }
     if registration.hubs:
         detail["hubs"] = list(registration.hubs)
@@ -331,11 +335,11 @@ def to_detail(registration: Registration) -> dict[str, Any]:
 
 
 def operation_detail(operation: Operation) -> dict[str, Any]:
-    """One operation as ``hub.register`` has it."""
-    told = {} if operation.description is None else {"description": operation.description}
+    """Return one operation as an entry of ``operations`` in a ``hub.register``."""
+    optional = {} if operation.description is None else {"description": operation.description}
     texts = {"inputSchema": operation.input_schema, "outputSchema": operation.output_schema, "errors": operation.errors}
     values = {key: orjson.loads(text) for key, text in texts.items() if text is not None}
-    return {"id": operation.id, "kind": operation.kind, **told, **values}
+    return {"id": operation.id, "kind": operation.kind, **optional, **values}
 
 
 def registration_problem(detail: dict[str, Any]) -> str | None:

@@ -1,4 +1,4 @@
-"""What hub and spokes say about shortcuts: calls that leave the hub out by themselves."""
+"""Schemas of the messages about shortcuts: direct connections that spokes set up automatically for frequent calls."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from broker.protocol.registration import MAX_OPERATIONS
 __all__ = ["SHORTCUT", "CallReport", "ShortcutRequest", "ShortcutUpdate"]
 
 SHORTCUT: Final = "shortcut/1"
-"""The capability of a hub that gives shortcuts, and of a spoke to which one may lead."""
+"""The capability announced by a hub that grants shortcuts, and by a spoke that accepts them as a callee."""
 
 
 @dataclass(frozen=True)
 class ShortcutRequest(Schema):
-    """To a hub, with the ``addrs`` and ``relays`` of a ``hub.introduce``."""
+    """A caller's request to the hub for a shortcut to the provider of ``operation``, with the caller's own
+    addresses."""
 
     TYPE = "hub.shortcut"
     ref: Tag
@@ -31,8 +32,11 @@ class ShortcutRequest(Schema):
 
 @dataclass(frozen=True)
 class ShortcutUpdate(Schema):
-    """From a hub: the ``operations`` to call directly at ``id`` from now on. As the answer to ``ref`` it is an
-    introduction too, or ``refused``. To who is called: its caller ``id`` is ``gone`` from the hub."""
+    """The hub's notice of the ``operations`` that the receiver may now call directly at the spoke ``id``.
+
+    As the reply to the request ``ref``, it also has the fields of an introduction, or the reason why it was
+    ``refused``. With ``gone``, it tells a callee that its caller ``id`` has disconnected from the hub.
+    """
 
     TYPE = "hub.shortcut"
     ref: Tag | None = None
@@ -44,7 +48,11 @@ class ShortcutUpdate(Schema):
 
 @dataclass(frozen=True)
 class CallReport(Schema):
-    """To a hub: calls on shortcuts that have not ended, and the microseconds of some that have, ``last`` the last."""
+    """A caller's report of its calls on shortcuts, for the hub's metrics.
+
+    ``open`` counts the calls in flight. ``us`` has the durations in microseconds of calls of ``operation`` that ended
+    with ``code``, and ``last`` the request id of the last of them.
+    """
 
     TYPE = "hub.called"
     open: Annotated[StrictInt, Field(ge=0, le=MAX_CALLS)]

@@ -1,13 +1,12 @@
-"""Whether anything still comes through a connection that QUIC keeps.
+"""A sans-I/O state machine that detects a stalled QUIC connection: one that stays open but delivers no stream data.
 
-QUIC sends again what was lost on a path when a later packet on that path is acknowledged, or when it gives the path up.
-One by relay it gives up after 30 s and more (docs/decisions/0008), and what was sent over it before the connection
-moved to a direct path holds up the whole stream meanwhile, while packets go to and fro on the direct one. So who sees a
-path by relay fall silent, and another one speak, asks the hub for something over the stream, and leaves the connection
-when there is no answer. A connection whose paths are all silent is QUIC's to end.
+QUIC retransmits a lost packet only when a later packet on the same path is acknowledged, or when it abandons the path.
+For a relay path that takes 30 s or more (see decision 0008 in docs/decisions). Data that was sent on it before the
+connection moved to a direct path blocks the whole stream meanwhile, although the direct path is alive.
 
-Pure: ``look(now, paths) -> effect``. Seconds, on any clock that does not go back. Not here: what is asked, and what
-leaving means (spoke/link/stall.py).
+So when a relay path falls silent while another path is active, the spoke sends the hub a probe request over the stream,
+and disconnects if there is no reply. If all paths are silent, QUIC ends the connection itself. Times are seconds on a
+monotonic clock; spoke/link/stall.py carries out the effects.
 """
 
 from __future__ import annotations
@@ -18,18 +17,22 @@ from typing import Final, Literal
 __all__ = ["POLL_INTERVAL", "Effect", "Path", "StallDetector"]
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between looks."""
+"""Seconds between two checks of a connection's paths."""
 MAX_COUNTED_INTERVAL: Final = 2 * POLL_INTERVAL
-"""What counts of the time between two: who was held up itself has not listened meanwhile."""
+"""Maximum seconds that are counted between two polls, so that a pause of this process is not mistaken for the peer's
+silence."""
 
 Path = tuple[str, bool, int]
-"""Its name, whether it is by relay, how many packets have come over it."""
+"""A network path of a connection: its name, whether it uses a relay, and the number of packets received on it."""
 Effect = Literal["ask", "leave"]
 
 
 class StallDetector:
-    """Of one connection. Each of its paths that is alive brings a packet every third of ``patience``; half of it is for
-    a path to count as silent, and half for the answer: then it is as dead as if nothing had come."""
+    """The stall detection for one connection.
+
+    A live path delivers a packet every third of ``timeout``. A path counts as silent after half of ``timeout``, and the
+    probe gets the other half, so a stall is detected as quickly as a dead connection.
+    """
 
     def __init__(self, timeout: float) -> None:
         self._timeout, self._half_timeout = timeout, timeout / 2
@@ -37,40 +40,47 @@ class StallDetector:
         self._clock = 0.0
         self._activity: dict[str, tuple[int, float]] = {}
         self._waited: float | None = None
-        """For an answer, while another path spoke; or for room, if there was none for the question. None: neither."""
+        """Seconds spent waiting for the probe's reply, or for capacity to send it, while another path was active; None
+        if not waiting."""
         self._probe_sent = True
         self._answered_at: float | None = None
-        """When, since the silence began."""
+        """The time at which a probe was last answered during the current silence."""
 
     def poll(self, now: float, paths: Iterable[Path]) -> Effect | None:
-        """To be called every TURN. After ``leave`` it is over."""
+        """Check the paths, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
+
+        Call this every POLL_INTERVAL seconds until it returns ``"leave"``.
+        """
         passed = 0.0 if self._last_poll is None else min(now - self._last_poll, MAX_COUNTED_INTERVAL)
         self._last_poll = now
         self._clock += passed
-        silent = speaks = False
-        heard: dict[str, tuple[int, float]] = {}
+        silent = active = False
+        activity: dict[str, tuple[int, float]] = {}
         for name, by_relay, count in paths:
             before = self._activity.get(name)
-            _, since = heard[name] = before if before is not None and before[0] == count else (count, self._clock)
+            _, since = activity[name] = before if before is not None and before[0] == count else (count, self._clock)
             quiet = self._clock - since >= self._half_timeout
             silent |= quiet and by_relay
-            speaks |= not quiet
-        self._activity = heard
+            active |= not quiet
+        self._activity = activity
         if not silent:
             self._waited = self._answered_at = None
-        elif speaks:
+        elif active:
             return self._check_stall(passed)
         return None
 
     def on_probe_sent(self, sent: bool) -> None:
-        """What became of ``ask``. Without room the question did not go out, and nobody can have answered it. So it is
-        asked again, and the connection left only when there was no room for all of the patience."""
+        """Record whether the requested probe fitted the send queue.
+
+        An unsent probe cannot be answered, so it is requested again, and the connection is given up only if the queue
+        stays full for the whole timeout.
+        """
         if sent and not self._probe_sent:
             self._waited = 0.0
         self._probe_sent = sent
 
     def on_probe_answered(self) -> None:
-        """What was asked has been answered: nothing was on its way over the silent path."""
+        """Record that the probe was answered, which shows that no stream data is stuck on the silent path."""
         self._waited, self._answered_at = None, self._clock
 
     def _check_stall(self, passed: float) -> Effect | None:

@@ -1,10 +1,9 @@
-"""The end of a spoke that leaves no caller without an answer, and no event behind.
+"""Graceful shutdown of a spoke: finishes incoming calls, and flushes published events.
 
-Whoever asks goes on asking until he has heard that nothing is offered any more, and an answer counts when it is there,
-not when it is sent. So the hub and each neighbour are asked something, before the running handlers are waited for and
-after: messages keep their order, so an answer says that all that was under way has arrived. Datagrams, and events for a
-hub that acknowledges none, are waited for in the same way. Not here: saying that nothing is offered (life.py), the
-handlers (answers.py), and what the log is told of events that are left (publisher.py).
+Callers keep sending until they learn that the operations are withdrawn, and a response is safe only once it has
+arrived. So the spoke makes a round trip to the hub and to each direct peer, both before and after waiting for its
+handlers: messages keep their order, so the reply shows that everything sent earlier has arrived. Datagrams, and events
+for a hub that sends no acknowledgements, are flushed in the same way.
 """
 
 from __future__ import annotations
@@ -23,22 +22,24 @@ from broker.spoke.topics.publisher import Publisher
 __all__ = ["LEAVE_TIMEOUT", "drain", "flush_before_close"]
 
 POLL_INTERVAL: Final = 0.005
-"""Seconds between two looks at a queue of which no event tells."""
+"""Seconds between checks of the transport's send queue, which has no event for becoming empty."""
 
 
 async def drain(link: Link, calls: CallClient, answers: CallServer, directs: DirectManager, timeout: float) -> int:
-    """Finishes what is answered, and what is still on its way here. The hub was told that nothing is offered. Returns
-    how many were cancelled at the deadline."""
+    """Finish the running calls and those still in transit, and return the number cancelled after ``timeout`` seconds.
+
+    The hub must already have been told that this spoke provides no operations.
+    """
     now = asyncio.get_running_loop().time
     until = now() + timeout
 
     async def all_arrived() -> None:
-        """Or there is no time left."""
-        ways = [peer.link for peer in directs.peers.by_id.values() if peer.link is not None]
-        questions = [calls.round_trip(way) for way in (*ways, *([None] if link.up else []))]
+        """Wait for a round trip to the hub and to each direct peer, at most until the deadline."""
+        routes = [peer.link for peer in directs.peers.by_id.values() if peer.link is not None]
+        round_trips = [calls.round_trip(route) for route in (*routes, *([None] if link.up else []))]
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
-                await asyncio.gather(*questions)
+                await asyncio.gather(*round_trips)
 
     directs.peers.stopping = True
     directs.on_offers_changed()
@@ -52,7 +53,8 @@ async def drain(link: Link, calls: CallClient, answers: CallServer, directs: Dir
 async def flush_before_close(
     link: Link, calls: CallClient, publisher: Publisher, datagrams: SpokeDatagrams, timeout: float
 ) -> bool:
-    """Returns when the hub has everything that was published, or False after ``timeout`` seconds."""
+    """Wait until the hub has everything that was published. Return False if that takes more than
+    ``timeout`` seconds."""
     try:
         async with asyncio.timeout(max(timeout - QUICK_CLOSE_TIMEOUT, 0)):
             await publisher.finish()

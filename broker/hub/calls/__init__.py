@@ -1,2 +1,2 @@
-"""Calls by way of the hub: messages go to the call table (protocol/calls/table.py), and the hub offers operations
-too."""
+"""RPC through the hub: routes call messages with the call table (protocol/calls/table.py) and serves the hub's own
+``hub.*`` operations."""

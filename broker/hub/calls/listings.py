@@ -1,9 +1,8 @@
-"""What the hub lists of itself: operations, spokes, topics and more as rows, all at once or page by page.
+"""The hub's listing operations (``hub.operations``, ``hub.spokes``, ``hub.topics`` and others), with pagination.
 
-A page is asked for with ``{"after"?, "limit"?}`` and answered with ``{"rows", "next"}``: ``next`` is what to ask for
-``after`` then, null on the last page. Rows come in the order of their keys, so what is there from the first page to the
-last is listed once, whatever comes and goes meanwhile. Not here: who may ask (messages.py), what administrators may
-list (administration.py).
+A request ``{"after"?, "limit"?}`` returns one page ``{"rows", "next"}``. ``next`` is the ``after`` of the following
+request, and null on the last page. Rows are sorted by key, so a row that exists throughout the pagination is listed
+exactly once, whatever else is added or removed meanwhile.
 """
 
 from __future__ import annotations
@@ -27,64 +26,68 @@ from broker.transport import Transport
 __all__ = ["DEFAULT_PAGE_ROWS", "MAX_PAGE_ROWS", "Listings", "concatenate_rows", "rows_from_dict"]
 
 DEFAULT_PAGE_ROWS: Final = 1_000
-"""Rows of a page, unless asked for otherwise."""
+"""Number of rows in a page if the request gives no ``limit``."""
 MAX_PAGE_ROWS: Final = 10_000
 MAX_PAGE_BYTES: Final = 262_144
-"""A page ends with the row that reaches it: what others ask for meanwhile does not wait for a megabyte."""
+"""Maximum size of a page with more than one row, so that other replies do not wait behind a megabyte."""
 ENVELOPE_BYTES: Final = 512
-"""Bytes of a frame beside the output."""
+"""Bytes of a reply frame that are reserved for everything except the operation's output."""
 MAX_SPOKES_PER_ROW: Final = 1_000
-"""Of one row. An operation that more offer has several rows; each spoke is in one of them."""
+"""Maximum number of providers in one row of ``hub.operations``. An operation with more is split into several rows."""
 MAX_SPOKE_BYTES: Final = 1_024
-"""A NodeId and a name of 128 characters, at the very most."""
+"""Upper bound of the JSON size of one provider in a row: a NodeId and a name of 128 characters."""
 
 Row = dict[str, Any]
 Rows = Callable[[str], Iterator[tuple[str, Row]]]
-"""From a key to what comes after it, in order, with its keys."""
+"""A row source: a function that yields, in key order, the ``(key, row)`` pairs whose key sorts after its argument."""
 
 
 class SortedNames:
-    """Names in order, kept from page to page: to see that none is new is much quicker than to sort them."""
+    """A sorted list of names that is cached between pages: checking for new names is much faster than sorting again."""
 
     def __init__(self) -> None:
         self._known: set[str] = set()
         self._sorted: list[str] = []
 
     def after(self, name: str, *tables: Collection[str]) -> Iterator[str]:
-        """What sorts behind a name, of all that is in these tables now."""
+        """Yield, in sorted order, the names that are currently in any of ``tables`` and sort after ``name``."""
         if not all(map(self._known.issuperset, tables)):
             self._known = set().union(*tables)
             self._sorted = sorted(self._known)
-        there = islice(self._sorted, bisect_right(self._sorted, name), None)
-        return (one for one in there if any(one in table for table in tables))
+        candidates = islice(self._sorted, bisect_right(self._sorted, name), None)
+        return (one for one in candidates if any(one in table for table in tables))
 
 
 class Listings:
-    """All listings of a hub; it adds hub.operations, hub.spokes and hub.topics to ``operations``."""
+    """The registry of a hub's listings. It adds ``hub.operations``, ``hub.spokes`` and ``hub.topics`` to
+    ``operations``."""
 
     def __init__(
         self, transport: Transport, sessions: Sessions, calls: CallTable, topics: Topics, operations: HubOperations
     ) -> None:
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
         self._topic_names = SortedNames()
-        """Of topics."""
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
         self._max_spokes = min(MAX_SPOKES_PER_ROW, max(1, sessions.max_frame_bytes // MAX_SPOKE_BYTES))
         self._add_operation = operations.add
         self.lists: dict[str, Rows] = {}
-        self.add("operations", "what can be called now, and at whom", self._operation_rows)
-        self.add("spokes", "who is connected, how, and how far behind", self._spoke_rows)
-        self.add("topics", "topics that have events or subscribers", self._topic_rows)
+        self.add(
+            "operations",
+            "list the operations that can be called, and the spokes that provide them",
+            self._operation_rows,
+        )
+        self.add("spokes", "list the connected spokes, with their transport and backlog", self._spoke_rows)
+        self.add("topics", "list the topics that have events or subscribers", self._topic_rows)
 
     def add(self, name: str, description: str, rows: Rows) -> None:
-        """One list more: the operation hub.NAME, and one that hub.watch follows."""
+        """Register a listing, which becomes the operation ``hub.<name>`` and can be followed with ``hub.watch``."""
         self.lists[name] = rows
         self._add_operation(f"hub.{name}", description, lambda input, _caller: self.answer(rows, input))
 
-    # Whole, and by pages.
+    # Pagination.
 
     def answer(self, rows: Rows, input: Any) -> Any:
-        """All rows, or the page that ``input`` asks for."""
+        """Return all rows of a listing if ``input`` is None, and otherwise the page that ``input`` requests."""
         if input is None:
             return self._all_rows(rows)
         after, limit = _parse_page_request(input)
@@ -107,15 +110,17 @@ class Listings:
         return listed
 
     def check_size(self, size: int) -> None:
-        """ValidationFailed, with the way to ask for pages, when a frame does not take so many bytes."""
+        """Raise ValidationFailed, with instructions for pagination, if a listing of ``size`` bytes does not fit a
+        frame."""
         if size > self._max_bytes:
             raise ValidationFailed(
-                f"this list is longer than a frame takes ({self._sessions.max_frame_bytes} bytes): ask for pages "
-                f'with {{"limit": {DEFAULT_PAGE_ROWS}}}, and for each further one with {{"after": next}}, as `broker ls` does'
+                f"this list exceeds the frame limit ({self._sessions.max_frame_bytes} bytes): ask for pages "
+                f'with {{"limit": {DEFAULT_PAGE_ROWS}}}, then with {{"after": next}}, as `broker ls` does'
             )
 
     def fit_row(self, row: Row) -> tuple[Row, int]:
-        """A row that no frame takes goes without what is long, and says so."""
+        """Return a row and its JSON size. A row too large for a frame loses its description and schemas and is marked
+        ``cut``."""
         if (size := _size(row)) <= self._max_bytes:
             return row, size
         row = {**row, "description": None, "input_schema": None, "output_schema": None, "cut": True}
@@ -124,11 +129,11 @@ class Listings:
     # Rows.
 
     def _operation_rows(self, after: str) -> Iterator[tuple[str, Row]]:
-        most = self._max_spokes
+        per_row = self._max_spokes
         for operation, spokes in self._calls.operations_from(after.partition(" ")[0]):
-            for part in range(0, len(spokes), most):
-                # A blank sorts before whatever an id may have.
-                if (key := f"{operation.id} {part:08}") <= after:
+            for start in range(0, len(spokes), per_row):
+                # A space sorts before every character that an operation id can contain.
+                if (key := f"{operation.id} {start:08}") <= after:
                     continue
                 yield (
                     key,
@@ -138,7 +143,7 @@ class Listings:
                         "description": operation.description,
                         "input_schema": _raw_json(operation.input_schema),
                         "output_schema": _raw_json(operation.output_schema),
-                        "spokes": [{"node_id": id, "name": name} for id, name in spokes[part : part + most]],
+                        "spokes": [{"node_id": id, "name": name} for id, name in spokes[start : start + per_row]],
                     },
                 )
 
@@ -173,7 +178,7 @@ class Listings:
         topics = self._topics
         patterns = dict(topics.subscriptions.rows())
         for name in self._topic_names.after(after, topics.by_name, patterns):
-            if (channel := topics.by_name.get(name)) is None:
+            if (state := topics.by_name.get(name)) is None:
                 nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
@@ -182,23 +187,26 @@ class Listings:
                     {
                         "topic": name,
                         "subscribers": len(topics.subscriptions.match(name)),
-                        "by_gossip": len(channel.gossip_subscribers),
-                        "carrier": channel.ingress.name,
-                        "authors": len({author for author, _, _ in channel.ring.heads()}),
-                        "events": channel.published,
-                        "kept": len(channel.ring),
-                        "stored": channel.stored and channel.stored.stored - channel.stored.first,
+                        "by_gossip": len(state.gossip_subscribers),
+                        "carrier": state.ingress.name,
+                        "authors": len({author for author, _, _ in state.ring.heads()}),
+                        "events": state.published,
+                        "kept": len(state.ring),
+                        "stored": state.stored and state.stored.stored - state.stored.first,
                     },
                 )
 
 
 def rows_from_dict(rows: dict[str, Row]) -> Rows:
-    """Of rows that are all there."""
+    """Return a row source for rows that are already built, given by key."""
     return lambda after: ((key, rows[key]) for key in sorted(rows) if key > after)
 
 
 def concatenate_rows(lists: Mapping[str, tuple[Sequence[str], Callable[[str], Row]]]) -> Rows:
-    """Of lists whose names are in order, as their keys are, with what makes a row of a key."""
+    """Return a row source that lists several lists one after the other, adding the list's name to each row.
+
+    ``lists`` maps each name, in sorted order, to the list's sorted keys and a function that builds the row of a key.
+    """
 
     def rows(after: str) -> Iterator[tuple[str, Row]]:
         last, _, place = after.partition(" ")
@@ -211,7 +219,7 @@ def concatenate_rows(lists: Mapping[str, tuple[Sequence[str], Callable[[str], Ro
 
 
 def _raw_json(text: bytes | None) -> orjson.Fragment | None:
-    """JSON text that goes into a row as it stands."""
+    """Wrap JSON text so that it is embedded in a row without being parsed again."""
     return None if text is None else orjson.Fragment(text)
 
 
@@ -221,10 +229,10 @@ def _size(row: Row) -> int:
 
 def _parse_page_request(input: Any) -> tuple[str, int]:
     if not isinstance(input, dict):
-        raise ValidationFailed("the input is an object with after and limit, or nothing")
+        raise ValidationFailed("the input must be null or an object with the keys after and limit")
     after, limit = input.get("after"), input.get("limit")
     if after is not None and not isinstance(after, str):
-        raise ValidationFailed("after is a string: what the page before gave as next")
+        raise ValidationFailed("after must be a string: the value of next in the previous page")
     if limit is not None and (type(limit) is not int or not 0 < limit <= MAX_PAGE_ROWS):
-        raise ValidationFailed(f"limit is a whole number from 1 to {MAX_PAGE_ROWS}")
+        raise ValidationFailed(f"limit must be an integer from 1 to {MAX_PAGE_ROWS}")
     return after or "", limit or DEFAULT_PAGE_ROWS

@@ -1,6 +1,6 @@
-"""Messages about calls: handed to the call table, and what that decides is carried out.
+"""The hub's I/O around the call table: passes ``call.*`` messages to it and carries out the resulting effects.
 
-Not here: what a call is and who is asked (protocol/calls/table.py), and the hub's own operations (operations.py).
+The routing decisions are in protocol/calls/table.py, and the hub's own operations in operations.py.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ["CallRouter"]
 
 
 class CallRouter(Component):
-    """All calls by way of a hub. ``on_local_call`` takes the messages for the hub's own operations."""
+    """The hub component that routes all calls. ``on_local_call`` receives the messages for the hub's own operations."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class CallRouter(Component):
         self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))
 
     def perform(self, effects: list[Effect]) -> None:
-        """Carries out what the call table decided."""
+        """Carry out the call table's effects: send messages and errors, and record ended calls in the metrics."""
         failed: tuple[int, str] | None = None
         for effect in effects:
             if type(effect) is SendToPeer:
@@ -88,38 +88,45 @@ class CallRouter(Component):
                     failed = None if sent else (effect.peer, effect.detail["requestId"])
             elif type(effect) is CallEnded:
                 code = "EXECUTION_ERROR" if failed and failed == (effect.caller, effect.request_id) else effect.code
-                seconds = None if effect.kind == "subscription" else effect.seconds  # it lasts as long as it is read
+                # a stream's duration is not a latency
+                seconds = None if effect.kind == "subscription" else effect.seconds
                 self._metrics.call_ended(effect.operation, code, seconds, effect.request_id)
             elif type(effect) is SendHubError:
                 self._sessions.send_error(effect.peer, effect.code, effect.message, effect.about)
 
     def _send(self, effect: SendToPeer) -> bool:
-        """A peer's JSON with what the hub adds may be too large for a frame. False: it was not sent, and what follows
-        from that has been done."""
-        frame, most = encode_again(effect.type, effect.detail), self._sessions.max_frame_bytes
-        if len(frame) > most:
-            why = f"{effect.type} has {len(frame)} bytes, and a frame at most {most}"
+        """Queue a call message for a peer. Return False if it could not be sent, in which case the call table has been
+        told.
+
+        A message can exceed the frame limit because the hub adds fields to what the sender wrote.
+        """
+        frame, max_bytes = encode_again(effect.type, effect.detail), self._sessions.max_frame_bytes
+        if len(frame) > max_bytes:
+            reason = f"{effect.type} has {len(frame)} bytes, but the frame limit is {max_bytes}"
             if effect.type not in ("call.error", "call.completed"):
-                self.perform(self.table.on_undeliverable(effect, why, self._clock.monotonic(), retryable=False))
+                self.perform(self.table.on_undeliverable(effect, reason, self._clock.monotonic(), retryable=False))
                 return False
             code = effect.detail.get("code", "EXECUTION_ERROR")
-            error = {"requestId": effect.detail["requestId"], "code": code, "message": why}
+            error = {"requestId": effect.detail["requestId"], "code": code, "message": reason}
             frame = encode("call.error", error)
         elif (
             self._sessions.backlog
             and effect.type in ("call.requested", "call.responded")
             and self._sessions.is_congested(effect.peer, len(frame))
         ):
-            why = "the spoke that this was for has a full queue: it is sent more at once than it reads"
-            self.perform(self.table.on_undeliverable(effect, why, self._clock.monotonic()))
+            reason = "the receiving spoke has a full queue: it reads more slowly than it is sent messages"
+            self.perform(self.table.on_undeliverable(effect, reason, self._clock.monotonic()))
             return False
         self._sessions.queue(effect.peer, frame)
         return True
 
     def end_slow_streams(self, peer: int, frames: list[bytes]) -> list[bytes]:
-        """A caller does not read what it asked for, or not as fast as it comes: those of its streams that have
-        something in ``frames`` are ended, with an error. What else there is waits for room."""
-        kept: list[bytes] = []
+        """End, with an error, each stream that has an item among the ``frames`` that did not fit the queue of the
+        caller ``peer``.
+
+        Return the remaining frames, which wait for capacity.
+        """
+        remaining: list[bytes] = []
         ended: set[str] = set()
         for frame in frames:
             type, detail, _ = decode(frame)
@@ -127,11 +134,11 @@ class CallRouter(Component):
                 request_id = detail["requestId"]
                 if request_id not in ended and self.table.has_call(peer, request_id):
                     ended.add(request_id)
-                    why = "the caller does not read this stream as fast as it comes, and gives no credit"
+                    reason = "the caller does not read this stream as fast as it comes, and gives no credit"
                     self.perform(
-                        self.table.on_undeliverable(SendToPeer(peer, type, detail), why, self._clock.monotonic())
+                        self.table.on_undeliverable(SendToPeer(peer, type, detail), reason, self._clock.monotonic())
                     )
                 if request_id in ended:
                     continue
-            kept.append(frame)
-        return kept
+            remaining.append(frame)
+        return remaining

@@ -1,7 +1,6 @@
-"""The operations that the hub itself offers; parts add theirs.
+"""The registry of the operations that the hub itself provides; other components add theirs to it.
 
-In the call table the hub is a peer like any other, so these are called, listed and balanced like a spoke's. Not here:
-what they list (listings.py), administration (administration.py) and introductions (introductions.py).
+The hub is an ordinary peer of its call table, so these operations are called and listed like those of a spoke.
 """
 
 from __future__ import annotations
@@ -24,14 +23,16 @@ __all__ = ["Handler", "HubOperations", "HubStream"]
 log = logging.getLogger("broker.hub")
 
 Handler = Callable[[Any, str], Any]
-"""From the input and the caller's NodeId to the output. A CallError it raises is the answer. An answer that is not
-there at once is a ``concurrent.futures.Future``, which is given its result or its error on the hub's loop.
-An operation of the kind ``subscription`` returns a :class:`Stream`."""
+"""The function behind a hub operation: it takes the input and the caller's NodeId, and returns the output.
+
+A CallError that it raises is sent to the caller. To reply later, it returns a ``concurrent.futures.Future`` that is
+completed on the hub's event loop. An operation of the kind ``subscription`` returns a :class:`HubStream`.
+"""
 
 
 class HubStream:
-    """Items for one caller, given while it is ``open`` and has ``credit``. ``changed`` is told when the caller has
-    changed either."""
+    """The sending end of a streaming hub operation. The handler may send while ``is_open`` is true and ``credit`` is
+    positive; ``on_change`` is called when the caller adds credit or the stream ends."""
 
     respond: Callable[[Callable[[], Any]], None]
 
@@ -50,14 +51,14 @@ class HubStream:
 
 
 class HubOperations:
-    """The hub as a peer of its own call table."""
+    """The hub's own operations, served as the peer ``HUB`` of the call table."""
 
-    def __init__(self, node_id: str, calls: CallRouter, agenda: Scheduler, clock: Clock) -> None:
-        self._node_id, self._calls, self._agenda, self._clock = node_id, calls, agenda, clock
+    def __init__(self, node_id: str, calls: CallRouter, scheduler: Scheduler, clock: Clock) -> None:
+        self._node_id, self._calls, self._scheduler, self._clock = node_id, calls, scheduler, clock
         self._handlers: dict[str, Handler] = {}
         self._operations: list[Operation] = []
         self.streams: dict[str, HubStream] = {}
-        """Those that are open, by requestId."""
+        """The open streams of hub operations, by request id."""
 
     def add(
         self,
@@ -68,14 +69,15 @@ class HubOperations:
         kind: Kind = "query",
         input_schema: dict[str, Any] | None = None,
     ) -> None:
-        """One operation more."""
+        """Register ``handler`` as the hub operation ``id``."""
         self._handlers[id] = handler
         self._operations.append(Operation(id=id, kind=kind, description=description, input_schema=input_schema))
         registration = Registration(operations=tuple(self._operations), name="hub")
         self._calls.table.register(HUB, self._node_id, "hub", registration)
 
     def on_message(self, type: str, detail: dict[str, Any]) -> None:
-        """A message of the call table's."""
+        """Handle a ``call.requested``, ``call.aborted`` or ``call.credit`` that the call table sends to the
+        hub itself."""
         if type == "call.requested":
             handler = self._handlers[detail["operationId"]]
             self._answer(detail, lambda: handler(detail.get("input"), detail["identity"]["id"]))
@@ -95,10 +97,10 @@ class HubOperations:
         try:
             output = result()
         except CallError as error:
-            tell, wire = table.on_error, {"code": error.code, "message": error.message, "details": error.details}
+            report, wire = table.on_error, {"code": error.code, "message": error.message, "details": error.details}
         except Exception:
             log.exception("%s failed", call["operationId"])
-            tell, wire = table.on_error, {"code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
+            report, wire = table.on_error, {"code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
         else:
             if isinstance(output, Future):
                 output.add_done_callback(lambda done: self._answer(call, done.result))
@@ -107,8 +109,8 @@ class HubOperations:
                 output.credit, output.respond = call["credit"], partial(self._answer, call)
                 self.streams[call["requestId"]] = output
                 return
-            tell, wire = table.on_responded, {"output": output}
+            report, wire = table.on_responded, {"output": output}
         if "code" in wire:
             self._close_stream(call)
-        self._calls.perform(tell(HUB, {"requestId": call["requestId"], **wire}, self._clock.monotonic()))
-        self._agenda.schedule_flush(self._calls)
+        self._calls.perform(report(HUB, {"requestId": call["requestId"], **wire}, self._clock.monotonic()))
+        self._scheduler.schedule_flush(self._calls)

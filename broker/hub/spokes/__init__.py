@@ -1,1 +1,1 @@
-"""Spokes and the hub: what they say of themselves, whom the hub dials, and how two of them are introduced."""
+"""The hub's management of spokes: registration, outgoing dials, and introductions for direct connections."""

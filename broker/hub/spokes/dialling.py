@@ -1,8 +1,8 @@
-"""Whom the hub dials: spokes that only listen, and the realm's other hubs. There is a connection to each, or one is on
-its way, for as long as the hub runs: who goes away is dialled again, with full jitter.
+"""The hub's outgoing connections, to spokes that only listen and to the other hubs of the cluster.
 
-Of one NodeId there is one connection of ours, however often it is named; what is told of it later counts beside what
-the address book knows. Not here: what a connection is for once it is there (router.py, realm/links.py).
+Each target is connected or being dialled for as long as the hub runs, and is redialled with jittered exponential
+backoff. The hub dials one connection per NodeId, however often that is added, using the addresses of the latest ticket
+together with those in the address book.
 """
 
 from __future__ import annotations
@@ -32,31 +32,32 @@ log = logging.getLogger("broker.hub")
 INITIAL_BACKOFF: Final = 0.2
 MAX_BACKOFF: Final = 30.0
 MAX_CLUSTER_BACKOFF: Final = 3.0
-"""The same for another hub of the realm: overlays that were split with their hubs merge when these meet again."""
+"""Maximum seconds between attempts to dial another hub of the cluster. It is short because swarms that a partition has
+split merge only when their hubs reconnect."""
 MAX_DIAL_TARGETS: Final = 1_000
-"""NodeIds that a hub dials: as many as its address book holds."""
+"""Maximum number of NodeIds that a hub dials, which is the capacity of its address book."""
 
 _NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class _DialTarget:
-    """One NodeId that is to be connected."""
+    """The dial state of one NodeId that the hub keeps connected."""
 
     __slots__ = ("attempts", "conn", "failure", "ticket", "timer", "token")
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
         self.token = 0
-        """Of the attempt that counts."""
+        """The token of the latest dial attempt; failures of earlier attempts are ignored."""
         self.attempts = 0
         self.conn: int | None = None
-        """The connection that came of it, once the peer has registered."""
+        """The id of the resulting connection, once the peer has registered."""
         self.failure: str | None = None
         self.timer: Timer | None = None
 
 
 class Dialler(Component):
-    """Of one hub. With a relay or a lookup service a bare NodeId may be found."""
+    """The hub component that dials peers and redials them after a failure or a disconnect."""
 
     def __init__(
         self,
@@ -76,11 +77,14 @@ class Dialler(Component):
         self._slowed: set[str] = set()
         self._stopped = False
 
-    # What is decided.
+    # Targets.
 
     def resolve(self, target: str | Ticket) -> Ticket:
-        """The ticket that this is, or what is known of this NodeId. TicketError when it is neither; Unreachable when
-        nothing is known."""
+        """Return the ticket for ``target``, which is a ticket or a NodeId.
+
+        A NodeId is looked up in the address book; with a relay or a lookup service it needs no address. Raise
+        TicketError if ``target`` is malformed, and Unreachable if there is no way to find the NodeId.
+        """
         if isinstance(target, Ticket):
             return target
         if not _NODE_ID.fullmatch(target.strip()):
@@ -91,20 +95,20 @@ class Dialler(Component):
         if self._relays or self._lookup:
             return Ticket(node_id)
         raise Unreachable(
-            f"nobody here knows where {node_id[:10]}… is: it is not in the address book, and this hub has neither a "
+            f"no address is known for {node_id[:10]}…: it is not in the address book, and this hub has neither a "
             "relay nor a lookup service\ngive its ticket, which `broker serve --listen` prints"
         )
 
     def add_target(self, ticket: Ticket) -> None:
-        """From now on there is a connection to it. TicketError when that cannot be dialled."""
+        """Dial the ticket's node and keep it connected from now on. Raise TicketError if it cannot be dialled."""
         if self._stopped:
             return
         if ticket.node_id == self._transport.node_id:
-            raise TicketError("a hub does not dial itself: this ticket is its own")
+            raise TicketError("a hub cannot dial itself: this ticket is its own")
         dialled = self._targets.get(ticket.node_id)
         if dialled is None:
             if len(self._targets) >= MAX_DIAL_TARGETS:
-                raise TicketError(f"this hub dials {MAX_DIAL_TARGETS} NodeIds already; take one off with hub.undial")
+                raise TicketError(f"this hub dials {MAX_DIAL_TARGETS} NodeIds already; remove one with hub.undial")
             dialled = self._targets[ticket.node_id] = _DialTarget(ticket)
         before, dialled.ticket = self._addresses(dialled.ticket), ticket
         under_way = dialled.timer is None and dialled.token in self._tokens
@@ -113,14 +117,14 @@ class Dialler(Component):
         self.book.learn(ticket)
 
     def remove_target(self, node_id: str) -> bool:
-        """It is dialled no more, and the connection that came of it ends. False: it was not dialled."""
+        """Stop dialling ``node_id`` and close the dialled connection. Return False if it was not a target."""
         self.book.keep(node_id, False)
         if (dialled := self._targets.pop(node_id, None)) is None:
             return False
         self._cancel_retry(dialled)
         self._tokens = {token: whose for token, whose in self._tokens.items() if whose != node_id}
         if dialled.conn is not None:
-            self._sessions.close(dialled.conn, CloseCode.NORMAL, "this hub dials it no more")
+            self._sessions.close(dialled.conn, CloseCode.NORMAL, "this hub has stopped dialling this node")
         return True
 
     def slow_down(self, node_id: str, slow: bool) -> None:
@@ -131,7 +135,7 @@ class Dialler(Component):
             self._slowed.discard(node_id)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Whom it dials, and what has come of it."""
+        """Return one listing row for each dial target, with its connection status, last failure and addresses."""
         return [
             {
                 "node_id": node_id,
@@ -144,13 +148,13 @@ class Dialler(Component):
         ]
 
     def stop(self) -> None:
-        """Dials nobody any more, and writes down what it knows."""
+        """Cancel all pending retries and save the address book."""
         self._stopped = True
         for dialled in self._targets.values():
             self._cancel_retry(dialled)
         self.book.save()
 
-    # What comes of it.
+    # Results of dials.
 
     def on_registered(self, session: Session) -> None:
         if session.dial_token:
@@ -161,11 +165,12 @@ class Dialler(Component):
             self._on_dial_result(session.dial_token, reason, None)
 
     def on_dial_failed(self, token: int, reason: str) -> None:
-        """Nobody answered, or not who was to."""
+        """Schedule a retry after the dial with this ``token`` reached nobody, or the wrong node."""
         self._on_dial_result(token, reason, None)
 
     def secret_for(self, token: int) -> str | None:
-        """What a spoke that was dialled with this token is told, so that it lets the hub in."""
+        """Return the ticket secret that the hub presents to the spoke dialled with ``token``, in order to
+        be admitted."""
         node_id = self._tokens.get(token)
         if node_id is None:
             return None
@@ -173,7 +178,8 @@ class Dialler(Component):
         return self._targets[node_id].ticket.secret or (None if known is None else known.secret)
 
     def _on_dial_result(self, token: int, failure: str | None, conn: int | None) -> None:
-        """A dialled peer is there (None), or is not (any more)."""
+        """Record that a dialled peer has registered (``failure`` is None), or schedule a retry after a failure or
+        disconnect."""
         dialled = self._targets.get(self._tokens.get(token, ""))
         if dialled is None:
             return
@@ -184,7 +190,7 @@ class Dialler(Component):
             return
         del self._tokens[token]
         if token != dialled.token:
-            return  # a later attempt counts
+            return  # a later attempt has replaced this one
         dialled.conn, dialled.failure = None, failure
         attempts = dialled.attempts
         dialled.attempts = min(attempts + 1, MAX_EXPONENT)
@@ -195,12 +201,12 @@ class Dialler(Component):
         self._schedule_retry(delay, dialled)
 
     def _record_address(self, dialled: _DialTarget) -> None:
-        """Where it answered is where it will be looked for first."""
+        """Save the address at which a target answered, so that it is tried first next time."""
         stats = self._transport.stats(dialled.conn) if dialled.conn is not None else None
         if stats is not None and stats.path == "direct" and stats.remote_addr:
             self.book.learn(Ticket(dialled.ticket.node_id, (stats.remote_addr,)))
 
-    # Inside.
+    # Dialling and retries.
 
     def _dial(self, dialled: _DialTarget) -> None:
         self._cancel_retry(dialled)
@@ -225,13 +231,13 @@ class Dialler(Component):
             dialled.timer = self._clock.call_later(delay, self._retry, dialled)
 
     def _retry(self, dialled: _DialTarget) -> None:
-        if dialled.ticket.node_id in self._sessions.by_node:  # it has dialled us meanwhile, as another hub does
+        if dialled.ticket.node_id in self._sessions.by_node:  # it has dialled this hub meanwhile, as other hubs do
             self._schedule_retry(self._max_backoff(dialled), dialled)
         else:
             self._dial(dialled)
 
     def _max_backoff(self, dialled: _DialTarget) -> float:
-        """Seconds between two attempts, at most."""
+        """Return the maximum seconds between two attempts to dial this target."""
         return (
             MAX_CLUSTER_BACKOFF
             if CLUSTER_SCOPE in self._admission.permissions_of(dialled.ticket.node_id).scopes

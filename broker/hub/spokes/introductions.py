@@ -1,11 +1,13 @@
-"""``hub.introduce``: a spoke asks to speak to another one directly. Both are told where the other is, and the one that
-asks gets a grant, which names the operations that it may call there.
+"""The hub's side of ``hub.introduce``, with which a spoke asks for a direct connection to another spoke.
 
-The one that is to be called is told first and may refuse, so that its door is open when the other comes. Who was
-introduced is remembered as long as its grant counts: when one of the two must not be here any more, or may not call
-what it was granted, the other is told (``hub.introduce`` without a grant) and cuts the connection. A spoke that comes
-back, also to another hub of the realm or to one that was started anew, says with whom it has connections, and these are
-watched too. Not here: what a grant is (protocol/access/grants.py), and what spokes do with it.
+Each spoke is sent the other's addresses, and the caller receives a signed grant (protocol/access/grants.py) that lists
+the operations it may call. The callee is asked first, so that it can refuse, and so that it admits the caller by the
+time that one dials.
+
+The hub remembers each grant until it expires. If either spoke is no longer admitted, or the caller may no longer call
+the granted operations, the spokes are sent a ``hub.introduce`` with a null grant and close the connection. A spoke that
+reconnects, also to a restarted hub or another hub of the cluster, reports its direct peers, and the hub watches their
+admission too.
 """
 
 from __future__ import annotations
@@ -37,16 +39,17 @@ __all__ = ["GRANT_SECONDS", "Introductions"]
 log = logging.getLogger("broker.hub")
 
 GRANT_SECONDS: Final = 120.0
-"""How long a grant counts: what spokes have to themselves while no hub can be reached, and for how long a ban may go
-unheard by somebody who cannot be told."""
+"""Lifetime of a grant in seconds. It limits both how long direct calls work without a hub, and how long a spoke that no
+hub can reach keeps serving a banned caller."""
 ANSWER_TIMEOUT: Final = 5.0
-"""For the spoke that is to be called to say whether it will."""
+"""Seconds that the callee has to accept or refuse an introduction."""
 MAX_PENDING: Final = 1_000
-"""Introductions that wait for that word."""
+"""Maximum number of introductions that wait for the callee's reply."""
 MAX_GRANTS: Final = 20_000
-"""Grants that count."""
+"""Maximum number of unexpired grants that the hub tracks."""
 MAX_REPORTED_PEERS: Final = 256
-"""NodeIds that a connection names as those it speaks to. They are kept with it, and take no room from grants."""
+"""Maximum number of direct peers that a reconnecting spoke may report. They are stored with its session and do not
+count towards `MAX_GRANTS`."""
 _INPUT_SCHEMA: Final = {
     "type": "object",
     "properties": {
@@ -59,7 +62,7 @@ _INPUT_SCHEMA: Final = {
 
 
 class _IntroductionRefused(Exception):
-    """``reason`` is a word for the metrics."""
+    """An introduction was refused. ``reason`` is the metric label, and ``error`` is sent to the caller."""
 
     def __init__(self, reason: str, error: CallError) -> None:
         super().__init__(str(error))
@@ -68,7 +71,7 @@ class _IntroductionRefused(Exception):
 
 @dataclass(slots=True)
 class _PendingIntroduction:
-    """Asked, and not answered yet."""
+    """An introduction that was sent to the callee and waits for its reply."""
 
     caller: str
     callee: Session
@@ -82,11 +85,12 @@ class _PendingIntroduction:
 class _IssuedGrant:
     operations: frozenset[str]
     expires_at: float
-    """Monotonic seconds."""
+    """The time at which the grant expires, in monotonic seconds."""
 
 
 class Introductions(Component):
-    """Spokes that speak to each other. ``sign`` signs with the hub's key."""
+    """The hub component that introduces spokes to each other and revokes their grants. ``sign`` signs with the hub's
+    key."""
 
     def __init__(
         self,
@@ -96,76 +100,81 @@ class Introductions(Component):
         admission: Admission,
         operations: HubOperations,
         metrics: HubMetrics,
-        agenda: Scheduler,
+        scheduler: Scheduler,
         clock: Clock,
         rng: Random,
         sign: Callable[[bytes], bytes],
     ) -> None:
         self._transport, self._sessions, self._calls, self._admission = transport, sessions, calls, admission
-        self._metrics, self._agenda, self._clock, self._rng = metrics, agenda, clock, rng
+        self._metrics, self._scheduler, self._clock, self._rng = metrics, scheduler, clock, rng
         self._sign = sign
         self._pending: dict[str, _PendingIntroduction] = {}
         self._grants: dict[tuple[str, str], _IssuedGrant] = {}
-        """Who was granted something here: (who calls, who is called)."""
+        """The issued grants, by the NodeIds of (caller, callee)."""
         self.controls = {"hub.introduced": self._on_introduced}
-        what = "the way to another spoke, and a grant to call it directly"
-        operations.add("hub.introduce", what, self._introduce, kind="mutation", input_schema=_INPUT_SCHEMA)
+        description = "get another spoke's addresses and a grant to call it directly"
+        operations.add("hub.introduce", description, self._introduce, kind="mutation", input_schema=_INPUT_SCHEMA)
 
-    # -- an introduction
+    # Introductions.
 
-    def _introduce(self, input: Any, asker: str) -> Future[Any]:
+    def _introduce(self, input: Any, caller: str) -> Future[Any]:
         try:
-            spoke, place = _parse_input(input)
-            return self._ask_callee(asker, self._find_callee(spoke, asker), place)
-        except _IntroductionRefused as no:
-            self._metrics.record_grant_refusal(no.reason)
-            raise no.error from None
+            spoke, addresses = _parse_input(input)
+            return self._ask_callee(caller, self._find_callee(spoke, caller), addresses)
+        except _IntroductionRefused as refusal:
+            self._metrics.record_grant_refusal(refusal.reason)
+            raise refusal.error from None
 
-    def introduce_for_shortcut(self, asker: Session, callee: Session, request: ShortcutRequest) -> Future[Any]:
-        """The same, which no program has asked for. ``detail`` says where the asker is."""
+    def introduce_for_shortcut(self, caller: Session, callee: Session, request: ShortcutRequest) -> Future[Any]:
+        """Start an introduction for an automatic direct connection, and return a future for the caller's half of it."""
         try:
-            _, place = _parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
-            return self._ask_callee(asker.node_id, callee, place, shortcut=True)
-        except _IntroductionRefused as no:
-            self._metrics.record_grant_refusal(no.reason)
-            raise no.error from None
+            _, addresses = _parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
+            return self._ask_callee(caller.node_id, callee, addresses, shortcut=True)
+        except _IntroductionRefused as refusal:
+            self._metrics.record_grant_refusal(refusal.reason)
+            raise refusal.error from None
 
-    def _find_callee(self, spoke: str, asker: str) -> Session:
+    def _find_callee(self, spoke: str, caller: str) -> Session:
         here = [one for one in self._sessions.values() if one.registered and not one.is_hub and not one.closing]
         found = [one for one in here if spoke in (one.node_id, one.registration.name)]
         if len({one.node_id for one in found}) > 1:
             ids = ", ".join(sorted({one.node_id[:10] for one in found})[:5])
-            why = f"several spokes are called {spoke[:80]!r} ({ids}, ...): name one by its NodeId"
-            raise _IntroductionRefused("ambiguous", ValidationFailed(why))
+            reason = f"several spokes are called {spoke[:80]!r} ({ids}, ...): name one by its NodeId"
+            raise _IntroductionRefused("ambiguous", ValidationFailed(reason))
         if not found:
-            why = f"no spoke {spoke[:80]!r} is connected to this hub"
-            raise _IntroductionRefused("not_here", ExecutionFailed(why, retryable=True))
+            reason = f"no spoke {spoke[:80]!r} is connected to this hub"
+            raise _IntroductionRefused("not_here", ExecutionFailed(reason, retryable=True))
         callee = found[-1]
-        if callee.node_id == asker:
-            raise _IntroductionRefused("itself", ValidationFailed("a spoke needs no introduction to itself"))
+        if callee.node_id == caller:
+            raise _IntroductionRefused("itself", ValidationFailed("a spoke cannot connect directly to itself"))
         if DIRECT not in callee.registration.capabilities:
-            why = f"{callee.name} takes no introductions; calls to it go by way of the hub"
-            raise _IntroductionRefused("takes_none", AccessDenied(why))
+            reason = f"{callee.name} does not accept direct connections; calls to it go through the hub"
+            raise _IntroductionRefused("takes_none", AccessDenied(reason))
         return callee
 
-    def _ask_callee(self, asker: str, callee: Session, place: PeerAddresses, **more: bool) -> Future[Any]:
-        session = next(reversed(self._sessions.by_node[asker].values()))
+    def _ask_callee(self, caller: str, callee: Session, addresses: PeerAddresses, **more: bool) -> Future[Any]:
+        session = next(reversed(self._sessions.by_node[caller].values()))
         allowed = self._allowed_operations(session, callee)
         if not allowed:
-            why = f"{callee.name} offers nothing that this NodeId may call"
-            raise _IntroductionRefused("access", AccessDenied(why))
+            reason = f"{callee.name} offers nothing that this NodeId may call"
+            raise _IntroductionRefused("access", AccessDenied(reason))
         if len(self._pending) >= MAX_PENDING:
-            why = f"{MAX_PENDING} introductions are under way, which is the limit"
-            raise _IntroductionRefused("limit", ExecutionFailed(why, retryable=True))
-        renewal = (asker, callee.node_id) in self._grants
+            reason = f"{MAX_PENDING} introductions are pending, which is the limit"
+            raise _IntroductionRefused("limit", ExecutionFailed(reason, retryable=True))
+        renewal = (caller, callee.node_id) in self._grants
         grant = self._issue_grant(session, callee, allowed)
         ref = self._rng.randbytes(8).hex()
         answer = Future[Any]()
-        self._agenda.schedule_flush(self)
+        self._scheduler.schedule_flush(self)
         self._pending[ref] = _PendingIntroduction(
-            asker, callee, renewal, grant, answer, self._clock.monotonic() + ANSWER_TIMEOUT
+            caller, callee, renewal, grant, answer, self._clock.monotonic() + ANSWER_TIMEOUT
         )
-        about = {"id": asker, "name": session.registration.name, **self._with_observed_address(session, place), **more}
+        about = {
+            "id": caller,
+            "name": session.registration.name,
+            **self._with_observed_address(session, addresses),
+            **more,
+        }
         self._sessions.send(callee.peer, "hub.introduce", {"ref": ref, **about, "grant": grant, "now": self._now_ms()})
         return answer
 
@@ -178,8 +187,8 @@ class Introductions(Component):
         if len(self._grants) >= MAX_GRANTS:
             self._grants = {key: pair for key, pair in self._grants.items() if pair.expires_at > now}
         if len(self._grants) >= MAX_GRANTS:
-            why = f"{MAX_GRANTS} introductions are in force, which is the limit"
-            raise _IntroductionRefused("limit", ExecutionFailed(why, retryable=True))
+            reason = f"{MAX_GRANTS} grants for direct calls are active, which is the limit"
+            raise _IntroductionRefused("limit", ExecutionFailed(reason, retryable=True))
         self._grants[session.node_id, callee.node_id] = _IssuedGrant(allowed, now + GRANT_SECONDS)
         issued = self._now_ms()
         claims = Claims(
@@ -192,16 +201,18 @@ class Introductions(Component):
         )
         return make(self._transport.node_id, claims, self._sign)
 
-    def _with_observed_address(self, session: Session, place: PeerAddresses) -> dict[str, Any]:
-        """Where a spoke says it is, and from where the hub sees it come: behind a NAT it does not know that itself."""
+    def _with_observed_address(self, session: Session, addresses: PeerAddresses) -> dict[str, Any]:
+        """Return a spoke's reported addresses plus the one from which the hub sees it connect, which a spoke behind a
+        NAT does not know."""
         stats = self._transport.stats(session.peer)
-        addrs = list(place.addrs)
+        addrs = list(addresses.addrs)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs = [*addrs, stats.remote_addr]
-        return {"addrs": addrs, "relays": list(place.relays)}
+        return {"addrs": addrs, "relays": list(addresses.relays)}
 
     def _on_introduced(self, session: Session, detail: Any) -> None:
-        """``hub.introduced``: the one that was asked has an answer, or one that came back says who it speaks to."""
+        """Handle ``hub.introduced``: a callee's reply to an introduction, or a reconnected spoke's list of direct
+        peers."""
         message = IntroducedMessage.read(detail)
         if message.peers is not None:
             reported = message.peers[:MAX_REPORTED_PEERS]
@@ -217,45 +228,49 @@ class Introductions(Component):
             self._conclude(ref, None, None, parse_addresses(message.addrs, message.relays))
 
     def _conclude(
-        self, ref: str, reason: str | None, error: CallError | None, place: PeerAddresses | None = None
+        self, ref: str, reason: str | None, error: CallError | None, addresses: PeerAddresses | None = None
     ) -> None:
-        waiting = self._pending.pop(ref)
-        if error is not None or place is None:
-            if not waiting.renewal:  # else the grant before it counts on, and may have to be taken back
-                self._grants.pop((waiting.caller, waiting.callee.node_id), None)
+        pending = self._pending.pop(ref)
+        if error is not None or addresses is None:
+            # after a refused renewal the previous grant is still valid, and may have to be revoked
+            if not pending.renewal:
+                self._grants.pop((pending.caller, pending.callee.node_id), None)
             self._metrics.record_grant_refusal(reason or "malformed")
-            waiting.answer.set_exception(error or ExecutionFailed("the other spoke's answer cannot be read"))
+            pending.answer.set_exception(error or ExecutionFailed("the other spoke replied with malformed addresses"))
             return
         self._metrics.grants_issued += 1
-        callee = waiting.callee
-        about = {"id": callee.node_id, "name": callee.registration.name, **self._with_observed_address(callee, place)}
-        waiting.answer.set_result({**about, "grant": waiting.grant, "now": self._now_ms()})
+        callee = pending.callee
+        about = {
+            "id": callee.node_id,
+            "name": callee.registration.name,
+            **self._with_observed_address(callee, addresses),
+        }
+        pending.answer.set_result({**about, "grant": pending.grant, "now": self._now_ms()})
 
     def tick(self, now: float) -> None:
-        for ref, waiting in [one for one in self._pending.items() if one[1].deadline <= now]:
-            why = f"{waiting.callee.name} did not say in {ANSWER_TIMEOUT:g} s whether it takes the introduction"
-            self._conclude(ref, "silent", ExecutionFailed(why, retryable=True))
+        for ref, pending in [one for one in self._pending.items() if one[1].deadline <= now]:
+            reason = f"{pending.callee.name} did not reply to the introduction within {ANSWER_TIMEOUT:g} s"
+            self._conclude(ref, "silent", ExecutionFailed(reason, retryable=True))
 
     def flush(self, now: float) -> float | None:
-        return min((waiting.deadline for waiting in self._pending.values()), default=None)
+        return min((pending.deadline for pending in self._pending.values()), default=None)
 
     def _now_ms(self) -> int:
         return int(self._clock.time() * 1000)
 
-    # -- what is over
+    # Revocation.
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Its connection ended. What it was asked for has no answer; what it was granted counts on."""
-        for ref in [ref for ref, waiting in self._pending.items() if waiting.callee is session]:
-            why = f"{session.name} went away before it answered"
-            self._conclude(ref, "not_here", ExecutionFailed(why, retryable=True))
+        """Fail the introductions that wait for the disconnected spoke's reply. Its existing grants stay valid."""
+        for ref in [ref for ref, pending in self._pending.items() if pending.callee is session]:
+            reason = f"{session.name} disconnected before it answered"
+            self._conclude(ref, "not_here", ExecutionFailed(reason, retryable=True))
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """The lists of who may do what are others now."""
+        """Revoke the grants and direct connections that the changed access rules no longer allow."""
         admission, now = self._admission, self._clock.monotonic()
-        left = (
-            one for one in list(self._grants.items()) if one[0] in self._grants
-        )  # one that is cut takes others along
+        # Evaluated lazily, because revoking a node also removes its other grants.
+        left = (one for one in list(self._grants.items()) if one[0] in self._grants)
         for (caller, callee), pair in left:
             if pair.expires_at <= now:
                 del self._grants[caller, callee]
@@ -264,12 +279,12 @@ class Introductions(Component):
             elif not admission.admits(callee):
                 self.revoke_node(callee, "it is not admitted any more")
             elif not all(admission.permissions_of(caller).may("call", one) for one in pair.operations):
-                self._revoke_grant(caller, callee, "what may be called there is something else now; ask again")
+                self._revoke_grant(caller, callee, "the caller's permissions have changed; request a new introduction")
         for session in self._sessions.values():
             self._watch_peers(session, session.introduced)
 
     def revoke_node(self, node_id: str, reason: str) -> None:
-        """Nobody is to speak to this NodeId directly."""
+        """Revoke all grants that involve ``node_id``, and tell its direct peers to disconnect from it."""
         for caller, callee in [pair for pair in self._grants if node_id in pair]:
             self._revoke_grant(caller, callee, reason)
         for session in self._sessions.values():
@@ -285,13 +300,16 @@ class Introductions(Component):
                     self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
 
     def _watch_peers(self, session: Session, others: Iterable[str]) -> None:
-        """Connections that were introduced by somebody else: by another hub, or before this one was started. Both ends
-        name each other when they come, so each is told by its own word."""
+        """Record a spoke's direct peers, and tell it to disconnect from those that are not admitted.
+
+        This covers introductions made by another hub or before a restart. Both ends report each other when they
+        reconnect, so only the reporting spoke is told.
+        """
         admitted = set()
         for other in others:
             if not self._admission.admits(other):
-                why = {"id": other, "grant": None, "reason": "it is not admitted any more"}
-                self._sessions.send(session.peer, "hub.introduce", why)
+                reason = {"id": other, "grant": None, "reason": "it is not admitted any more"}
+                self._sessions.send(session.peer, "hub.introduce", reason)
             else:
                 admitted.add(other)
         session.introduced = frozenset(admitted)
@@ -299,9 +317,9 @@ class Introductions(Component):
 
 def _parse_input(input: Any) -> tuple[str, PeerAddresses]:
     spoke = input.get("spoke") if isinstance(input, dict) else None
-    place = parse_addresses(input.get("addrs"), input.get("relays")) if isinstance(input, dict) else None
-    if not isinstance(spoke, str) or not spoke or place is None:
+    addresses = parse_addresses(input.get("addrs"), input.get("relays")) if isinstance(input, dict) else None
+    if not isinstance(spoke, str) or not spoke or addresses is None:
         raise _IntroductionRefused(
-            "malformed", ValidationFailed("spoke is a name or a NodeId; addrs and relays are lists")
+            "malformed", ValidationFailed("spoke must be a name or a NodeId; addrs and relays must be lists of strings")
         )
-    return (spoke.lower() if len(spoke) == 64 else spoke), place
+    return (spoke.lower() if len(spoke) == 64 else spoke), addresses

@@ -1,6 +1,6 @@
-"""``hub.register`` in the hub: what a peer says of itself is read and answered, and what it may offer is offered.
+"""The hub's side of ``hub.register``: reads a peer's registration, replies, and makes its operations callable.
 
-Not here: the reading of the fields and the balancing of calls (protocol/registration.py).
+The message's schema is in protocol/registration.py.
 """
 
 from __future__ import annotations
@@ -66,8 +66,11 @@ GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, HISTORY)
 
 
 class Registrations(Component):
-    """Who is there and what they offer. ``greeted`` takes the registration of another hub, and says whether it was
-    one; ``on_registered`` is told of those of spokes."""
+    """The hub component that handles ``hub.register``, ``hub.ping`` and ``hub.error``.
+
+    ``accept_hub`` sees each registration first and returns True if it has handled it as another hub's.
+    ``on_registered`` is called after each registration of a spoke.
+    """
 
     def __init__(
         self,
@@ -91,7 +94,7 @@ class Registrations(Component):
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
     def _on_ping(self, session: Session, detail: Any) -> None:
-        """A page cannot see the pings of its WebSocket."""
+        """Reply to ``hub.ping``. Browsers need it because JavaScript cannot see WebSocket pings."""
         self._sessions.send(session.peer, "hub.pong", {"n": PingMessage.read_leniently(detail).n})
 
     def on_connected(self, session: Session) -> None:
@@ -99,20 +102,21 @@ class Registrations(Component):
             self.send_registration_once(session, self._dialler.secret_for(session.dial_token))
 
     def on_register(self, session: Session, detail: Any) -> None:
-        """A peer's ``hub.register``; a later one takes the place of the earlier."""
+        """Handle a peer's ``hub.register``. A later registration on the same connection replaces the earlier one."""
         if (secret := RegistrationCredentials.read_leniently(detail).invite) is not None:
-            # If it is spent, this one is a spoke that came back.
+            # A spent invite is not an error: reconnecting spokes send theirs again.
             self._admission.redeem(session.node_id, secret)
         if self._accept_hub(session, detail):
             return
         session.registration = parse(detail)
         if "join" in detail:
-            why = "a hub joins with an invite of the scope realm (`broker invite TICKET --scopes realm`)"
-            self._sessions.close(session.peer, CloseCode.NOT_ADMITTED, why)
+            reason = "a joining hub needs an invite with the scope realm (`broker invite TICKET --scopes realm`)"
+            self._sessions.close(session.peer, CloseCode.NOT_ADMITTED, reason)
             return
         session.registered = True
         if session.registration.capabilities:
-            self._transport.write_at_once(session.peer)  # none of upstream's kind on PyPI's iroh
+            # Third-party spokes on PyPI's iroh announce no capabilities, and keep paced writes.
+            self._transport.write_at_once(session.peer)
         self.send_registration_once(session)
         self.update_operations(session)
         self._on_registered(session)
@@ -122,13 +126,14 @@ class Registrations(Component):
             self.update_operations(session)
 
     def send_registration_once(self, session: Session, invite: str | None = None) -> None:
-        """The hub's own, once a connection. ``invite``: the secret of the ticket by which the spoke was dialled."""
+        """Send the hub's own ``hub.register``, unless this connection has had it. ``invite`` is the ticket secret of a
+        dialled spoke."""
         if not session.hello_received:
             session.hello_received = True
             self._send_registration(session, invite)
 
     def on_addresses_changed(self) -> None:
-        """The hub is at other addresses now: whoever has registered is told."""
+        """Send the hub's new addresses to every registered spoke."""
         for session in self._sessions.values():
             if session.registered and not session.is_hub:
                 self._send_registration(session, None)
@@ -150,20 +155,21 @@ class Registrations(Component):
         self._sessions.send(session.peer, "hub.register", detail if invite is None else {**detail, "invite": invite})
 
     def update_operations(self, session: Session) -> None:
-        """Puts on offer what it may offer of what it registered. It is told of what is left out."""
+        """Enter a spoke's operations in the call table, as far as permissions and limits allow, and report the rest to
+        it."""
         registration, grant = session.registration, session.grant
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
         if len(allowed) < len(registration.operations):
             for one in registration.operations:
                 if not grant.may("offer", one.id):
                     self._sessions.deny(session, "offer", one.id)
-        kept = allowed[: self._limits.check_operations(session, [one.id for one in allowed])]
-        if len(kept) < len(registration.operations):
-            registration = replace(registration, operations=kept)
+        accepted = allowed[: self._limits.check_operations(session, [one.id for one in allowed])]
+        if len(accepted) < len(registration.operations):
+            registration = replace(registration, operations=accepted)
         self._calls.register(session.peer, session.node_id, registration.name, registration)
 
 
 def _on_peer_error(session: Session, detail: Any) -> None:
-    # No more of it than is understood: whom the hub has dialled knows a secret, and may quote what it was told.
+    # Log only the known fields: a dialled peer was sent a secret, and may quote the message that held it.
     error = HubError.read_leniently(detail)
     log.warning("%s says %s: %s", session.name, error.code[:MAX_ERROR_CHARS], error.message[:MAX_ERROR_CHARS])

@@ -1,9 +1,11 @@
-"""``hub.shortcut``: a spoke that keeps calling an operation may leave the hub out, while the hub has nothing to decide.
+"""The hub's side of shortcuts: direct connections that a spoke sets up automatically for operations it calls often.
 
-That is while one spoke alone offers the operation, the caller's scopes stay as they are, and no limit on calls is
-tighter than what spokes keep by themselves. When it changes the caller is told, and its calls come here again. What it
-has called meanwhile it reports (``hub.called``), for the metrics. Not here: the grant and its end (introductions.py),
-and when a spoke asks (spoke/direct/shortcuts.py).
+The hub allows a shortcut (``hub.shortcut``) only while it has nothing to decide: exactly one spoke provides the
+operation, the caller's scopes are unchanged, and no call limit is stricter than those that spokes enforce themselves.
+When that changes, the hub tells the caller, whose calls go through the hub again. Callers report their direct calls
+(``hub.called``) for the hub's metrics.
+
+Grants are issued by introductions.py; the caller's side is spoke/direct/shortcuts.py.
 """
 
 from __future__ import annotations
@@ -26,65 +28,68 @@ from broker.protocol.shortcuts import SHORTCUT, CallReport, ShortcutRequest
 __all__ = ["ShortcutGrants"]
 
 MAX_CALLEES: Final = 64
-"""Of one caller; the shortcut that was renewed longest ago makes room."""
+"""Maximum number of shortcuts of one caller; the least recently renewed one is evicted."""
 MAX_REPORTABLE_OPERATIONS: Final = 4_096
-"""Operations that one caller may report by name; those of the oldest shortcuts make room."""
+"""Maximum number of operations on which one caller may report calls; those of the oldest shortcuts are evicted."""
 HUB_ENFORCED_LIMITS: Final = (
     "calls_in_flight",
     "calls_in_flight_per_node",
     "calls_in_flight_per_peer",
     "max_frame_bytes",
 )
+"""The keys of ``[limits]`` that disable shortcuts when they are below their defaults, since only the hub
+enforces them."""
 
 
 class _ShortcutCaller:
-    """One connection that has had a shortcut."""
+    """The shortcut state of one connection that has been granted at least one shortcut."""
 
     __slots__ = ("callees", "in_flight", "reportable")
 
     def __init__(self) -> None:
         self.callees: dict[str, frozenset[str]] = {}
-        """By NodeId, what it calls there directly."""
+        """The operations that the caller may call directly, by the callee's NodeId."""
         self.reportable: dict[str, None] = {}
         self.in_flight = 0
 
 
 class ShortcutGrants(Component):
-    """It hears of changes after the call table."""
+    """The hub component that grants shortcuts and withdraws them. It must be notified of changes after the
+    call table."""
 
     def __init__(
         self, config: HubConfig, sessions: Sessions, calls: CallTable, introductions: Introductions, metrics: HubMetrics
     ) -> None:
         self._sessions, self._calls, self._introductions, self._metrics = sessions, calls, introductions, metrics
-        usual = LimitsConfig()
-        self._tight = config.calls.max_timeout < CallsConfig().max_timeout or any(
-            getattr(config.limits, name) < getattr(usual, name) for name in HUB_ENFORCED_LIMITS
-        )
+        self._strict_limit = _strict_limit(config)
         self._callers: dict[int, _ShortcutCaller] = {}
         self._changed = False
         self.controls = {"hub.shortcut": self._on_shortcut_request, "hub.called": self._on_call_report}
 
     @property
     def in_flight(self) -> int:
-        """Calls on shortcuts, as last reported."""
+        """The number of calls in flight on shortcuts, according to the callers' latest reports."""
         return sum(caller.in_flight for caller in self._callers.values())
 
-    # -- how one begins
+    # Granting.
 
     def _on_shortcut_request(self, session: Session, detail: Any) -> None:
-        wanted = ShortcutRequest.read(detail)
+        request = ShortcutRequest.read(detail)
         try:
             answer = self._introductions.introduce_for_shortcut(
-                session, self._find_callee(session, wanted.operation), wanted
+                session, self._find_callee(session, request.operation), request
             )
         except CallError as error:
-            self._sessions.send(session.peer, "hub.shortcut", {"ref": wanted.ref, "refused": str(error)})
+            self._sessions.send(session.peer, "hub.shortcut", {"ref": request.ref, "refused": str(error)})
         else:
-            answer.add_done_callback(partial(self._on_introduced, session, session.identity, wanted.ref))
+            answer.add_done_callback(partial(self._on_introduced, session, session.identity, request.ref))
 
     def _find_callee(self, session: Session, operation: str) -> Session:
-        if self._tight:
-            raise ExecutionFailed("this hub has limits on calls that it alone can keep")
+        if self._strict_limit is not None:
+            raise ExecutionFailed(
+                f"automatic direct connections are disabled: {self._strict_limit} is below its default, "
+                "and only the hub can enforce it"
+            )
         peer = self._calls.sole_provider(operation) if session.grant.may("call", operation) else None
         callee = None if peer is None else self._sessions.get(peer)
         if (
@@ -93,51 +98,58 @@ class ShortcutGrants(Component):
             or not self._only_session(session.node_id)
             or not self._exclusive_operations(callee.node_id)
         ):
-            raise ExecutionFailed("it is not offered by one other spoke alone that takes shortcuts")
+            raise ExecutionFailed("the operation must have exactly one provider, another spoke that accepts shortcuts")
         return callee
 
     def _on_introduced(self, session: Session, identity: dict[str, Any], ref: str, answer: Future[Any]) -> None:
         if self._sessions.get(session.peer) is not session:
             return
         if (error := answer.exception()) is not None or session.identity is not identity:
-            self._sessions.send(session.peer, "hub.shortcut", {"ref": ref, "refused": str(error or "other scopes")})
+            self._sessions.send(
+                session.peer, "hub.shortcut", {"ref": ref, "refused": str(error or "the caller's scopes changed")}
+            )
             return
-        said, caller = answer.result(), self._callers.setdefault(session.peer, _ShortcutCaller())
-        operations = sorted(id for id in self._exclusive_operations(said["id"]) if session.grant.may("call", id))
-        if caller.callees.pop(said["id"], None) is None and len(caller.callees) >= MAX_CALLEES:
+        introduction, caller = answer.result(), self._callers.setdefault(session.peer, _ShortcutCaller())
+        operations = sorted(
+            id for id in self._exclusive_operations(introduction["id"]) if session.grant.may("call", id)
+        )
+        if caller.callees.pop(introduction["id"], None) is None and len(caller.callees) >= MAX_CALLEES:
             self._restrict(session.peer, oldest := next(iter(caller.callees)), frozenset())
             del caller.callees[oldest]
-        caller.callees[said["id"]] = frozenset(operations)
+        caller.callees[introduction["id"]] = frozenset(operations)
         caller.reportable = dict.fromkeys([*operations, *caller.reportable][:MAX_REPORTABLE_OPERATIONS])
-        self._sessions.send(session.peer, "hub.shortcut", {**said, "ref": ref, "operations": operations})
+        self._sessions.send(session.peer, "hub.shortcut", {**introduction, "ref": ref, "operations": operations})
 
     def _only_session(self, node_id: str) -> Session | None:
-        """Its connection, if it has just one: programs that share a key cannot be told apart by who dials them."""
+        """Return the session of ``node_id`` if it has exactly one. A dial cannot choose between programs that share a
+        key."""
         sessions = self._sessions.by_node.get(node_id, {})
         return next(iter(sessions.values())) if len(sessions) == 1 else None
 
     def _exclusive_operations(self, node_id: str) -> frozenset[str]:
-        """What it alone answers, if it takes shortcuts."""
+        """Return the non-streaming operations that only ``node_id`` provides, or none if it does not accept
+        shortcuts."""
         callee = self._only_session(node_id)
         if callee is None or callee.closing or SHORTCUT not in callee.registration.capabilities:
             return frozenset()
         offered = (one.id for one in self._calls.operations_of(callee.peer) if one.kind != "subscription")
         return frozenset(id for id in offered if self._calls.sole_provider(id) == callee.peer)
 
-    # -- how one ends
+    # Withdrawing.
 
     def on_registered(self, session: Session) -> None:
         self._changed = True
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """A grant has the scopes of before."""
+        """Withdraw the shortcuts of the spokes whose scopes changed, because their grants carry the old scopes."""
         self._changed = True
         for session in sessions:
             for callee in self._callers[session.peer].callees if session.peer in self._callers else ():
                 self._restrict(session.peer, callee, frozenset())
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Those whom it called need not wait for it to ask again."""
+        """Tell the callees of a disconnected caller that it is gone, so that they do not wait for it to resume its
+        calls."""
         self._changed = True
         caller = self._callers.pop(session.peer, None)
         for node_id in caller.callees if caller is not None else ():
@@ -162,14 +174,27 @@ class ShortcutGrants(Component):
             callees[callee] &= allowed
             self._sessions.send(peer, "hub.shortcut", {"id": callee, "operations": sorted(callees[callee])})
 
-    # -- what went that way
+    # Reports.
 
     def _on_call_report(self, session: Session, detail: Any) -> None:
-        """Believed of operations that it was given a shortcut to: it could have made such calls here too."""
-        said, caller = CallReport.read(detail), self._callers.get(session.peer)
+        """Record a ``hub.called`` report in the metrics.
+
+        It is trusted only for operations to which the caller had a shortcut: it could have made those calls through the
+        hub too.
+        """
+        report, caller = CallReport.read(detail), self._callers.get(session.peer)
         if caller is None:
             return
-        caller.in_flight, longest = said.open, self._calls.limits.max_timeout
-        for number, us in enumerate(said.us, 1) if said.operation in caller.reportable else ():
-            trace = said.last if number == len(said.us) else ""
-            self._metrics.call_ended(said.operation, said.code, min(us / 1e6, longest), trace)
+        caller.in_flight, longest = report.open, self._calls.limits.max_timeout
+        for number, us in enumerate(report.us, 1) if report.operation in caller.reportable else ():
+            trace = report.last if number == len(report.us) else ""
+            self._metrics.call_ended(report.operation, report.code, min(us / 1e6, longest), trace)
+
+
+def _strict_limit(config: HubConfig) -> str | None:
+    """Return the config key of a call limit that is below its default and so disables shortcuts, or None."""
+    if config.calls.max_timeout < CallsConfig().max_timeout:
+        return "calls.max_timeout"
+    defaults = LimitsConfig()
+    strict = (name for name in HUB_ENFORCED_LIMITS if getattr(config.limits, name) < getattr(defaults, name))
+    return next((f"limits.{name}" for name in strict), None)

@@ -1,8 +1,8 @@
-"""Calls, as machines without IO: one asks, the hub's table chooses who answers, and each ends in exactly one way.
+"""Sans-I/O state machines for RPC. A caller sends a request, the hub picks a provider, and each call ends exactly once.
 
-caller       who asks
-table        the hub: which calls are open
-choosing     the hub: who offers what, and who is asked
-answering    who answers
-outcomes     calls over direct connections that are asked again: each runs once
+caller         a spoke's outgoing calls
+table          the hub's calls in flight
+balancing      the hub's choice among the providers of an operation
+answering      a spoke's incoming calls
+result_cache   responses on direct connections, cached so that a resumed call runs only once
 """

@@ -1,21 +1,18 @@
-"""A spoke's incoming calls: what it was asked, what it may send, and when to stop.
+"""The state machine of a spoke's incoming calls: which are running, how much credit they have, and when they stop.
 
-Three things drive it: messages of the peer (:meth:`~Answering.on`), the program's results (:meth:`~Answering.respond`,
-:meth:`~Answering.item`, :meth:`~Answering.finish`, :meth:`~Answering.fail`) and the end of the connection
-(:meth:`~Answering.lost`).
+Its inputs are the peer's messages (``on_message``), the handlers' results (``respond``, ``send_item``, ``finish``,
+``fail``) and the end of the connection (``on_connection_lost``).
 
-Rules:
+Invariants:
 
-1. Every Start is ended exactly once: by one result that is sent, or by one Cancel, after which results go nowhere.
-2. A stream sends no more items than it has credit for: :meth:`~Answering.item` gives None, and the program waits for
+1. Every StartCall ends exactly once: with one final message, or with one CancelCall, after which results are dropped.
+2. A stream sends no more items than it has credit for: ``send_item`` returns None, and the handler waits for
    CreditAdded.
-3. A request id that is running is not started again, and messages about calls that do not run are ignored; both are
-   counted in ``stray``.
+3. A request id that is running is not started again, and messages about calls that are not running are ignored. Both
+   are counted in ``stray``.
 
-What a call.requested may say is read by the functions at the end, which the hub uses too (it is asked before it asks).
-
-Not here: running the operation, checking its input, the deadline's timer (``timeout`` of Start is the shell's; the hub
-enforces its own).
+The functions at the end parse the fields of a ``call.requested``; the hub uses them too. Running handlers and timing
+their deadlines is left to spoke/calls/server.py.
 """
 
 from __future__ import annotations
@@ -41,7 +38,8 @@ __all__ = [
 ]
 
 MAX_RUNNING = 1_024
-"""Calls running in one spoke: what a hub asks of one. More are answered as busy, which callers may retry."""
+"""Maximum number of calls running in one spoke, equal to a hub's default limit per provider. Further calls get a
+retryable "busy" error."""
 DEFAULT_WINDOW = 256
 
 ERROR_CODES: frozenset[str] = frozenset(
@@ -55,12 +53,16 @@ ERROR_CODES: frozenset[str] = frozenset(
         "UNKNOWN_ERROR",
     }
 )
-"""Codes of a call.error that this version knows. Others are passed on."""
+"""The ``call.error`` codes that this version knows. Other codes are passed on unchanged."""
 
 
 class StartCall(NamedTuple):
-    """Run an operation. ``timeout`` is seconds from now, None without a limit. ``stream`` is what the caller asked for:
-    False: one answer, also from a subscription; None: by the operation's kind (a hub always leaves it to that)."""
+    """Effect: run the handler of an operation.
+
+    ``timeout`` is in seconds from now, or None for no limit. ``stream`` is False if the caller wants a single response
+    even from a streaming operation, and None if the operation's kind decides, as it always does for calls through a
+    hub.
+    """
 
     request_id: str
     operation: str
@@ -70,18 +72,18 @@ class StartCall(NamedTuple):
     window: int
     stream: bool | None
     resume: dict[str, Any] | None = None
-    """It was asked over a direct connection before (docs/protocol.md, Spoke to spoke)."""
+    """The id of the original call, if this one resumes a call from a lost direct connection (see docs/protocol.md)."""
 
 
 class CancelCall(NamedTuple):
-    """Stop: nobody waits for this any more."""
+    """Effect: cancel the handler of a call, because its caller no longer waits for the result."""
 
     request_id: str
     reason: str
 
 
 class CreditAdded(NamedTuple):
-    """The stream may send ``n`` more items."""
+    """Effect: the stream of this call may send ``n`` more items."""
 
     request_id: str
     n: int
@@ -91,13 +93,12 @@ Effect: TypeAlias = StartCall | CancelCall | CreditAdded | Send
 
 
 class IncomingCalls:
-    """All incoming calls of one connection."""
+    """The running calls that arrived on one connection, with the remaining credit of each."""
 
     def __init__(self, *, max_running: int = MAX_RUNNING):
         self.stray = 0
         self.peer_gives_credit = True
-        """Whether the peer gives credit. One of the specification's alone does not: its streams are bounded by the
-        connection's queue only."""
+        """Whether the peer supports ``call.credit``. If not, only the connection's send queue limits a stream."""
         self._max_running = max_running
         self._credit: dict[str, int] = {}
 
@@ -108,11 +109,12 @@ class IncomingCalls:
         return request_id in self._credit
 
     def credit(self, request_id: str) -> int:
-        """Items that :meth:`item` would give now; 0 for a call that has ended."""
+        """Return the number of items that a stream may send now, or 0 if the call has ended."""
         return self._credit.get(request_id, 0)
 
     def on_requested(self, detail: Any) -> StartCall | Send | None:
-        """A call.requested of the peer: what :meth:`on` gives for it, if anything."""
+        """Handle a ``call.requested``. Return the call to start, the error to send, or None for a duplicate
+        request id."""
         request_id = request_id_of(detail, "call.requested")
         if request_id in self._credit:
             self.stray += 1
@@ -124,15 +126,16 @@ class IncomingCalls:
             if len(self._credit) >= self._max_running:
                 message = f"busy: {self._max_running} calls are running, which is the limit"
                 raise CallRefused("EXECUTION_ERROR", message, {"retryable": True})
-        except CallRefused as no:
-            return Send("call.error", error_detail(request_id, no.code, no.message, no.details))
+        except CallRefused as refusal:
+            return Send("call.error", error_detail(request_id, refusal.code, refusal.message, refusal.details))
         window = self._credit[request_id] = DEFAULT_WINDOW if credit is None else min(credit, MAX_WINDOW)
         identity = detail.get("identity")
         known = identity if type(identity) is dict else None
         return new_tuple(StartCall, (request_id, operation, detail.get("input"), known, timeout, window, stream, again))
 
     def on_message(self, type: str, detail: Any, now: float) -> list[Effect]:
-        """A call.requested, call.aborted or call.credit of the peer. FrameError 24 when it names no call."""
+        """Handle a ``call.requested``, ``call.aborted`` or ``call.credit``. Raise FrameError if it has no valid request
+        id."""
         if type == "call.requested":
             effect = self.on_requested(detail)
             return [] if effect is None else [effect]
@@ -152,15 +155,20 @@ class IncomingCalls:
                 return []
 
     def respond(self, request_id: str, output: Any) -> list[Effect]:
-        """The answer of a query or mutation, which ends it. Nothing when it had been cancelled."""
+        """End a query or mutation with its output. Return the message to send, or nothing if the call was cancelled."""
         return self._send_final(request_id, "call.responded", {"requestId": request_id, "output": output})
 
     def end(self, request_id: str) -> bool:
-        """The same for a program that makes the message itself: whether its last word is to be sent. It has ended."""
+        """End a call whose final message is built elsewhere. Return False if it was cancelled and nothing
+        may be sent."""
         return self._credit.pop(request_id, None) is not None
 
     def send_item(self, request_id: str, output: Any) -> list[Effect] | None:
-        """One item of a stream. None without credit: wait for CreditAdded. Nothing when it had been cancelled."""
+        """Spend one credit on a stream item and return the message to send.
+
+        Return None if there is no credit, in which case the handler waits for CreditAdded, and an empty list if the
+        call was cancelled.
+        """
         credit = self._credit.get(request_id)
         if credit is None:
             return []
@@ -170,19 +178,20 @@ class IncomingCalls:
         return [Send("call.responded", {"requestId": request_id, "output": output})]
 
     def finish(self, request_id: str) -> list[Effect]:
-        """The end of a stream. Nothing when it had been cancelled."""
+        """End a stream normally. Return the message to send, or nothing if the call was cancelled."""
         return self._send_final(request_id, "call.completed", {"requestId": request_id})
 
     def fail(self, request_id: str, code: str, message: str, details: Any = None) -> list[Effect]:
-        """The operation failed. Nothing when it had been cancelled."""
+        """End a call with an error. Return the message to send, or nothing if the call was cancelled."""
         return self._send_final(request_id, "call.error", error_detail(request_id, code, message, details))
 
     def pause_streams(self) -> None:
-        """The connection ended, and somebody may go on with what came by it: until he gives credit, streams wait."""
+        """Set every stream's credit to zero after the connection has ended, until its caller resumes it and gives new
+        credit."""
         self._credit = dict.fromkeys(self._credit, 0)
 
     def on_connection_lost(self, reason: str = "the connection was lost") -> list[Effect]:
-        """The connection ended: everything stops."""
+        """End all calls because the connection is gone, and return a CancelCall for each."""
         ids = list(self._credit)
         self._credit.clear()
         return [CancelCall(request_id, reason) for request_id in ids]
@@ -201,7 +210,7 @@ class IncomingCalls:
 
 
 class CallRefused(Exception):
-    """A call.requested that can be answered, and is not accepted."""
+    """A ``call.requested`` is rejected with a ``call.error``; the connection stays open."""
 
     def __init__(self, code: str, message: str, details: dict[str, Any] | None = None):
         super().__init__(message)
@@ -209,43 +218,49 @@ class CallRefused(Exception):
 
 
 def parse_request(detail: dict[str, Any]) -> tuple[str, bool, bool | None, dict[str, Any] | None]:
-    """The operation, and how it is asked: ``all``, ``stream`` and ``again``."""
-    operation, roll, stream = detail.get("operationId"), detail.get("all"), detail.get("stream")
+    """Return the fields ``operationId``, ``all``, ``stream`` and ``again`` of a ``call.requested``, or raise
+    CallRefused."""
+    operation, is_roll_call, stream = detail.get("operationId"), detail.get("all"), detail.get("stream")
     if type(operation) is not str:
-        raise CallRefused("VALIDATION_ERROR", "operationId is not a string")
-    if roll is not None and type(roll) is not bool:
-        raise CallRefused("VALIDATION_ERROR", "all is not a boolean")
+        raise CallRefused("VALIDATION_ERROR", "operationId must be a string")
+    if is_roll_call is not None and type(is_roll_call) is not bool:
+        raise CallRefused("VALIDATION_ERROR", "all must be a boolean")
     if stream is not None and type(stream) is not bool:
-        raise CallRefused("VALIDATION_ERROR", "stream is not a boolean")
-    return operation, roll is True, stream, _parse_resume(detail) if "again" in detail else None
+        raise CallRefused("VALIDATION_ERROR", "stream must be a boolean")
+    return operation, is_roll_call is True, stream, _parse_resume(detail) if "again" in detail else None
 
 
 def parse_timeout(detail: dict[str, Any], now_ms: float | None, max_timeout: float) -> float | None:
-    """Seconds from now, at most ``most``; None when nothing is said. Only who gives ``now_ms`` reads ``deadline``."""
+    """Return a call's timeout in seconds, capped at ``max_timeout``, or None if it has none.
+
+    The absolute ``deadline`` is used only if ``timeoutMs`` is absent and ``now_ms`` is given. Raise CallRefused if the
+    value is not a number or has passed.
+    """
     until, start = detail.get("timeoutMs"), 0.0
     if until is None and now_ms is not None:
         until, start = detail.get("deadline"), now_ms
     if until is None:
         return None
     if type(until) is not int and type(until) is not float:
-        raise CallRefused("VALIDATION_ERROR", "timeoutMs or deadline is not a number of milliseconds")
+        raise CallRefused("VALIDATION_ERROR", "timeoutMs or deadline must be a number of milliseconds")
     if not until > start:
         raise CallRefused("TIMEOUT", "the deadline had passed when the call arrived")
-    # Compared before it is subtracted: there are integers that no float holds.
+    # Compare before subtracting, because some integers are too large for a float.
     return max_timeout if until >= start + max_timeout * 1000 else (until - start) / 1000
 
 
 def parse_credit(detail: dict[str, Any]) -> int | None:
-    """Responses that the caller takes before it gives call.credit; None: it does not know credit."""
+    """Return a stream's initial credit in items, or None if the caller does not use credit. Raise CallRefused if
+    invalid."""
     credit = detail.get("credit")
     if credit is None or (type(credit) is int and credit >= 0):
         return credit
-    raise CallRefused("VALIDATION_ERROR", "credit is not a whole number from 0")
+    raise CallRefused("VALIDATION_ERROR", "credit must be an integer of at least 0")
 
 
 def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:
-    """Which call over a direct connection this is, asked once more: ``id`` of the spoke that was asked, ``connection``,
-    ``requestId`` there and how many answers were ``heard``."""
+    """Return the ``again`` field, which identifies the direct call that is resumed: the callee's ``id``, the
+    ``connection`` id, the ``requestId`` there, and the number of responses received on it (``heard``)."""
     if (again := detail.get("again")) is None:
         return None
     match again:
@@ -253,10 +268,10 @@ def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:
             heard >= 0
         ):
             return {"id": id, "connection": connection, "requestId": request_id, "heard": heard}
-    raise CallRefused("VALIDATION_ERROR", "again needs id, connection, requestId and heard")
+    raise CallRefused("VALIDATION_ERROR", "again must be an object with id, connection, requestId and heard")
 
 
 def error_detail(request_id: str, code: str, message: str, details: Any = None) -> dict[str, Any]:
-    """The detail of a call.error."""
+    """Build the detail of a ``call.error`` message."""
     error = {"requestId": request_id, "code": code, "message": message}
     return error if details is None else {**error, "details": details}

@@ -1,7 +1,6 @@
-"""Who offers what, and which of them a call is for.
+"""Load balancing for calls: which peers provide each operation, and which of them gets the next call.
 
-An operation is on offer while at least one peer offers it. Of several, the one with the least to do is picked. Not
-here: what is asked of them (table.py).
+An operation is available while at least one peer provides it. The provider with the fewest calls in flight is picked.
 """
 
 from __future__ import annotations
@@ -14,19 +13,20 @@ from broker.protocol.registration import Operation
 __all__ = ["LoadBalancer", "OperationRow", "Provider"]
 
 MAX_SCANNED = 32
-"""Offering peers compared for one call. Exact up to there; beyond, the least busy of the next 32 in turn, so that a
-call costs the same however many offer it."""
+"""Maximum number of providers compared for one call. With more, the least busy of the next 32 in round-robin order is
+picked, so that the cost of a call does not grow with the number of providers."""
 
 
 class OperationRow(NamedTuple):
-    """One operation in a listing, as the first that offers it describes it, and (node id, name) of all that do."""
+    """One operation in a listing: its first provider's description of it, and the (NodeId, name) of every provider."""
 
     operation: Operation
     spokes: list[tuple[str, str | None]]
 
 
 class Provider:
-    """A connected peer as balancing sees it: what it offers and, by id, what it has to do (``legs``)."""
+    """A connected peer as the load balancer sees it: its operations, and by id the requests that it is working on
+    (``legs``)."""
 
     __slots__ = ("legs", "name", "node_id", "operations")
 
@@ -40,7 +40,8 @@ P = TypeVar("P", bound=Provider)
 
 
 class LoadBalancer(Generic[P]):
-    """Who offers what now. Bounded by connections times MAX_OPERATIONS."""
+    """The index from operation ids to their current providers. Its size is bounded by connections times
+    MAX_OPERATIONS."""
 
     def __init__(self) -> None:
         self._by_operation: dict[str, _Providers[P]] = {}
@@ -49,49 +50,51 @@ class LoadBalancer(Generic[P]):
         return operation in self._by_operation
 
     def replace(self, peer: P, operations: Iterable[Operation]) -> None:
-        """From now on the peer offers these and nothing else."""
+        """Set the operations that ``peer`` provides, replacing its previous ones."""
         offered = {operation.id: operation for operation in operations}
         for id in peer.operations.keys() - offered.keys():
-            offer = self._by_operation[id]
-            offer.peers.remove(peer)
-            if not offer.peers:
+            providers = self._by_operation[id]
+            providers.peers.remove(peer)
+            if not providers.peers:
                 del self._by_operation[id]
         for id in offered.keys() - peer.operations.keys():
             self._by_operation.setdefault(id, _Providers()).peers.append(peer)
         peer.operations = offered
 
     def pick(self, operation: str) -> P | None:
-        """The offering peer with the least to do; among equals, the next in turn. None when nobody offers it."""
-        offer = self._by_operation.get(operation)
-        if offer is None:
+        """Return the provider with the fewest calls in flight, breaking ties round-robin, or None if there is no
+        provider."""
+        providers = self._by_operation.get(operation)
+        if providers is None:
             return None
-        peers = offer.peers
+        peers = providers.peers
         count = len(peers)
         if count == 1:
             return peers[0]
-        start = offer.next_index % count
+        start = providers.next_index % count
         best, least = start, len(peers[start].legs)
         for index in range(start + 1, start + min(count, MAX_SCANNED)):
             if not least:
                 break
             if (load := len(peers[index % count].legs)) < least:
                 best, least = index % count, load
-        offer.next_index = best + 1
+        providers.next_index = best + 1
         return peers[best]
 
     def providers_of(self, operation: str) -> list[P]:
-        offer = self._by_operation.get(operation)
-        return list(offer.peers) if offer is not None else []
+        providers = self._by_operation.get(operation)
+        return list(providers.peers) if providers is not None else []
 
     def rows(self, first: str = "") -> Iterator[OperationRow]:
-        """Sorted by operation id, from ``first`` on. They are read before anything changes."""
+        """Yield the operations in id order, starting at ``first``. The iterator must be consumed before providers
+        change."""
         for id in sorted(id for id in self._by_operation if id >= first):
             peers = self._by_operation[id].peers
             yield OperationRow(peers[0].operations[id], [(peer.node_id, peer.name) for peer in peers])
 
 
 class _Providers(Generic[P]):
-    """The peers that offer one operation: never none."""
+    """The non-empty list of the providers of one operation, with the round-robin position."""
 
     __slots__ = ("next_index", "peers")
 

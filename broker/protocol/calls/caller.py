@@ -1,16 +1,16 @@
-"""A spoke's outgoing calls: what it asked, and what each message of the hub means for those who wait.
+"""The state machine of a spoke's outgoing calls: builds requests, and turns responses and timeouts into effects.
 
-Three things drive it: the program (:meth:`~Caller.start`, :meth:`~Caller.consumed`, :meth:`~Caller.give_up`), messages
-of the peer (:meth:`~Caller.on`) and time (:meth:`~Caller.tick`).
+Its inputs are the program's actions (``start``, ``on_consumed``, ``abort``), the peer's messages (``on_message``) and
+time (``tick``).
 
-Rules:
+Invariants:
 
-1. Every call that was started ends exactly once for its program: Resolved, Finished or Failed, or by its own give_up.
-2. A message about a call that is not there is ignored and counted in ``stray``: a late answer, or a guess.
-3. The hub's TIMEOUT is the one that counts; the local deadline is later by GRACE, for a hub that has gone silent.
-4. Items wait in the program's queue, never more than window + SLACK of them: a peer that sends more ends the stream.
+1. Every started call ends exactly once: with CallResolved, StreamFinished or CallFailed, or by its own ``abort``.
+2. A message about an unknown call, such as a late response, is ignored and counted in ``stray``.
+3. The hub's TIMEOUT is authoritative. The local deadline is DEADLINE_GRACE later, in case the hub has gone silent.
+4. At most ``window + WINDOW_SLACK`` items of a stream wait for the program; a peer that sends more ends the stream.
 
-Not here: futures and queues (the shell maps effects to them), the choice of request ids, retrying.
+Futures, queues and request ids are left to spoke/calls/client.py.
 """
 
 from __future__ import annotations
@@ -37,39 +37,40 @@ __all__ = [
 ]
 
 MAX_CALLS = 1_024
-"""Calls of one spoke in flight: what a hub takes of one caller."""
+"""Maximum number of calls that one spoke has in flight, equal to a hub's default limit per caller."""
 MAX_ROLL_CALL_ANSWERS = 65_536
-"""Answers to one roll-call: more spokes than a hub holds."""
+"""Maximum number of responses to one scatter-gather call, which is more than the spokes that a hub can hold."""
 DEFAULT_TIMEOUT = 30.0
 MAX_TIMEOUT = 3_600.0
-"""A longer one is taken as an hour, by the hub too."""
+"""Maximum timeout of a call in seconds. A longer one is reduced to this, by the hub too."""
 DEFAULT_WINDOW = 256
 MAX_WINDOW = 65_536
-"""Credit that a stream may hold: what it may have on its way to one slow reader. A larger window is taken as this, by
-hubs and answering spokes too."""
+"""Maximum credit of a stream, which bounds the items in flight to one slow reader. Callers, hubs and callees all reduce
+a larger window to this."""
 WINDOW_SLACK = 512
-"""Items beyond the window before a stream is ended: the hub ends it at 256, so this is for one that does not."""
+"""Number of items beyond its window after which the caller ends a stream. Our hub does so at 256; this covers hubs that
+do not."""
 DEADLINE_GRACE = 2.0
-"""Seconds after the deadline in which the hub's own TIMEOUT should have come."""
+"""Seconds past a call's deadline for which the caller waits for the hub's own TIMEOUT error."""
 NUMBER_TYPES = (float, int)
 
 
 class CallResolved(NamedTuple):
-    """A call has its answer."""
+    """Effect: a call with a single response has succeeded with ``output``."""
 
     request_id: str
     output: Any
 
 
 class Responder(NamedTuple):
-    """Who answered a roll-call, or did not."""
+    """The identity of a spoke that received a scatter-gather call."""
 
     node_id: str
     name: str | None
 
 
 class ErrorInfo(NamedTuple):
-    """The arguments of ``broker.errors.call_error``."""
+    """The code, message and details of a failed call, as ``broker.errors.call_error`` takes them."""
 
     code: str
     message: str
@@ -77,8 +78,10 @@ class ErrorInfo(NamedTuple):
 
 
 class StreamItem(NamedTuple):
-    """One response of a stream, or what one spoke answered to a roll-call: then ``sender`` says who, and ``error``
-    is there when it failed."""
+    """Effect: one item of a stream, or one response to a scatter-gather call, has arrived.
+
+    For a scatter-gather call, ``sender`` is the responding spoke and ``error`` is set if it failed.
+    """
 
     request_id: str
     output: Any
@@ -87,14 +90,15 @@ class StreamItem(NamedTuple):
 
 
 class StreamFinished(NamedTuple):
-    """A stream or roll-call is over. ``missing``: who did not answer the roll-call."""
+    """Effect: a stream or scatter-gather call has ended. ``missing`` lists the spokes that did not respond to the
+    latter."""
 
     request_id: str
     missing: list[Responder]
 
 
 class CallFailed(NamedTuple):
-    """A call, stream or roll-call ended with an error: the arguments of ``broker.errors.call_error``."""
+    """Effect: a call, stream or scatter-gather call has ended with this error."""
 
     request_id: str
     code: str
@@ -103,7 +107,7 @@ class CallFailed(NamedTuple):
 
 
 class Send(NamedTuple):
-    """A message for the peer."""
+    """Effect: send this message to the peer."""
 
     type: str
     detail: dict[str, Any]
@@ -139,22 +143,22 @@ class _OutgoingCall:
         self.window, self.multi_response, self.is_roll_call = window, multi_response, is_roll_call
         self.live, self.exact_deadline = True, exact_deadline
         self.unconsumed = 0
-        """Items that came and were not consumed."""
+        """The number of received items that the program has not consumed yet."""
         self.granted = self.max_credit = window
-        """Credit for items that have not come, and how much of it there may be."""
+        """The credit that the sender still holds. ``max_credit`` is its upper limit."""
 
     def credit_limit(self) -> int:
-        """For how many items there may be credit now."""
+        """Return the credit that the sender may hold now, given the items that wait for the program."""
         return max(min(self.max_credit, self.window - self.unconsumed), 0)
 
 
 class OutgoingCalls:
-    """All outgoing calls of one spoke."""
+    """The calls that one spoke has in flight, with their deadlines and stream credit."""
 
     def __init__(self, *, max_calls: int = MAX_CALLS, grace: float = DEADLINE_GRACE):
         self.stray = 0
         self.last_deadline = math.inf
-        """Of the newest call that has one."""
+        """The local deadline of the most recently started call that has a timeout."""
         self._max_calls = max_calls
         self._grace = grace
         self._calls: dict[str, _OutgoingCall] = {}
@@ -168,7 +172,7 @@ class OutgoingCalls:
 
     @property
     def full(self) -> bool:
-        """Whether :meth:`start` would refuse: wait for one to end."""
+        """Whether the limit of calls in flight is reached, so that :meth:`start` would raise."""
         return len(self._calls) >= self._max_calls
 
     def start(
@@ -185,21 +189,25 @@ class OutgoingCalls:
         window: int = DEFAULT_WINDOW,
         exact_deadline: bool = False,
     ) -> dict[str, Any]:
-        """The detail of the call.requested to send. Without ``timeout`` a call has the default, and a stream none.
+        """Register a call and return the detail of the ``call.requested`` to send.
 
-        ``parent`` is the id of the incoming call on whose behalf this one is made. ValueError for misuse, which changes
-        nothing; ExecutionFailed, retryable, when full. ``sharp``: no hub watches its deadline, so there is no grace.
+        Without ``timeout``, a call gets the default and a stream has none. ``parent`` is the id of the incoming call on
+        whose behalf this one is made. ``all`` makes it a scatter-gather call. ``exact_deadline`` omits the grace
+        period, for calls whose deadline no hub enforces.
+
+        Raise TypeError or ValueError for invalid arguments, and a retryable ExecutionFailed if too many calls are in
+        flight; nothing is registered then.
         """
         if not isinstance(operation, str):
-            raise TypeError(f"which operation? Its id is a text, as in 'stock.get', and not {operation!r:.60}")
+            raise TypeError(f"the operation id must be a string such as 'stock.get', not {operation!r:.60}")
         if not isinstance(timeout, NUMBER_TYPES) and timeout is not None:
-            raise TypeError(f"timeout is a number, and not {timeout!r:.60}")
+            raise TypeError(f"timeout must be a number, not {timeout!r:.60}")
         if not isinstance(window, NUMBER_TYPES):
-            raise TypeError(f"window is a number, and not {window!r:.60}")
+            raise TypeError(f"window must be a number, not {window!r:.60}")
         if request_id in self._calls or not 0 < len(request_id) <= MAX_REQUEST_ID:
-            raise ValueError(f"request id {request_id!r} is in use, or not of 1 to {MAX_REQUEST_ID} characters")
+            raise ValueError(f"request id {request_id!r} must be unused and have 1 to {MAX_REQUEST_ID} characters")
         if window < 1 or (all and stream):
-            raise ValueError("a window is at least 1, and a roll-call is not a stream")
+            raise ValueError("window must be at least 1, and a roll-call cannot be a stream")
         if len(self._calls) >= self._max_calls:
             raise ExecutionFailed(f"{self._max_calls} calls are in flight, which is the limit", retryable=True)
         if timeout is None and not stream:
@@ -222,7 +230,8 @@ class OutgoingCalls:
         return detail
 
     def on_message(self, type: str, detail: Any, now: float) -> list[Effect]:
-        """A call.responded, .completed, .error or .aborted of the peer. FrameError 24 when it cannot name a call."""
+        """Handle a ``call.responded``, ``.completed``, ``.error`` or ``.aborted``. Raise FrameError if it has no valid
+        request id."""
         call = self._calls.get(request_id_of(detail, type))
         if call is None:
             self.stray += 1
@@ -245,7 +254,8 @@ class OutgoingCalls:
                 return []
 
     def on_consumed(self, request_id: str, n: int = 1) -> list[Effect]:
-        """The program took ``n`` items of a stream: the credit to send, when half of the window is due."""
+        """Record that the program has consumed ``n`` stream items. Return a ``call.credit`` once half the window is
+        free."""
         call = self._calls.get(request_id)
         if call is None or not call.multi_response or call.is_roll_call:
             return []
@@ -258,7 +268,7 @@ class OutgoingCalls:
         return [Send("call.credit", {"requestId": request_id, "n": due})]
 
     def abort(self, request_id: str, reason: str = "the caller gave up") -> list[Effect]:
-        """The program does not want it any more: the abort to send. Nothing when it has ended."""
+        """Cancel a call and return the ``call.aborted`` to send, or nothing if the call has ended."""
         call = self._calls.get(request_id)
         if call is None:
             return []
@@ -266,22 +276,23 @@ class OutgoingCalls:
         return [Send("call.aborted", {"requestId": request_id, "reason": reason})]
 
     def reroute_stream(self, request_id: str, max_credit: int) -> int:
-        """A stream goes another way from here on, which takes ``most`` items at a time: the credit that it has there,
-        beside the items that wait here."""
+        """Limit a stream that moves to another route to ``max_credit`` items in flight, and return its initial credit
+        there.
+
+        Items that still wait for the program count against the window.
+        """
         call = self._calls[request_id]
         call.max_credit = min(max(max_credit, 1), call.window)
         call.granted = call.credit_limit()
         return call.granted
 
     def tick(self, now: float) -> list[Effect]:
-        """Fails what the hub has left without a word since its deadline."""
+        """Fail and abort the calls whose local deadline has passed."""
         effects: list[Effect] = []
         for call in self._deadlines.pop_due(now):
-            why = (
-                "no answer in time" if call.exact_deadline else "no answer, and no word from the hub about the deadline"
-            )
+            problem = "no answer in time" if call.exact_deadline else "no answer, and no timeout from the hub either"
             details = None if call.exact_deadline else {"retryable": True}
-            effects.append(self._fail(call, "TIMEOUT", f"{call.operation}: {why}", details))
+            effects.append(self._fail(call, "TIMEOUT", f"{call.operation}: {problem}", details))
             effects.append(Send("call.aborted", {"requestId": call.request_id, "reason": "deadline"}))
         return effects
 
@@ -291,7 +302,7 @@ class OutgoingCalls:
     def on_connection_lost(
         self, reason: str = "the connection was lost", *, keep: Container[str] = ()
     ) -> list[CallFailed]:
-        """The connection ended: everything fails, retryable, but what was asked another way (``spared``)."""
+        """Fail all calls with a retryable error, except those in ``keep``, which use another connection."""
         return [
             failed
             for request_id in list(self._calls)
@@ -300,7 +311,7 @@ class OutgoingCalls:
         ]
 
     def fail(self, request_id: str, reason: str) -> list[CallFailed]:
-        """One call fails, retryable. Nothing when it has ended."""
+        """Fail one call with a retryable error. Return nothing if it has already ended."""
         if (call := self._calls.get(request_id)) is None:
             return []
         return [self._fail(call, "EXECUTION_ERROR", f"{call.operation}: {reason}", {"retryable": True})]
@@ -310,7 +321,7 @@ class OutgoingCalls:
         call.unconsumed += 1
         call.granted = max(call.granted - 1, 0)
         if call.unconsumed > (MAX_ROLL_CALL_ANSWERS if call.is_roll_call else call.window + WINDOW_SLACK):
-            message = f"{call.operation}: more items than its window lets wait"
+            message = f"{call.operation}: the peer sent more items than the window allows"
             abort = Send("call.aborted", {"requestId": call.request_id, "reason": message})
             return [self._fail(call, "EXECUTION_ERROR", message, None), abort]
         if not call.is_roll_call:
@@ -338,10 +349,10 @@ class OutgoingCalls:
         del self._calls[call.request_id]
 
 
-@lru_cache(maxsize=64)  # a program has few
+@lru_cache(maxsize=64)  # a program uses few distinct timeouts
 def _milliseconds(timeout: float) -> int:
     if math.isnan(timeout):
-        raise ValueError("a timeout is not NaN")
+        raise ValueError("timeout must not be NaN")
     return max(1, round(min(timeout, MAX_TIMEOUT) * 1000))
 
 

@@ -1,22 +1,20 @@
-"""What became of calls that came over direct connections, so that one that is asked again runs once, and of a stream
-nothing is missing and nothing comes twice.
+"""A callee's cache of responses on direct connections, so that a resumed call runs at most once and a resumed stream
+has neither gaps nor duplicates.
 
-A caller whose direct connection died asks again by way of the hub, and says which call it means: the connection (by a
-word that the caller chose), its requestId there, and how many answers it had *heard* on it: outputs, items of streams,
-errors and ends. Here is found whether that call never came (then it begins now), and if it did, what its caller has not
-heard of it.
+When a direct connection is lost, the caller resumes each call through the hub. It sends the connection id that it
+chose, the call's request id, and the number of responses (outputs, stream items, errors and stream ends) that it
+received on that connection. The cache tells whether the request never arrived, so that it can start now, or else which
+responses the caller is missing.
 
-Why this is exact within a bound. Answers go in order over one connection, so a caller that has heard n of them knows
-the first n, and each that is kept here has its number. It has at most `caller.MAX_CALLS` calls in flight, so of those
-that have ended it has not heard the newest alone; as many are kept. A stream's items are kept until its caller gives
-credit for them, which is at most its window. What is dropped is remembered as a number: a call that is not found, asked
-by somebody who had heard all that was dropped, never came. Otherwise nobody knows (`UNKNOWN`): it is not run, and no
-more items of it are given.
+This is exact within bounded memory. Responses travel in order, so a caller that received n of them has the first n, and
+each cached response carries its number. A caller has at most `caller.MAX_CALLS` calls in flight, so only that many of
+the most recently finished calls can be unreceived, and that many are cached. A stream's items are cached until the
+caller gives credit for them, which is at most one window. The number of the newest evicted response is remembered: if a
+call is not found and the caller has received everything that was evicted, the request never arrived. Otherwise the
+status is `UNKNOWN`: the call is not run, and no further items of it are delivered.
 
-The first question about a connection seals it: what it brings later is not to be read, or a request that was still
-under way would run twice. A call is given to who asks first.
-
-Not here: tasks and futures, connections, clocks (``now`` is given).
+The first resume seals the connection: requests that still arrive on it must be ignored, or one could run twice. Each
+call can be resumed only once.
 """
 
 from __future__ import annotations
@@ -42,31 +40,35 @@ __all__ = [
 ]
 
 MAX_FINISHED_CALLS: Final = MAX_CALLS
-"""Calls that have ended that are kept of one connection."""
+"""Maximum number of finished calls that are cached for one connection."""
 MAX_BYTES: Final = 33_554_432
-"""Of kept answers, over all connections. Beyond it a stream that keeps more than its share gives up its oldest item for
-the new one; else that call gives up its oldest answer which has had none for the longest time. Either is what is the
-likeliest to have been heard, and no stream takes the room of others' answers."""
+"""Maximum size of the cached responses of all connections.
+
+Beyond it, a stream that holds more than its share evicts its own oldest item; otherwise the call that has gone longest
+without a response loses its oldest one. Both are the most likely to have been received, and no stream crowds out other
+calls.
+"""
 FRAME_OVERHEAD_BYTES: Final = 128
-"""Bytes that an answer costs beside its own, and counts for: there may be very many small items."""
+"""Bytes of bookkeeping that are charged for each cached response, because a stream can have very many small items."""
 MAX_CONNECTIONS: Final = 256
-"""Connections remembered: as many as there can be at a time, and those of the last seconds."""
+"""Maximum number of connections in the cache, which covers all open ones and those that closed recently."""
 MAX_CONNECTIONS_PER_CALLER: Final = 16
-"""Those of one caller, who has one at a time: one that breaks every 2 s is no loss, and nobody takes the room of all
-others by connecting again and again."""
+"""Maximum number of cached connections of one caller. It allows a reconnect every 2 s, and keeps one caller from
+filling the cache by reconnecting."""
 RETENTION_SECONDS: Final = 30.0
-"""Seconds after the end of its connection: several times what it takes a caller to notice that a path has died."""
+"""Seconds for which a closed connection's results are cached: several times what a caller needs to notice a
+dead path."""
 
 
 class ResumeStatus(Enum):
-    """Of a call that is asked again."""
+    """The outcome of resuming a call for which no cached responses can be delivered."""
 
-    NEW = "it never came"
-    UNKNOWN = "it may have run, and not all of what it came to is kept"
+    NEW = "the request never arrived"
+    UNKNOWN = "the call may have run, but not all of its responses are cached"
 
 
 class CallResults:
-    """One call, and those of its answers that its caller may not have heard."""
+    """The state of one direct call, with the responses that its caller may not have received."""
 
     __slots__ = (
         *("bytes", "confirmed", "frames", "last_evicted", "items", "connection"),
@@ -77,19 +79,21 @@ class CallResults:
         self.connection, self.request_id, self.operation, self.stream = connection, request_id, operation, stream
         self.running = True
         self.frames: list[tuple[float, bytes]] = []
-        """As they were sent, each with its number on the connection. The last word has none (``inf``): who has heard it
-        does not ask."""
+        """The cached frames, each with its number on the connection. The final response has the number ``inf``, because
+        a caller that received it does not resume the call."""
         self.bytes = 0
         self.last_evicted: float = 0
-        """The number of the newest that was let go."""
+        """The number of the newest response of this call that was removed from the cache."""
         self.items = self.confirmed = 0
-        """Of a stream: how many there were, and for how many its caller has given credit."""
+        """The number of items that a stream has produced. ``confirmed`` counts those for which the caller has given
+        credit."""
         self.resumed = self.lost = False
-        """Somebody has asked again, and goes on with it; he cannot, since something was let go before he had it."""
+        """Whether the caller has resumed the call. ``lost`` is set if a response was then evicted before it was
+        delivered."""
 
 
 class ConnectionResults:
-    """One connection of one caller."""
+    """The cached calls and the response counter of one direct connection of one caller."""
 
     __slots__ = ("caller", "calls", "closed_at", "connection_id", "finished", "last_dropped", "sealed", "sent")
 
@@ -97,94 +101,101 @@ class ConnectionResults:
         self.caller, self.connection_id = caller, connection_id
         self.calls: dict[str, CallResults] = {}
         self.finished: deque[tuple[int, str]] = deque()
-        """(number of its last word, requestId) of those that have ended."""
+        """The (number of the final response, request id) of the finished calls, oldest first."""
         self.sent = 0
         self.last_dropped = 0
-        """The number of the newest last word of a call that is not remembered."""
+        """The number of the final response of the newest call that was evicted from ``finished``."""
         self.sealed = False
         self.closed_at: float | None = None
 
 
 class ResultCache:
-    """All that one spoke remembers."""
+    """One spoke's cache of the responses that it sent on direct connections."""
 
     def __init__(self) -> None:
         self._connections: dict[tuple[str, str], ConnectionResults] = {}
         self._eviction_order: OrderedDict[CallResults, None] = OrderedDict()
-        """Calls of which something is kept; the one that has had no answer for the longest time is the first."""
+        """The calls that have cached responses, starting with the one that has gone longest without a new response."""
         self.bytes = 0
 
     def __len__(self) -> int:
         return len(self._connections)
 
     def open(self, caller: str, connection: str) -> ConnectionResults | None:
-        """A connection has begun. None: that caller has had one of that name, or there are too many, his or all."""
+        """Start caching for a new connection. Return None if the caller has used this id before, or a connection limit
+        is reached."""
         key = (caller, connection)
-        his = sum(one == caller for one, _connection in self._connections)
-        if key in self._connections or his >= MAX_CONNECTIONS_PER_CALLER or len(self._connections) >= MAX_CONNECTIONS:
+        of_caller = sum(one == caller for one, _connection in self._connections)
+        if (
+            key in self._connections
+            or of_caller >= MAX_CONNECTIONS_PER_CALLER
+            or len(self._connections) >= MAX_CONNECTIONS
+        ):
             return None
-        life = self._connections[key] = ConnectionResults(caller, connection)
-        return life
+        results = self._connections[key] = ConnectionResults(caller, connection)
+        return results
 
-    def begin_call(self, life: ConnectionResults, request_id: str, operation: str, *, stream: bool = False) -> bool:
-        """A call has come. False: it must not run, since its requestId is known, or its connection is sealed."""
-        if life.sealed or request_id in life.calls:
+    def begin_call(self, results: ConnectionResults, request_id: str, operation: str, *, stream: bool = False) -> bool:
+        """Register an incoming call. Return False if it must not run, because its id is known or the connection is
+        sealed."""
+        if results.sealed or request_id in results.calls:
             return False
-        life.calls[request_id] = CallResults(life, request_id, operation, stream=stream)
+        results.calls[request_id] = CallResults(results, request_id, operation, stream=stream)
         return True
 
-    def drop(self, life: ConnectionResults, request_id: str) -> None:
-        """Its caller does not want it, or has all of it, and will not ask again."""
-        if (asked := life.calls.pop(request_id, None)) is not None:
-            self._evict(asked, len(asked.frames))
+    def drop(self, results: ConnectionResults, request_id: str) -> None:
+        """Remove a call that its caller has aborted or fully received, and so will not resume."""
+        if (call := results.calls.pop(request_id, None)) is not None:
+            self._evict(call, len(call.frames))
 
-    def end_call(self, life: ConnectionResults, request_id: str, answer: bytes) -> bool:
-        """A call has its answer, or a stream its end, whether or not it can be sent. False: it is not one that is
-        remembered, or had it."""
-        asked = life.calls.get(request_id)
-        if asked is None or not asked.running:
+    def end_call(self, results: ConnectionResults, request_id: str, answer: bytes) -> bool:
+        """Cache the final response of a call, whether or not it can be sent. Return False if the call is unknown or has
+        ended."""
+        call = results.calls.get(request_id)
+        if call is None or not call.running:
             return False
-        asked.running = False
-        self._store(asked, inf, answer)
+        call.running = False
+        self._store(call, inf, answer)
         return True
 
-    def add_item(self, asked: CallResults, item: bytes) -> None:
-        """One of a stream has gone over its connection, or would have."""
-        asked.connection.sent += 1
-        asked.items += 1
-        self._store(asked, asked.connection.sent, item)
+    def add_item(self, call: CallResults, item: bytes) -> None:
+        """Number and cache a stream item that was sent, or would have been if the connection were still open."""
+        call.connection.sent += 1
+        call.items += 1
+        self._store(call, call.connection.sent, item)
 
-    def on_credit(self, life: ConnectionResults, request_id: str, n: Any) -> None:
-        """The caller of a stream has taken so many items more: they need not be kept. Credit for what was not sent says
-        nothing."""
-        asked = life.calls.get(request_id)
-        if asked is not None and asked.stream and type(n) is int and n > 0:
-            asked.confirmed = min(asked.confirmed + n, asked.items)
-            kept = len(asked.frames) - (bool(asked.frames) and not asked.running)
-            self._evict(asked, asked.confirmed - (asked.items - kept))
+    def on_credit(self, results: ConnectionResults, request_id: str, n: Any) -> None:
+        """Evict the ``n`` stream items that the caller confirms by giving credit. Credit beyond the items sent is
+        ignored."""
+        call = results.calls.get(request_id)
+        if call is not None and call.stream and type(n) is int and n > 0:
+            call.confirmed = min(call.confirmed + n, call.items)
+            kept = len(call.frames) - (bool(call.frames) and not call.running)
+            self._evict(call, call.confirmed - (call.items - kept))
 
-    def on_sent(self, life: ConnectionResults, request_id: str | None) -> None:
-        """One message with an answer, no item, has gone over the connection: a call's last word, or about another."""
-        life.sent += 1
-        asked = None if request_id is None else life.calls.get(request_id)
-        if asked is not None and not asked.running:
-            life.finished.append((life.sent, asked.request_id))
-            if len(life.finished) > MAX_FINISHED_CALLS:
-                life.last_dropped, gone = life.finished.popleft()
-                self.drop(life, gone)
+    def on_sent(self, results: ConnectionResults, request_id: str | None) -> None:
+        """Count a sent response other than a stream item: the final response of a cached call, or an error about
+        another request."""
+        results.sent += 1
+        call = None if request_id is None else results.calls.get(request_id)
+        if call is not None and not call.running:
+            results.finished.append((results.sent, call.request_id))
+            if len(results.finished) > MAX_FINISHED_CALLS:
+                results.last_dropped, evicted_id = results.finished.popleft()
+                self.drop(results, evicted_id)
 
-    def on_closed(self, life: ConnectionResults, now: float) -> None:
-        """The connection has ended."""
-        if life.closed_at is None:
-            life.closed_at = now
+    def on_closed(self, results: ConnectionResults, now: float) -> None:
+        """Record that a connection has closed, which starts its retention period."""
+        if results.closed_at is None:
+            results.closed_at = now
 
-    def forget(self, life: ConnectionResults) -> None:
-        """As if it had never been: who asks about it is told that nobody knows. Who has asked goes on."""
-        life.sealed = True
-        del self._connections[life.caller, life.connection_id]
-        for asked in list(life.calls.values()):
-            if not asked.resumed:
-                self.drop(life, asked.request_id)
+    def forget(self, results: ConnectionResults) -> None:
+        """Remove a connection, so that later resumes get UNKNOWN. Calls that were already resumed continue."""
+        results.sealed = True
+        del self._connections[results.caller, results.connection_id]
+        for call in list(results.calls.values()):
+            if not call.resumed:
+                self.drop(results, call.request_id)
 
     def find_connection(self, caller: str, connection: str) -> ConnectionResults | None:
         return self._connections.get((caller, connection))
@@ -192,77 +203,85 @@ class ResultCache:
     def resume(
         self, caller: str, connection: str, request_id: str, received: int, operation: str
     ) -> ResumeStatus | CallResults:
-        """What became of a call, for who asked it. Its connection is sealed. A call that came is followed with
-        :meth:`take`, and ends with :meth:`drop`."""
-        life = self._connections.get((caller, connection))
-        if life is None:
-            return ResumeStatus.UNKNOWN
-        life.sealed = True
-        asked = life.calls.get(request_id)
-        if received > life.sent:
-            return ResumeStatus.UNKNOWN
-        if asked is None:
-            # Of a caller that keeps to its bound there are as many heard at most, and as many not.
-            if received < life.last_dropped or len(life.calls) >= 2 * MAX_FINISHED_CALLS:
-                return ResumeStatus.UNKNOWN
-            asked = life.calls[request_id] = CallResults(life, request_id, operation, stream=False)
-            asked.resumed = True  # whoever asks about it once more has his answer elsewhere
-            return ResumeStatus.NEW
-        # Whether it may be called was looked at for the operation that was named now.
-        if asked.resumed or asked.operation != operation or received < asked.last_evicted:
-            return ResumeStatus.UNKNOWN
-        asked.resumed = True
-        self._evict(asked, sum(number <= received for number, _frame in asked.frames))
-        return asked
+        """Look up a call that ``caller`` resumes after ``received`` responses, and seal its connection.
 
-    def pop_response(self, asked: CallResults) -> ResumeStatus | bytes | None:
-        """The next that was not heard of a call that is asked again. None: there is nothing yet. UNKNOWN: it is not
-        kept, and nothing that came after it is given."""
-        if asked.lost:
+        If the request had arrived, return its results, to be read with :meth:`pop_response` and released with
+        :meth:`drop`.
+        """
+        results = self._connections.get((caller, connection))
+        if results is None:
             return ResumeStatus.UNKNOWN
-        if not asked.frames:
+        results.sealed = True
+        call = results.calls.get(request_id)
+        if received > results.sent:
+            return ResumeStatus.UNKNOWN
+        if call is None:
+            # A caller that respects its limit has at most that many received calls here, and as many unreceived.
+            if received < results.last_dropped or len(results.calls) >= 2 * MAX_FINISHED_CALLS:
+                return ResumeStatus.UNKNOWN
+            call = results.calls[request_id] = CallResults(results, request_id, operation, stream=False)
+            call.resumed = True  # the call starts elsewhere, so a second resume must not start it again
+            return ResumeStatus.NEW
+        # The hub checked access for the operation that the resume names, so it must be the original one.
+        if call.resumed or call.operation != operation or received < call.last_evicted:
+            return ResumeStatus.UNKNOWN
+        call.resumed = True
+        self._evict(call, sum(number <= received for number, _frame in call.frames))
+        return call
+
+    def pop_response(self, call: CallResults) -> ResumeStatus | bytes | None:
+        """Remove and return the next response that the caller of a resumed call is missing.
+
+        Return None if there is none yet, and UNKNOWN if one was evicted; later responses are then withheld too.
+        """
+        if call.lost:
+            return ResumeStatus.UNKNOWN
+        if not call.frames:
             return None
-        frame = asked.frames[0][1]
-        self._evict(asked, 1)
+        frame = call.frames[0][1]
+        self._evict(call, 1)
         return frame
 
     def tick(self, now: float) -> list[ConnectionResults]:
-        """Forgets what is old. Returns them: what still runs of them and was not asked about, nobody waits for."""
+        """Remove and return the connections whose retention has expired. Their calls that were not resumed can be
+        cancelled."""
         old = [
             one
             for one in self._connections.values()
             if one.closed_at is not None and one.closed_at + RETENTION_SECONDS <= now
         ]
-        for life in old:
-            self.forget(life)
+        for results in old:
+            self.forget(results)
         return old
 
     def next_due(self) -> float | None:
-        overs = [one.closed_at + RETENTION_SECONDS for one in self._connections.values() if one.closed_at is not None]
-        return min(overs, default=None)
+        expiries = [
+            one.closed_at + RETENTION_SECONDS for one in self._connections.values() if one.closed_at is not None
+        ]
+        return min(expiries, default=None)
 
-    def _store(self, asked: CallResults, number: float, frame: bytes) -> None:
+    def _store(self, call: CallResults, number: float, frame: bytes) -> None:
         size = len(frame) + FRAME_OVERHEAD_BYTES
-        asked.frames.append((number, frame))
-        asked.bytes += size
+        call.frames.append((number, frame))
+        call.bytes += size
         self.bytes += size
-        self._eviction_order[asked] = None
-        self._eviction_order.move_to_end(asked)
+        self._eviction_order[call] = None
+        self._eviction_order.move_to_end(call)
         while self.bytes > MAX_BYTES:
-            large = len(asked.frames) > 1 and asked.bytes * len(self._eviction_order) > MAX_BYTES
-            gives = asked if large else next(iter(self._eviction_order))
-            gives.lost = gives.resumed
-            self._evict(gives, 1)
+            large = len(call.frames) > 1 and call.bytes * len(self._eviction_order) > MAX_BYTES
+            victim = call if large else next(iter(self._eviction_order))
+            victim.lost = victim.resumed
+            self._evict(victim, 1)
 
-    def _evict(self, asked: CallResults, n: int) -> None:
-        """Its ``n`` oldest answers."""
+    def _evict(self, call: CallResults, n: int) -> None:
+        """Remove the ``n`` oldest cached responses of a call."""
         if n < 1:
             return
-        asked.last_evicted = asked.frames[n - 1][0]
-        for _number, frame in asked.frames[:n]:
+        call.last_evicted = call.frames[n - 1][0]
+        for _number, frame in call.frames[:n]:
             size = len(frame) + FRAME_OVERHEAD_BYTES
-            asked.bytes -= size
+            call.bytes -= size
             self.bytes -= size
-        del asked.frames[:n]
-        if not asked.frames:
-            self._eviction_order.pop(asked, None)
+        del call.frames[:n]
+        if not call.frames:
+            self._eviction_order.pop(call, None)

@@ -1,31 +1,29 @@
-"""The hub's call table: who offers what, which calls are open, and how each of them ends.
+"""The hub's call table: a state machine that routes calls to providers and tracks each one until it ends.
 
-Theory of operation: a *call* is what a caller asked under its own requestId; a *leg* is what the hub asked one spoke to
-do for it, under an id that the hub chose. An ordinary call has one leg, a roll-call (``all``) one for each spoke that
-offers the operation.
-Three things drive the table: messages of peers (:meth:`~CallTable.requested` and its sisters), departures
-(:meth:`~CallTable.gone`) and time (:meth:`~CallTable.tick`).
+A *call* is a caller's request, under the caller's request id. A *leg* is the request that the hub forwards to one
+provider for it, under an id that the hub chooses. An ordinary call has one leg; a scatter-gather call (``all``, also
+named roll-call) has one for each provider. The inputs are the peers' messages (``on_requested`` and the other ``on_``
+methods), disconnects (``on_disconnected``) and time (``tick``).
 
-Rules:
+Invariants:
 
-1. A call that was accepted ends exactly once: one Ended, and one terminal message to the caller (``call.responded`` for
-   a call, ``call.completed`` for a stream or roll-call, else ``call.error``), unless the caller gave up or has gone.
-2. An answer counts only from the spoke that was asked, under the id it was asked with: legs are kept by spoke, so a
-   guessed or foreign id finds nothing. What finds nothing is ignored and counted in ``stray``.
-3. No leg outlives its call. A leg that ends other than by its own answer is told ``call.aborted``, and so are, to any
-   depth, the calls made under it (``parentRequestId`` is the id of a leg). Calls under a leg that answered go on.
-4. ``identity`` is stamped; what a peer wrote there is never read.
-5. A requestId that is still in use is not taken again: an answer under it would be read as the end of the first call.
-   The caller gets a Complain (``hub.error``) and the first call goes on.
-6. ``timeoutMs`` wins over ``deadline``. Without either, a call has the default and a stream has none: it lives as long
-   as both its ends.
-7. A stream's window is the caller's ``credit``. A caller that sends none does not know credit: the hub then credits the
-   spoke itself, and the caller's bounded queue is the limit (see :meth:`~CallTable.undeliverable`).
+1. An accepted call ends exactly once: with one CallEnded, and one final message to the caller (``call.responded`` for a
+   call, ``call.completed`` for a stream or scatter-gather call, else ``call.error``) unless it aborted or disconnected.
+2. A response is accepted only from the leg's provider, under the leg's id. Legs are stored per provider, so a guessed
+   or foreign id matches nothing. Such messages are ignored and counted in ``stray``.
+3. No leg outlives its call. A leg that ends other than by its own response is sent ``call.aborted``, and its child
+   calls (whose ``parentRequestId`` is the leg's id) are aborted to any depth. Children of an answered leg continue.
+4. The hub sets ``identity``; a value that a peer sent is never read.
+5. A request id that is still in use is rejected with a ``hub.error``, and the first call continues. A ``call.error``
+   under that id would be mistaken for the end of the first call.
+6. ``timeoutMs`` overrides ``deadline``. Without either, a call gets the default timeout, and a stream lives as long as
+   both of its ends.
+7. A stream's window is the caller's ``credit``. If the caller sends none, the hub gives the provider credit itself, and
+   the caller's bounded send queue is the limit (see ``on_undeliverable``).
 
-Keys of ours in ``call.requested``: ``timeoutMs``, ``all``, ``credit``, ``again``, and ``stream`` (true: items until
-call.completed, also from a query; false: the first answer only, also from a subscription; absent: by the kind).
-
-Not here: what the hub's own operations do (it is the peer ``HUB`` like any other), access policy, a spoke's side.
+This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again`` and ``stream`` (true: items
+until ``call.completed``, even from a query; false: only the first response, even from a subscription; absent: the
+operation's kind decides).
 """
 
 from __future__ import annotations
@@ -63,53 +61,61 @@ __all__ = [
 ]
 
 MAX_REMEMBERED_ABORTS = 4_096
-"""Aborted legs whose late children are refused: more than one batch of messages can hold on their way."""
+"""Number of aborted legs that are remembered in order to reject their late child calls; more than one batch of messages
+can hold."""
 MAX_CODE_LENGTH = 64
-"""Characters of an error code that is passed on; a longer one becomes UNKNOWN_ERROR."""
+"""Maximum characters of an error code that is forwarded; a longer one becomes UNKNOWN_ERROR."""
 MAX_REASON_LENGTH = 1_024
-"""Characters of a reason that is passed on."""
+"""Maximum characters of an abort reason that is forwarded."""
 MAX_QUOTED_LENGTH = 80
-"""Characters of a peer's own text in a message of ours."""
+"""Maximum characters of a peer's text that are quoted in one of the hub's error messages."""
 
 Peer: TypeAlias = int
 HUB: Final[Peer] = 0
-"""The hub itself, as a caller and as the spoke that offers ``hub.*``."""
+"""The peer id of the hub itself, as a caller and as the provider of the ``hub.*`` operations."""
 
 _RETRYABLE: Final = {"retryable": True}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallLimits:
-    """Bounds of one table. Times are seconds, windows count responses."""
+    """The limits of a call table. Times are in seconds, and windows count responses."""
 
     in_flight_per_peer: int = 1_024
-    """Calls of one caller, and legs of one spoke; the hub itself is bounded by ``in_flight`` alone."""
+    """Maximum calls of one caller, and maximum legs of one provider. The hub itself is limited only by
+    ``in_flight``."""
     in_flight: int = 100_000
-    """Legs in all: about 1 kB each."""
+    """Maximum number of legs in the whole table; each takes about 1 kB."""
     default_timeout: float = 30.0
     max_timeout: float = 3_600.0
     window: int = 256
     max_window: int = MAX_WINDOW
     slack: int = 256
-    """Responses beyond the window before a stream is ended: room for a spoke that knows no credit and little to say."""
+    """Number of responses beyond its window after which a stream is ended. It lets providers without credit support
+    send short streams."""
 
     def check_capacity(self, caller: CallPeer, spokes: list[CallPeer], legs: int) -> None:
-        """Refused, retryable, when a call to ``spokes`` is one too many beside the ``legs`` that there are."""
-        most = self.in_flight_per_peer
-        if len(caller.calls) >= most and caller.peer != HUB:
-            raise CallRefused("EXECUTION_ERROR", f"{most} calls of yours are in flight, which is the limit", _RETRYABLE)
-        if legs + len(spokes) > self.in_flight:
-            raise CallRefused("EXECUTION_ERROR", "the hub has as many calls in flight as it may", _RETRYABLE)
-        # A roll-call asks everyone whatever they have to do, and is bounded by the sum above.
-        if len(spokes) == 1 and len(spokes[0].legs) >= most and spokes[0].peer != HUB:
+        """Raise a retryable CallRefused if a call to ``spokes`` would exceed a limit, given that the table has ``legs``
+        legs."""
+        limit = self.in_flight_per_peer
+        if len(caller.calls) >= limit and caller.peer != HUB:
             raise CallRefused(
-                "EXECUTION_ERROR", "every spoke that offers it has as many calls in flight as it may", _RETRYABLE
+                "EXECUTION_ERROR", f"{limit} calls of yours are in flight, which is the limit", _RETRYABLE
+            )
+        if legs + len(spokes) > self.in_flight:
+            raise CallRefused("EXECUTION_ERROR", "the hub has reached its limit of calls in flight", _RETRYABLE)
+        # A scatter-gather call goes to every provider regardless of its load; only the total above limits it.
+        if len(spokes) == 1 and len(spokes[0].legs) >= limit and spokes[0].peer != HUB:
+            raise CallRefused(
+                "EXECUTION_ERROR",
+                "every provider of this operation has reached its limit of calls in flight",
+                _RETRYABLE,
             )
 
 
 @dataclass(slots=True)
 class SendToPeer:
-    """A message for a peer; for ``HUB`` it is the hub's own business."""
+    """Effect: send a message to a peer. A message for ``HUB`` goes to the hub's own operations."""
 
     peer: Peer
     type: str
@@ -118,7 +124,8 @@ class SendToPeer:
 
 @dataclass(slots=True)
 class CallEnded:
-    """A call ended. ``code`` is ``OK`` or a code of the wire's table; refused calls are told too, with no answerer."""
+    """Effect: a call has ended, with ``OK`` or an error code. Refused calls are reported too, without an
+    ``answerer``."""
 
     operation: str
     kind: Kind | None
@@ -127,12 +134,12 @@ class CallEnded:
     caller: Peer
     answerer: Peer | None
     request_id: str = field(default="", compare=False)
-    """The caller's own."""
+    """The request id that the caller chose."""
 
 
 @dataclass(slots=True)
 class SendHubError:
-    """A ``hub.error`` for a peer: it did something wrong that does not end its connection."""
+    """Effect: send a ``hub.error`` to a peer whose mistake does not end its connection."""
 
     peer: Peer
     code: str
@@ -144,7 +151,7 @@ Effect: TypeAlias = SendToPeer | CallEnded | SendHubError
 
 
 class CallPeer(Provider):
-    """A connected peer: beside what it offers and the legs it was asked, the calls it made and their legs' number."""
+    """A connected peer in the call table: its operations and legs as a provider, and its calls as a caller."""
 
     __slots__ = ("calls", "live", "outgoing_legs", "peer")
 
@@ -157,12 +164,12 @@ class CallPeer(Provider):
         self.legs: dict[str, Leg] = {}
 
     def to_json(self) -> dict[str, Any]:
-        """As a roll-call names it."""
+        """Return the peer's id and name, as the responses to a scatter-gather call show them."""
         return {"id": self.node_id, "name": self.name}
 
 
 class RoutedCall:
-    """What a caller asked, under its own request id."""
+    """A call that the hub has accepted, under the caller's request id, with its legs."""
 
     __slots__ = (
         *("auto_window", "caller", "windowed", "kind", "legs", "live"),
@@ -186,27 +193,28 @@ class RoutedCall:
         self.legs: dict[str, Leg] = {}
         self.parent: Leg | None = None
         self.missing: list[CallPeer] | None = [] if is_roll_call else None
-        """Of a roll-call, those that will not answer any more. None for a call to one."""
+        """For a scatter-gather call, the providers that disconnected without responding. None for other calls."""
         self.streaming = not is_roll_call and (kind == "subscription" if stream is None else stream)
-        """Ends with call.completed."""
+        """Whether the call ends with ``call.completed`` instead of its first response."""
         self.windowed = self.streaming and kind == "subscription"
-        """Streaming, from a subscription: any number of responses, under a window."""
+        """Whether the call streams from a subscription operation, so that its responses are limited by credit."""
         self.auto_window = 0
-        """The window that the hub itself keeps open, for a caller that knows no credit."""
+        """The window for which the hub itself gives credit, if the caller does not; otherwise 0."""
 
     def missing_responders(self) -> list[dict[str, Any]]:
-        """Of a roll-call, who has not answered: those that left, then those that are late."""
+        """Return the providers that have not responded to a scatter-gather call: the disconnected ones, then the late
+        ones."""
         late = [leg.spoke for leg in self.legs.values()]
         return [spoke.to_json() for spoke in (*(self.missing or ()), *late)]
 
     def remove_leg(self, leg: Leg) -> None:
-        """One leg less; the others go on."""
+        """Remove one leg from the call and from its provider; the other legs continue."""
         del self.legs[leg.id], leg.spoke.legs[leg.id]
         self.caller.outgoing_legs -= 1
 
 
 class Leg:
-    """What one spoke was asked for a call, under an id of the hub's."""
+    """The request that the hub forwarded to one provider for a call, under an id that the hub chose."""
 
     __slots__ = ("call", "children", "credit", "id", "spoke")
 
@@ -214,7 +222,7 @@ class Leg:
         self.id, self.call, self.spoke = id, call, spoke
         self.credit = credit
         self.children: dict[RoutedCall, None] | None = None
-        """Calls that were made under it, oldest first."""
+        """The calls that the provider made while handling this leg, oldest first."""
 
     def add_child(self, child: RoutedCall) -> None:
         child.parent = self
@@ -223,17 +231,18 @@ class Leg:
         self.children[child] = None
 
     def grant_credit(self, more: int, effects: list[Effect]) -> None:
-        """Lets the spoke send that many responses more, and tells it."""
+        """Allow the provider ``more`` further responses, and append the ``call.credit`` to ``effects``."""
         if more > 0:
             self.credit += more
             effects.append(SendToPeer(self.spoke.peer, "call.credit", {"requestId": self.id, "n": more}))
 
 
 class CallTable:
-    """All calls of one hub. ``leg_prefix`` begins every id it chooses: give one that no earlier hub used, so that an
-    answer from before a restart finds nothing.
+    """The providers and the calls in flight of one hub.
 
-    ``stray`` counts messages about calls that do not exist (any more): late answers, races of an abort, guesses.
+    ``leg_prefix`` starts every leg id. It must differ from those of earlier runs, so that a response from before a
+    restart matches nothing. ``stray`` counts messages about unknown calls: late responses, races with an abort, and
+    guesses.
     """
 
     def __init__(self, limits: CallLimits | None = None, *, leg_prefix: str = "h"):
@@ -246,32 +255,33 @@ class CallTable:
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
         self.legs = 0
-        """Of all calls together."""
+        """The total number of legs of all calls in flight."""
         self._calls = 0
 
     def __len__(self) -> int:
-        """Calls that have not ended."""
+        """Return the number of calls in flight."""
         return self._calls
 
     def in_flight(self, peer: Peer) -> int:
-        """Legs that this peer has been asked and has not ended: what balancing compares."""
+        """Return the number of unfinished legs at this provider, which is the load that balancing compares."""
         spoke = self._peers.get(peer)
         return len(spoke.legs) if spoke else 0
 
     def outgoing_legs(self, peer: Peer) -> int:
-        """Legs of this peer's calls that have not ended: a roll-call has one for each spoke that it asks."""
+        """Return the number of unfinished legs of this peer's own calls. A scatter-gather call has one for each
+        provider."""
         spoke = self._peers.get(peer)
         return spoke.outgoing_legs if spoke else 0
 
     def has_call(self, peer: Peer, request_id: str) -> bool:
-        """Whether this peer has a call under that id that has not ended."""
+        """Return whether this peer has a call in flight under ``request_id``."""
         spoke = self._peers.get(peer)
         return spoke is not None and request_id in spoke.calls
 
-    # Who offers what
+    # Providers
 
     def register(self, peer: Peer, node_id: str, name: str | None, registration: Registration) -> None:
-        """Takes a peer in, or replaces what it offers. Calls in flight are not touched: they were accepted."""
+        """Add a peer, or replace its operations. Calls in flight are not affected."""
         spoke = self._peers.get(peer)
         if spoke is None:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
@@ -283,19 +293,20 @@ class CallTable:
         return tuple(spoke.operations.values()) if spoke else ()
 
     def sole_provider(self, operation: str) -> Peer | None:
-        """None when nobody offers it, or several do."""
+        """Return the only provider of ``operation``, or None if it has none or several."""
         spokes = self._balancer.providers_of(operation)
         return spokes[0].peer if len(spokes) == 1 else None
 
     def operations(self) -> list[OperationRow]:
-        """Everything on offer, by operation id."""
+        """Return all available operations with their providers, sorted by id."""
         return list(self._balancer.rows())
 
     def operations_from(self, first: str) -> Iterator[OperationRow]:
-        """The same from an id on, as far as it is read before anything changes."""
+        """Yield the available operations from the id ``first`` on. The iterator must be consumed before the table
+        changes."""
         return self._balancer.rows(first)
 
-    # Messages of callers
+    # Messages from callers
 
     def on_requested(
         self,
@@ -306,8 +317,10 @@ class CallTable:
         now_ms: float,
         refused: CallRefused | None = None,
     ) -> list[Effect]:
-        """``call.requested``: asks a spoke (or all), or answers at once why not. ``refused``: the hub has something
-        against it, which is the answer."""
+        """Handle ``call.requested``: forward it to one provider or to all, or reply with an error.
+
+        If ``refused`` is given, the hub's access or limit checks have rejected the call, and that error is the reply.
+        """
         request_id = request_id_of(detail, "call.requested")
         caller = self._peers.get(peer)
         if caller is None:
@@ -319,14 +332,20 @@ class CallTable:
             if refused is not None:
                 raise refused
             return self._accept(caller, request_id, identity, detail, now, now_ms)
-        except CallRefused as no:
+        except CallRefused as refusal:
             operation = detail.get("operationId")
             named = operation[:MAX_OPERATION_ID] if isinstance(operation, str) else ""
-            ended = CallEnded(named, None, no.code, 0.0, peer, None, request_id)
-            return [SendToPeer(peer, "call.error", error_detail(request_id, no.code, no.message, no.details)), ended]
+            ended = CallEnded(named, None, refusal.code, 0.0, peer, None, request_id)
+            return [
+                SendToPeer(
+                    peer, "call.error", error_detail(request_id, refusal.code, refusal.message, refusal.details)
+                ),
+                ended,
+            ]
 
     def on_aborted(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """``call.aborted``: a caller gives up its call, or a spoke gives up a leg (then the caller hears ABORTED)."""
+        """Handle ``call.aborted``: a caller cancels its call, or a provider gives up a leg and the caller receives
+        ABORTED."""
         request_id = request_id_of(detail, "call.aborted")
         reason = detail.get("reason")
         if not isinstance(reason, str) or len(reason) > MAX_REASON_LENGTH:
@@ -342,7 +361,7 @@ class CallTable:
         return effects
 
     def on_credit(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """``call.credit`` of a caller: passed on to the spoke, as far as the largest window allows."""
+        """Handle a caller's ``call.credit``: forward it to the provider, up to the maximum window."""
         request_id = request_id_of(detail, "call.credit")
         spoke = self._peers.get(peer)
         call = spoke.calls.get(request_id) if spoke else None
@@ -350,17 +369,18 @@ class CallTable:
         if call is None:
             self.stray += 1
         elif type(more := detail.get("n")) is not int or more < 1:
-            self._fail(call, "VALIDATION_ERROR", "call.credit: n is not a whole number from 1", None, now, effects)
+            self._fail(call, "VALIDATION_ERROR", "call.credit: n must be a positive integer", None, now, effects)
         elif call.windowed:
             call.auto_window = 0
             (leg,) = call.legs.values()
             leg.grant_credit(min(more, self.limits.max_window - leg.credit), effects)
         return effects
 
-    # Messages of the spokes that were asked
+    # Messages from providers
 
     def on_responded(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """``call.responded``: the first ends a call; each is an item of a stream, or one answer to a roll-call."""
+        """Handle ``call.responded``: the result of a call, one item of a stream, or one response to a scatter-gather
+        call."""
         leg = self._find_leg(peer, detail, "call.responded")
         if leg is None:
             return []
@@ -384,7 +404,7 @@ class CallTable:
         return effects
 
     def on_completed(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """``call.completed``: the end of a stream. A call that ends so without an answer has failed."""
+        """Handle ``call.completed``, which ends a stream. A call that expected a response fails instead."""
         leg = self._find_leg(peer, detail, "call.completed")
         effects: list[Effect] = []
         if leg is None:
@@ -397,7 +417,8 @@ class CallTable:
         return effects
 
     def on_error(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """``call.error``: passed on with its code, also one that we do not know; a malformed one is UNKNOWN_ERROR."""
+        """Handle ``call.error``: forward it with its code, even an unknown one. A malformed code becomes
+        UNKNOWN_ERROR."""
         leg = self._find_leg(peer, detail, "call.error")
         effects: list[Effect] = []
         if leg is None:
@@ -410,10 +431,10 @@ class CallTable:
         self._fail_leg(leg, code, message, detail.get("details"), now, effects)
         return effects
 
-    # Departures, time, and what could not be sent
+    # Disconnects, deadlines and undeliverable messages
 
     def on_disconnected(self, peer: Peer, now: float) -> list[Effect]:
-        """A connection ended: its calls end and their spokes are told; those who waited for it hear so at once."""
+        """Remove a disconnected peer: abort the calls that it made, and fail the legs that it was working on."""
         spoke = self._peers.pop(peer, None)
         effects: list[Effect] = []
         if spoke is None:
@@ -424,8 +445,8 @@ class CallTable:
             self._peers[HUB] = CallPeer(HUB, spoke.node_id, spoke.name)
         while spoke.calls:
             call = next(iter(spoke.calls.values()))
-            self._abort(self._remove(call, "ABORTED", now, effects), "the caller has gone", now, effects)
-        message = f"{spoke.name or spoke.node_id} went away before it answered"
+            self._abort(self._remove(call, "ABORTED", now, effects), "the caller disconnected", now, effects)
+        message = f"{spoke.name or spoke.node_id} disconnected before it answered"
         while spoke.legs:
             leg = next(iter(spoke.legs.values()))
             if (missing := leg.call.missing) is not None:
@@ -436,7 +457,8 @@ class CallTable:
         return effects
 
     def tick(self, now: float) -> list[Effect]:
-        """Ends what is due: TIMEOUT for a call; for a roll-call the names of those that are missing."""
+        """End the calls whose deadline has passed: with TIMEOUT, or for a scatter-gather call with the missing
+        providers."""
         effects: list[Effect] = []
         for call in self._deadlines.pop_due(now):
             if call.missing is not None:
@@ -449,8 +471,10 @@ class CallTable:
         return self._deadlines.next_due()
 
     def on_undeliverable(self, send: SendToPeer, reason: str, now: float, *, retryable: bool = True) -> list[Effect]:
-        """What follows when ``send`` could not be sent: its peer's queue is full, or it is too large for a frame. Do it
-        before what comes after ``send`` in its list."""
+        """Fail the call or leg whose message ``send`` did not fit the peer's queue or a frame.
+
+        The returned effects must be carried out before those that followed ``send``.
+        """
         effects: list[Effect] = []
         spoke = self._peers.get(send.peer)
         if spoke is None:
@@ -470,7 +494,7 @@ class CallTable:
             )
         return effects
 
-    # How a call begins
+    # Starting a call
 
     def _accept(
         self,
@@ -481,59 +505,64 @@ class CallTable:
         now: float,
         now_ms: float,
     ) -> list[Effect]:
-        operation, roll, stream, again = parse_request(detail)
-        picked = None if roll or again else self._balancer.pick(operation)
+        operation, is_roll_call, stream, again = parse_request(detail)
+        picked = None if is_roll_call or again else self._balancer.pick(operation)
         spokes = self._select_providers(operation, again) if picked is None else [picked]
         kind = spokes[0].operations[operation].kind
-        call = RoutedCall(caller, request_id, operation, kind, now, roll, stream)
-        asked = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
+        call = RoutedCall(caller, request_id, operation, kind, now, is_roll_call, stream)
+        request = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
         window = 0
         if kind == "subscription":
-            window = asked["credit"] = self._initial_window(call, detail)
+            window = request["credit"] = self._initial_window(call, detail)
         if again is not None:
-            asked["again"] = again
+            request["again"] = again
         timeout = parse_timeout(detail, now_ms, self.limits.max_timeout)
         if timeout is None and not call.streaming:
             timeout = self.limits.default_timeout
         parent = self._find_parent(caller, detail["parentRequestId"]) if "parentRequestId" in detail else None
         self.limits.check_capacity(caller, spokes, self.legs)
 
-        # Nothing refuses it from here on.
+        # The call is accepted; nothing below can refuse it.
         caller.calls[request_id] = call
         self._calls += 1
         if parent is not None:
             parent.add_child(call)
         if timeout is not None:
             self._deadlines.add(now + timeout, call, self._calls)
-            asked["timeoutMs"] = int(timeout * 1000) or 1
-            asked["deadline"] = int(now_ms + timeout * 1000)
+            request["timeoutMs"] = int(timeout * 1000) or 1
+            request["deadline"] = int(now_ms + timeout * 1000)
         effects: list[Effect] = []
         for spoke in spokes:
             self._legs_made += 1
             self.legs += 1
             caller.outgoing_legs += 1
-            id = asked["requestId"] = f"{self._prefix}{self._legs_made}"
+            id = request["requestId"] = f"{self._prefix}{self._legs_made}"
             call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
-            effects.append(SendToPeer(spoke.peer, "call.requested", asked.copy() if roll else asked))
+            effects.append(SendToPeer(spoke.peer, "call.requested", request.copy() if is_roll_call else request))
         return effects
 
     def _select_providers(self, operation: str, again: dict[str, Any] | None) -> list[CallPeer]:
-        """Whom a roll-call asks; Refused says why there is nobody. ``again``: it was asked over a direct connection
-        before, and nobody but that spoke knows whether it has run."""
+        """Return the providers for a scatter-gather or resumed call, or raise CallRefused if there are none.
+
+        A resumed call (``again``) goes only to its original callee, because no other spoke knows whether it has run.
+        """
         offering = self._balancer.providers_of(operation)
         if again is not None:
-            if asked := [one for one in offering if one.node_id == again["id"]]:
-                return asked[-1:]
-            message = f"the spoke that was asked for {operation[:MAX_QUOTED_LENGTH]} is not here; it may have done it"
+            if original := [one for one in offering if one.node_id == again["id"]]:
+                return original[-1:]
+            message = f"the spoke that received {operation[:MAX_QUOTED_LENGTH]} is not connected; the call may have run"
             raise CallRefused("EXECUTION_ERROR", message, _RETRYABLE)
         if not offering:
             raise CallRefused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_QUOTED_LENGTH]}")
         if spokes := [spoke for spoke in offering if spoke.operations[operation].kind != "subscription"]:
             return spokes
-        raise CallRefused("VALIDATION_ERROR", f"{operation} is a subscription: it has no one answer for a roll-call")
+        raise CallRefused(
+            "VALIDATION_ERROR", f"{operation} is a subscription, which a roll-call cannot call; use a stream"
+        )
 
     def _initial_window(self, call: RoutedCall, detail: dict[str, Any]) -> int:
-        """How many responses the spoke may send before it needs credit; notes who will give it."""
+        """Return the provider's initial credit for a call, and set ``auto_window`` if the hub has to give further
+        credit."""
         credit = parse_credit(detail)
         if not call.streaming:
             return 1
@@ -542,19 +571,19 @@ class CallTable:
         return min(credit, self.limits.max_window)
 
     def _find_parent(self, caller: CallPeer, id: Any) -> Leg | None:
-        """The leg that the caller names, if it has it. One that was aborted takes its late children with it."""
+        """Return the caller's leg with the id ``id``, if any. Raise CallRefused if that leg was recently aborted."""
         if id is None:
             return None
         if not isinstance(id, str):
-            raise CallRefused("VALIDATION_ERROR", "parentRequestId is not a string")
+            raise CallRefused("VALIDATION_ERROR", "parentRequestId must be a string")
         if id in self._aborted:
             raise CallRefused("ABORTED", "the parent call was aborted")
         return caller.legs.get(id)
 
-    # How a call goes on and ends
+    # Continuing and ending a call
 
     def _find_leg(self, peer: Peer, detail: Any, type: str) -> Leg | None:
-        """The leg that this peer, and no other, was asked under the id it names."""
+        """Return the leg of this peer that a response names, or count the message as stray and return None."""
         request_id = request_id_of(detail, type)
         spoke = self._peers.get(peer)
         leg = spoke.legs.get(request_id) if spoke is not None else None
@@ -563,7 +592,8 @@ class CallTable:
         return leg
 
     def _count_item(self, leg: Leg, now: float, effects: list[Effect]) -> None:
-        """Counts one response of a stream that has just been passed on."""
+        """Charge one forwarded stream item to the leg's credit, and end the stream if the provider is too
+        far over it."""
         call = leg.call
         leg.credit -= 1
         if call.auto_window and leg.credit <= call.auto_window // 2:
@@ -573,14 +603,14 @@ class CallTable:
             self._fail(call, "EXECUTION_ERROR", message, None, now, effects)
 
     def _fail(self, call: RoutedCall, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
-        """Ends a call by the hub's own word: the caller hears the error, the spokes are told to stop."""
+        """End a call on the hub's initiative: send the caller an error, and abort the call's legs."""
         effects.append(
             SendToPeer(call.caller.peer, "call.error", error_detail(call.request_id, code, message, details))
         )
         self._abort(self._remove(call, code, now, effects), message, now, effects)
 
     def _fail_leg(self, leg: Leg, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
-        """A leg has ended with an error, and has no need to be told."""
+        """Report a leg's error to the caller and remove the leg, without sending its provider an abort."""
         call = leg.call
         error = error_detail(call.request_id, code, message, details)
         if call.missing is not None:
@@ -597,7 +627,7 @@ class CallTable:
         self._remove_roll_call_leg(leg, now, effects)
 
     def _remove_roll_call_leg(self, leg: Leg, now: float, effects: list[Effect]) -> None:
-        """Takes one leg out of its roll-call, which ends with the last."""
+        """Remove one leg of a scatter-gather call, and end the call if it was the last."""
         call = leg.call
         call.remove_leg(leg)
         self.legs -= 1
@@ -610,8 +640,10 @@ class CallTable:
         self._abort(self._remove(call, code, now, effects), "no answer by the deadline", now, effects)
 
     def _remove(self, call: RoutedCall, code: str, now: float, effects: list[Effect]) -> dict[str, Leg]:
-        """Takes a call out of everything and says Ended. Returns its legs, to be aborted unless they had the last word:
-        then calls made under them go on."""
+        """Remove a call from the table, append CallEnded, and return its legs.
+
+        The legs must be aborted unless their own response ended the call, in which case their child calls continue.
+        """
         caller, request_id, answerer = call.caller, call.request_id, None
         call.live = False
         del caller.calls[request_id]
@@ -619,7 +651,7 @@ class CallTable:
         if (parent := call.parent) is not None and parent.children is not None:
             del parent.children[call]
             call.parent = None
-        legs, call.legs = call.legs, {}  # so that neither waits for the garbage collector
+        legs, call.legs = call.legs, {}  # breaks the reference cycle, so no garbage collection is needed
         for leg in legs.values():
             del leg.spoke.legs[leg.id]
             self.legs -= 1
@@ -631,8 +663,10 @@ class CallTable:
         return legs
 
     def _abort(self, legs: dict[str, Leg], reason: str, now: float, effects: list[Effect]) -> None:
-        """Tells the spokes of removed legs to stop, and ends the calls made under them. A loop, since a chain of calls
-        may be as long as the table."""
+        """Send ``call.aborted`` for removed legs, and abort their child calls to any depth.
+
+        It iterates instead of recursing, because a chain of calls can be as long as the table.
+        """
         ending = list(legs.values())
         for leg in ending:
             if leg.spoke.live:

@@ -1,1 +1,1 @@
-"""Calls of a spoke: asking (calls), answering (answers), and Python functions as operations."""
+"""RPC in a spoke: making calls (client.py), serving them (server.py), and turning Python functions into operations."""

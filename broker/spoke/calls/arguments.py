@@ -1,6 +1,6 @@
-"""What a typed function takes and gives as JSON: its schemas, and what is said when something does not fit.
+"""The JSON schemas and input validation that are derived from the type hints of an operation's function.
 
-Not here: running it (handlers.py), and filtering its results (outputs.py).
+handlers.py runs the function, and outputs.py filters its results.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["Arguments", "build_output_writer"]
 log = logging.getLogger("broker.spoke")
 
 CALL_PARAMETER: Final = "call"
-"""A parameter of this name receives the ``Call``, whatever its annotation."""
+"""The name of the parameter that receives the ``Call`` object, whatever its annotation."""
 UNNAMED_PARAMETER_ADVICE: Final = "name each parameter (a decorator that hides them needs functools.wraps)"
 DEPENDS_WARNING: Final = (
     "%s: Depends is not supported, so nothing is passed for the parameter %s, and callers cannot set it; "
@@ -42,10 +42,10 @@ TYPED_DICT_ADVICE: Final = "before Python 3.12, use typing_extensions.TypedDict 
 
 
 class Arguments:
-    """Maps a caller's input to the parameters of one function.
+    """The mapping from a caller's JSON input to the parameters of one function.
 
-    A caller cannot set a parameter that a partial has fixed, one that is marked with ``Depends``, or one that receives
-    the call: it is named ``call`` or annotated with ``call_type``.
+    A caller cannot set a parameter that a partial has bound, one that is marked with ``Depends``, or one that receives
+    the call, because it is named ``call`` or annotated with ``call_type``.
     """
 
     def __init__(self, function: HandlerFunction, id: str, call_type: type) -> None:
@@ -53,17 +53,19 @@ class Arguments:
         try:
             parameters = inspect.signature(function.call).parameters
         except ValueError:
-            raise TypeError(f"{function.name} does not tell its parameters; call it in one of yours") from None
-        taken = {name: parameter for name, parameter in parameters.items() if name not in fixed}
-        for parameter in taken.values():
+            raise TypeError(
+                f"{function.name} has no inspectable signature; wrap it in a function of your own"
+            ) from None
+        unbound = {name: parameter for name, parameter in parameters.items() if name not in fixed}
+        for parameter in unbound.values():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 shown = str(parameter).partition(":")[0]
                 raise TypeError(
                     f"{function.name}: {shown} cannot be a key of a JSON object; {UNNAMED_PARAMETER_ADVICE}"
                 )
-        self._call_names = [name for name in taken if name == CALL_PARAMETER or _is_call(hints.get(name), call_type)]
+        self._call_names = [name for name in unbound if name == CALL_PARAMETER or _is_call(hints.get(name), call_type)]
         fields = {}
-        for name, parameter in taken.items():
+        for name, parameter in unbound.items():
             hint = hints.get(name, Any)
             if name in self._call_names:
                 if hint not in (Any, object) and not _is_call(hint, call_type):
@@ -74,10 +76,11 @@ class Arguments:
                 log.warning(DEPENDS_WARNING, id, name)
             else:
                 fields[name] = _field(hint, parameter.default)
-        self._ignored = taken.keys() - fields.keys() - {CALL_PARAMETER}
-        """Keys that earlier releases took as input. A caller that still sends them is not refused."""
+        self._ignored = unbound.keys() - fields.keys() - {CALL_PARAMETER}
+        """Input keys that earlier releases accepted and that are now ignored, so that callers who still send them are
+        not refused."""
         self._warned = False
-        # Of a dict any name can be a key; a model keeps some to itself.
+        # A TypedDict accepts any key name, whereas a pydantic model reserves some.
         keys = cast("Any", TypedDict)(f"{id} input", fields)
         keys.__pydantic_config__ = ConfigDict(extra="forbid")
         try:
@@ -90,7 +93,8 @@ class Arguments:
         self._accepted_keys = ", ".join(self.schema.get("properties", ())) or "nothing"
 
     def read(self, input: Any, call: Any) -> dict[str, Any]:
-        """As keyword arguments. ValidationFailed says where it does not fit."""
+        """Validate a call's input and return it as keyword arguments. Raise ValidationFailed, naming the field, if it
+        is invalid."""
         if self._ignored and isinstance(input, dict) and (sent := self._ignored.intersection(input)):
             input = {key: value for key, value in input.items() if key not in sent}
             if not self._warned:
@@ -109,7 +113,7 @@ class Arguments:
         first = error.errors(include_url=False, include_context=False, include_input=False)[0]
         match first["type"], first["loc"]:
             case _, ():
-                return f"its input is an object (it takes {self._accepted_keys}), and {input!r:.40} is none"
+                return f"the input must be an object (it takes {self._accepted_keys}), not {input!r:.40}"
             case "missing", (name,):
                 return f"{name} is missing: it takes {self._accepted_keys}"
             case "extra_forbidden", (name,):
@@ -120,21 +124,22 @@ class Arguments:
 def build_output_writer(
     function: HandlerFunction, id: str, *, streams: bool
 ) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
-    """What writes a result, or an item of a stream, and its schema, if the function tells."""
+    """Return a function that converts a result or stream item to JSON, and its JSON Schema if the return type is
+    annotated."""
     hint = _hints(function).get("return", inspect.Parameter.empty)
-    told = hint is not inspect.Parameter.empty
-    if not told:
+    annotated = hint is not inspect.Parameter.empty
+    if not annotated:
         hint = Any
     elif streams:
         hint = _item_type(hint, id)
     elif inspect.isgeneratorfunction(function.inner):
         hint = list[_item_type(hint, id)]  # type: ignore[misc]
     try:
-        try:  # of Any pydantic would make null of NaN, which the codec refuses
+        try:  # by default pydantic would write NaN as null; keep it, so that the codec refuses it
             adapter = TypeAdapter(hint, config=ConfigDict(ser_json_inf_nan="constants"))
-        except PydanticUserError:  # a model has a config of its own
+        except PydanticUserError:  # a model has its own config, and accepts no other
             adapter = TypeAdapter(hint)
-        schema = adapter.json_schema() if told else None
+        schema = adapter.json_schema() if annotated else None
     except PydanticUserError:
         _check_json_type(function, "it returns", hint)
         raise
@@ -142,7 +147,8 @@ def build_output_writer(
 
 
 def _item_type(hint: Any, id: str) -> Any:
-    """Return the type of a generator's items. It is annotated with an iterable of that type, or with the type."""
+    """Return the type of a generator's items, given its return annotation: an iterable of that type, or the type
+    itself."""
     kind, first = get_origin(hint) or hint, (get_args(hint) or (Any,))[0]
     is_container = isinstance(kind, type) and kind.__module__ in ("builtins", "collections", "collections.abc")
     if (
@@ -176,7 +182,8 @@ def _bound_keywords(function: Any) -> set[str]:
 
 
 def _is_call(hint: Any, call_type: type) -> bool:
-    """Whether ``hint`` is ``call_type`` or a subclass: alone, annotated, aliased, or in a union such as with None."""
+    """Return whether ``hint`` is ``call_type`` or a subclass: alone, annotated, aliased, or in a union such as with
+    None."""
     if get_origin(hint) is Annotated:
         return _is_call(get_args(hint)[0], call_type)
     if get_origin(hint) in (Union, UnionType):
@@ -187,13 +194,15 @@ def _is_call(hint: Any, call_type: type) -> bool:
 
 
 def _is_dependency(marker: Any) -> bool:
-    """Whether this is the ``Depends(...)`` of FastAPI or of a library like it. None of them is imported here."""
+    """Return whether ``marker`` is the ``Depends(...)`` of FastAPI or a similar library, without importing
+    any of them."""
     named = any(kind.__name__.endswith("Depends") for kind in type(marker).__mro__)
     return named or callable(getattr(marker, "dependency", None))
 
 
 def _field(hint: Any, default: Any) -> Any:
-    """A key's type. Its default may be pydantic's ``Field(...)``, as in a model."""
+    """Return the TypedDict annotation for a parameter with this hint and default. The default may be a pydantic
+    ``Field(...)``."""
     if default is inspect.Parameter.empty:
         return hint
     if isinstance(default, FieldInfo):
@@ -202,11 +211,11 @@ def _field(hint: Any, default: Any) -> Any:
 
 
 def _check_json_type(function: HandlerFunction, what: str, hint: Any) -> None:
-    """TypeError when pydantic knows nothing of a type."""
+    """Raise TypeError, with advice, if pydantic cannot build a JSON Schema for ``hint``."""
     try:
         TypeAdapter(hint).json_schema()
     except PydanticUserError as error:
-        advice = "give it a type that is: JSON's, a pydantic model, a dataclass"
+        advice = "use a JSON type, a pydantic model or a dataclass"
         advice = TYPED_DICT_ADVICE if error.code == "typed-dict-version" else advice
         raise TypeError(f"{function.name}: {what} {_type_name(hint)}, which is not JSON; {advice}") from None
 

@@ -1,9 +1,8 @@
-"""The asking side of calls: futures and streams on top of protocol/calls/caller.py.
+"""The calling side of RPC in a spoke: futures and async streams on top of protocol/calls/caller.py.
 
-Every wait has a deadline. A call that the program stops waiting for is aborted at the hub, which aborts what it caused.
-A call goes to the hub, or over a direct connection with the spoke that answers it (a `Way`); when that ends, what was
-asked there is asked again through the hub, once, and a stream goes on. Not here: answering (answers.py), and which way
-a call goes (ways of direct/connection.py).
+When the program stops waiting for a call, the call is aborted, and so are the calls that it caused. A call goes through
+the hub or over a direct connection to its provider (a `DirectRoute`, chosen in spoke/direct). If that connection ends,
+its calls and streams are resumed once, through the hub.
 """
 
 from __future__ import annotations
@@ -40,43 +39,49 @@ from broker.spoke.link.link import Link
 __all__ = ["Answer", "CallClient", "CallReporter", "DirectRoute", "Missing", "RollCall"]
 
 MAX_RESUMED_STREAM_BYTES: Final = 4_194_304
-"""Of items on their way at a time, of all streams that go on by way of the hub: half of what a hub queues for one
-connection. A direct connection makes a stream wait when it is full, a hub ends it."""
+"""Maximum bytes in flight for all streams of a lost direct connection that resume through the hub: half of a hub's send
+queue for one connection. A full direct connection pauses a stream, but a full hub queue ends it."""
 
 MAX_BURST: Final = 32
-"""Calls that are sent without waiting for the loop's turn to end. Else all that a program has in flight travel as one
-batch, and of caller, hub and answering spoke only one works at a time."""
+"""Number of calls after which queued requests are sent without waiting for the end of the event loop iteration.
+Otherwise all concurrent calls travel as one batch, and only one of caller, hub and provider works at a time."""
 
 PROBE_REQUEST: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
-"""For who wants to know whether the hub answers. Any answer will do, a refusal too: a hub that knows only the
-specification does not have it."""
+"""The request that is sent only to get a reply from a hub or peer. Any reply serves, including the error from one that
+lacks this operation."""
 
 CallReporter = Callable[[str, str, str, float], None]
-"""Is told requestId, operation, code and seconds of a call that has ended."""
+"""A callback that receives the request id, operation, result code and duration in seconds of a finished call."""
 
 
 class DirectRoute(Protocol):
-    """A connection with the spoke that is asked, beside the hub's (direct/connection.py)."""
+    """A direct connection to a provider, on which calls bypass the hub. `DirectLink` implements it."""
 
     in_flight: dict[str, tuple[dict[str, Any], float]]
-    """Calls that went this way and have not ended: the call.requested, and when."""
+    """The unfinished calls on this route, by request id: the ``call.requested`` detail and the time it was sent."""
     resumes_streams: bool
-    """Whether a stream can be asked for again by way of the hub."""
+    """Whether the provider can resume a stream through the hub after this connection is lost."""
     largest_frame: int
-    """Bytes of the largest message that has come this way."""
+    """The size in bytes of the largest frame received on this route."""
     report: CallReporter | None
-    """Of a shortcut, where this side does what the hub would: it counts calls, and keeps their deadlines."""
+    """The callback for finished calls if this route is a shortcut, on which the caller counts calls and enforces
+    deadlines in place of the hub."""
 
     def send_request(self, detail: dict[str, Any]) -> bool:
-        """False: there is no room. ValueError, EventTooLarge as of the link."""
+        """Send a ``call.requested``, or return False if the call must go through the hub. Raises as
+        `Link.send` does."""
 
     def control(self, type: str, detail: Any) -> None:
-        """Aborts and credit."""
+        """Send a control message, such as an abort or credit, queueing it if the connection is full."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One spoke's answer in a roll-call: ``output``, or the ``error`` that it ended with."""
+    """One spoke's response to a scatter-gather call (`Spoke.roll_call`).
+
+    ``node_id`` and ``name`` identify the spoke. ``output`` is its result, and ``error`` is set if the call failed there
+    or the output did not match the requested ``result`` type.
+    """
 
     node_id: str
     name: str | None
@@ -86,7 +91,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """A spoke that was asked and did not answer in time."""
+    """A spoke that received a scatter-gather call (`Spoke.roll_call`) but disconnected or did not respond in time."""
 
     node_id: str
     name: str | None
@@ -94,12 +99,15 @@ class Missing:
 
 @dataclass(slots=True)
 class RollCall:
+    """The result of a scatter-gather call (`Spoke.roll_call`): the ``answers`` in order of arrival, and the ``missing``
+    spokes."""
+
     answers: list[Answer] = field(default_factory=list)
     missing: list[Missing] = field(default_factory=list)
 
 
 class _StreamBuffer:
-    """Items of one call on their way to the program. Bounded by the call's window."""
+    """The received items of one stream that the program has not read yet. The stream's window bounds it."""
 
     __slots__ = ("done", "error", "items", "waiter")
 
@@ -115,7 +123,7 @@ class _StreamBuffer:
 
 
 class CallClient(Component):
-    """All calls in flight of one spoke."""
+    """The spoke component that makes calls, streams and scatter-gather calls, and delivers their responses."""
 
     def __init__(self, link: Link, owner: OwnerLoop) -> None:
         self._owner = owner
@@ -124,23 +132,25 @@ class CallClient(Component):
             type: partial(self.on_response, type) for type in ("call.responded", "call.completed", "call.error")
         }
         self._loop: asyncio.AbstractEventLoop
-        """Set by each first word of a hub: nothing is under way before. To ask for it is a system call up to 3.11."""
+        """The event loop, cached on each connect because looking it up costs a system call up to Python 3.11. No call
+        can start earlier."""
         self._outgoing = caller.OutgoingCalls()
         self._results: dict[str, asyncio.Future[Any]] = {}
         self._streams: dict[str, _StreamBuffer] = {}
         self._routes: dict[str, DirectRoute] = {}
-        """Of calls that did not go to the hub."""
+        """The direct route of each call that bypasses the hub, by request id."""
         self._ids = map(f"{link.rng.randbytes(4).hex()}-{{}}".format, count(1))
         self.started_count = 0
-        """Calls, streams and roll-calls so far."""
+        """The number of calls, streams and scatter-gather calls started so far."""
         self._burst = 0
-        """Calls since the last answer or push."""
+        """The number of calls started since the last response or the last early send."""
         self._alarm = Alarm(link.clock, self._tick)
-        """For local deadlines. They are late by design: the hub's TIMEOUT normally comes first."""
+        """The timer for local deadlines. They are late by design, so that the hub's TIMEOUT normally arrives first."""
         self.hub_supports_roll_call = True
-        """Whether the hub knows roll-calls."""
+        """Whether the connected hub supports scatter-gather calls."""
         self.direct_count = self.resumed_count = 0
-        """Calls that went another way than the hub's, and those of them that had to be asked again."""
+        """The number of calls sent on direct routes. ``resumed_count`` counts those that were then resumed through the
+        hub."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.hub_supports_roll_call = "call.all" in hub.registration.capabilities
@@ -156,7 +166,8 @@ class CallClient(Component):
         route: DirectRoute | None = None,
         result: Any = None,
     ) -> Any:
-        """``result``: the type that its answer is read as."""
+        """Call an operation, over ``route`` if given, and return its output, converted to the type ``result`` unless
+        that is None."""
         request_id = next(self._ids)
         self._start(request_id, operation, input, timeout, parent=parent, route=route)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
@@ -183,7 +194,8 @@ class CallClient(Component):
         find_route: Callable[[], DirectRoute | None],
         result: Any = None,
     ) -> AsyncGenerator[Any, None]:
-        """Yield the outputs of a stream. Only its first read shows on which event loop it is used."""
+        """Yield the outputs of a streaming call. The check for a foreign event loop is here, because only the first
+        read reveals the loop."""
         if self._owner.is_foreign():
             same = self.stream(
                 operation, input, timeout=timeout, window=window, parent=parent, find_route=find_route, result=result
@@ -192,8 +204,10 @@ class CallClient(Component):
                 async for output in outputs:
                     yield output
             return
-        way = find_route()
-        async with aclosing(self._items(operation, input, timeout, window, parent, everyone=False, route=way)) as items:
+        route = find_route()
+        async with aclosing(
+            self._items(operation, input, timeout, window, parent, scatter=False, route=route)
+        ) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     yield _convert_output(operation, item.output, result)
@@ -202,7 +216,7 @@ class CallClient(Component):
         self, operation: str, input: Any, *, timeout: float, parent: RunningHandler | None, result: Any = None
     ) -> RollCall:
         roll = RollCall()
-        async with aclosing(self._items(operation, input, timeout, 1, parent, everyone=True)) as items:
+        async with aclosing(self._items(operation, input, timeout, 1, parent, scatter=True)) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     roll.answers.append(_to_answer(operation, item, result))
@@ -218,7 +232,7 @@ class CallClient(Component):
         window: int,
         parent: RunningHandler | None,
         *,
-        everyone: bool,
+        scatter: bool,
         route: DirectRoute | None = None,
     ) -> AsyncGenerator[caller.StreamItem | caller.StreamFinished, None]:
         request_id = next(self._ids)
@@ -230,8 +244,8 @@ class CallClient(Component):
                 input,
                 timeout,
                 parent=parent,
-                everyone=everyone,
-                stream=not everyone,
+                scatter=scatter,
+                stream=not scatter,
                 window=window,
                 route=route,
             )
@@ -256,9 +270,11 @@ class CallClient(Component):
                 self._end_direct_call(request_id)
 
     async def round_trip(self, route: DirectRoute | None = None) -> None:
-        """Returns when the hub has all that was sent to it before, and all that it sent until then is here: messages
-        keep their order. Or when it is gone. The same of another ``way``. The question is none of the program's calls,
-        which may be as many as there may be."""
+        """Wait for one round trip to the hub, or over ``route``, or until that connection ends.
+
+        Messages keep their order, so afterwards each side has everything that the other sent before. The probe does not
+        count towards the limit of calls in flight, which the program may have reached.
+        """
         request_id = next(self._ids)
         answer = self._results[request_id] = self._loop.create_future()
         if route is not None:
@@ -272,7 +288,7 @@ class CallClient(Component):
             self._routes.pop(request_id, None)
 
     def probe(self) -> asyncio.Future[Any] | None:
-        """The same question to the hub, which does not wait for room: None if there is none."""
+        """Send the hub a probe request and return a future for its reply, or None if it cannot be sent now."""
         request_id = next(self._ids)
         if not self._send("call.requested", {"requestId": request_id, "stream": False, **PROBE_REQUEST}):
             return None
@@ -280,46 +296,50 @@ class CallClient(Component):
         answer.add_done_callback(lambda _: self._results.pop(request_id))
         return answer
 
-    # What the link tells it.
+    # Events of the hub connection.
 
     def on_response(self, type: str, detail: Any) -> None:
-        """call.responded, call.completed or call.error."""
+        """Handle a ``call.responded``, ``call.completed`` or ``call.error``."""
         self._burst = 0
         if effects := self._outgoing.on_message(type, detail, self._clock.monotonic()):
             self._apply(effects)
         else:
-            self._apply([caller.CallResolved(detail["requestId"], None)])  # if anybody waits for it, that is `settled`
+            self._apply([caller.CallResolved(detail["requestId"], None)])  # not a call: it may be the reply to a probe
 
     def on_hub_disconnected(self) -> None:
-        """The connection to the hub is gone, and with it every answer that was to come by it."""
+        """Fail with HubAway every call whose response was to come through the hub."""
         failure = self._link.failure()
-        why, again = (str(failure).splitlines()[0], failure.retryable) if failure else ("the connection was lost", True)
-        for lost in self._outgoing.on_connection_lost(why, keep=self._routes):
-            self._fail(lost.request_id, HubAway(lost.message, retryable=again))
+        reason, retryable = (
+            (str(failure).splitlines()[0], failure.retryable) if failure else ("the connection was lost", True)
+        )
+        for lost in self._outgoing.on_connection_lost(reason, keep=self._routes):
+            self._fail(lost.request_id, HubAway(lost.message, retryable=retryable))
         self._release_round_trips(None)
 
-    # What a direct connection tells it.
+    # Events of direct connections.
 
-    def on_direct_response(self, way: DirectRoute, type: str, detail: Any) -> None:
-        """The same over a direct connection, which speaks of what was asked there alone."""
-        if self._routes.get(request_id_of(detail, type)) is way:
+    def on_direct_response(self, route: DirectRoute, type: str, detail: Any) -> None:
+        """Handle a response that arrived on a direct route, ignoring it unless its call was sent on that route."""
+        if self._routes.get(request_id_of(detail, type)) is route:
             self.on_response(type, detail)
 
-    def on_route_lost(self, way: DirectRoute, again: dict[str, Any] | None) -> None:
-        """It has ended. What was asked there is asked again by way of the hub, with ``again`` and the requestId, for
-        the time that is left; the spoke that was asked knows what it has done of it, and which items have come here.
-        ``again`` is None when the hub does not know the word: it would ask anybody."""
+    def on_route_lost(self, route: DirectRoute, again: dict[str, Any] | None) -> None:
+        """Resume the calls of a lost direct route through the hub, each with its remaining timeout.
+
+        ``again`` identifies the connection and the responses received, so that the provider can tell what is missing.
+        It is None if the hub does not support resuming and might pick another provider; the calls then fail.
+        """
         now = self._clock.monotonic()
-        asked, way.in_flight = way.in_flight, {}
-        most = MAX_RESUMED_STREAM_BYTES // (
-            max(way.largest_frame, 1) * max(len(asked.keys() & self._streams.keys()), 1)
+        in_flight, route.in_flight = route.in_flight, {}
+        max_credit = MAX_RESUMED_STREAM_BYTES // (
+            max(route.largest_frame, 1) * max(len(in_flight.keys() & self._streams.keys()), 1)
         )
-        for request_id, (detail, since) in asked.items():
+        for request_id, (detail, since) in in_flight.items():
             del self._routes[request_id]
             if request_id not in self._outgoing:
                 continue
             stream, left = request_id in self._streams, detail.get("timeoutMs", inf) - (now - since) * 1000
-            if again is None or left < 1 or (stream and not way.resumes_streams):
+            if again is None or left < 1 or (stream and not route.resumes_streams):
                 self._apply(self._outgoing.fail(request_id, "the direct connection to the spoke that answers was lost"))
                 continue
             self.resumed_count += 1
@@ -327,21 +347,22 @@ class CallClient(Component):
             if left < inf:
                 detail["timeoutMs"] = int(left)
             if stream:
-                detail["credit"] = self._outgoing.reroute_stream(request_id, most)
-            why = "there is no hub to ask again by way of"
+                detail["credit"] = self._outgoing.reroute_stream(request_id, max_credit)
+            reason = "there is no hub through which to resume the call"
             try:
                 if self._send("call.requested", detail):
                     continue
-            except EventTooLarge as error:  # with what was added
-                why = str(error)
-            self._apply(self._outgoing.fail(request_id, f"the direct connection was lost, and {why}"))
-        self._release_round_trips(way)
+            except EventTooLarge as error:  # the resume fields made the request too large
+                reason = str(error)
+            self._apply(self._outgoing.fail(request_id, f"the direct connection was lost, and {reason}"))
+        self._release_round_trips(route)
 
-    # Inside.
+    # Starting and ending calls.
 
-    def _release_round_trips(self, way: DirectRoute | None) -> None:
-        """What is still open of a connection that is gone, when all calls have been seen to, is `settled`."""
-        for request_id in [one for one in self._results if self._routes.get(one) is way]:
+    def _release_round_trips(self, route: DirectRoute | None) -> None:
+        """Complete the round trips that wait on a lost connection (None is the hub's), after its calls have been failed
+        or resumed."""
+        for request_id in [one for one in self._results if self._routes.get(one) is route]:
             self._apply([caller.CallResolved(request_id, None)])
 
     def _start(
@@ -352,7 +373,7 @@ class CallClient(Component):
         timeout: float | None,
         *,
         parent: RunningHandler | None,
-        everyone: bool = False,
+        scatter: bool = False,
         stream: bool = False,
         window: int = 256,
         route: DirectRoute | None = None,
@@ -365,7 +386,7 @@ class CallClient(Component):
             now,
             timeout,
             parent=None if parent is None else parent.hub_request_id,
-            all=everyone,
+            all=scatter,
             stream=stream,
             window=window,
             exact_deadline=route is not None and route.report is not None,
@@ -387,9 +408,9 @@ class CallClient(Component):
             if isinstance(failure := self._link.failure(), Closed):
                 raise failure
             if failure is not None:
-                why = f"there is no connection to the hub: {failure}"
-                raise HubAway(f"{operation} was not asked, {why}", retryable=failure.retryable)
-            raise ExecutionFailed(f"{operation} was not asked: the queue to the hub is full", retryable=True)
+                reason = f"there is no connection to the hub: {failure}"
+                raise HubAway(f"{operation} was not sent, {reason}", retryable=failure.retryable)
+            raise ExecutionFailed(f"{operation} was not sent: the queue to the hub is full", retryable=True)
         if parent is not None and (route is not None or parent.hub_request_id is None):
             parent.children[request_id] = self._abort_child
         if self._outgoing.last_deadline < self._alarm.due:
@@ -407,13 +428,14 @@ class CallClient(Component):
         self._fail(request_id, call_error("ABORTED", "the parent call was aborted"))
 
     def _end_direct_call(self, request_id: str, answer: asyncio.Future[Any] | None = None) -> None:
-        """A call that did not go to the hub has ended, unless it has gone there since."""
-        if (way := self._routes.pop(request_id, None)) is None:
+        """Remove a finished call from its direct route and report it if that is a shortcut. Do nothing if it moved to
+        the hub."""
+        if (route := self._routes.pop(request_id, None)) is None:
             return
-        detail, since = way.in_flight.pop(request_id)
-        if way.report is not None and answer is not None:
+        detail, since = route.in_flight.pop(request_id)
+        if route.report is not None and answer is not None:
             code = getattr(answer.exception(), "code", "OK") if answer.done() and not answer.cancelled() else "ABORTED"
-            way.report(request_id, detail["operationId"], code, self._clock.monotonic() - since)
+            route.report(request_id, detail["operationId"], code, self._clock.monotonic() - since)
 
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
         for effect in effects:
@@ -429,8 +451,8 @@ class CallClient(Component):
             elif type(effect) is caller.CallFailed:
                 self._fail(effect.request_id, call_error(effect.code, effect.message, effect.details))
             elif type(effect) is caller.Send:
-                way = self._routes.get(effect.detail["requestId"])
-                (self._control if way is None else way.control)(effect.type, effect.detail)
+                route = self._routes.get(effect.detail["requestId"])
+                (self._control if route is None else route.control)(effect.type, effect.detail)
 
     def _fail(self, request_id: str, error: CallError) -> None:
         future = self._results.get(request_id)
@@ -457,8 +479,9 @@ def _to_answer(operation: str, item: caller.StreamItem, result: Any) -> Answer:
 
 
 def _convert_output(operation: str, output: Any, result: Any) -> Any:
-    """An answer as the type that its caller wants."""
+    """Convert a call's output to the type ``result``, unless that is None. Raise ValidationFailed if it
+    does not match."""
     try:
         return output if result is None else convert_to(result, output)
     except ValueError as error:
-        raise ValidationFailed(f"{operation} has answered, but {error}") from None
+        raise ValidationFailed(f"{operation} returned an output, but {error}") from None

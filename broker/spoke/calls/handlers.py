@@ -1,7 +1,8 @@
-"""Functions as people write them, as what answers calls: async or not, decorated, partial, objects with ``__call__``.
+"""Adapters that run any callable as an operation handler: async or plain, decorated, a partial, or an object with
+``__call__``.
 
-An async function runs in the event loop. A plain one may block, so it has a thread, unless it is said to be quick or
-uses what is for the loop's thread alone. Not here: input and output (operations.py), and what a call is (answers.py).
+An async function runs in the event loop. A plain function may block, so it runs in a thread, unless it is marked
+``quick`` or uses objects that belong to the event loop's thread.
 """
 
 from __future__ import annotations
@@ -21,35 +22,38 @@ __all__ = ["HandlerFunction", "run_without_waiting"]
 
 END: Final = object()
 THREAD_NOTE: Final = "a plain function runs in a thread of its own; with quick=True it runs in the event loop's"
-"""For who used something there that is of one thread: a log has it below the error."""
+"""The note added to an exception that suggests a handler in a worker thread used an object of another thread."""
 
 
 class HandlerFunction:
-    """One of them. ``inner`` is what its author wrote: the function under decorators and partials."""
+    """An operation's callable, and the decision where to run it. ``inner`` is the function beneath decorators and
+    partials."""
 
     def __init__(self, function: Callable[..., Any], *, quick: bool = False) -> None:
         if not callable(function):
-            raise TypeError(f"{function!r} cannot be called: an operation is a function, or an object with __call__")
+            raise TypeError(
+                f"{function!r} cannot be called: an operation must be a function, or an object with __call__"
+            )
         self.call = function
         self.inner = _unwrap(function)
         self.is_async = inspect.iscoroutinefunction(self.inner) or inspect.isasyncgenfunction(self.inner)
         self.is_generator = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
         self.in_thread = not (self.is_async or quick or _needs_loop_thread(self.inner))
         self.runs_inline = _never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
-        """Whether it may be called where its call arrives, without a task."""
+        """Whether the function can be called directly when its request arrives, without a task."""
 
     @property
     def name(self) -> str:
         return str(getattr(self.inner, "__qualname__", None) or repr(self.call))
 
     async def result(self, *args: Any, **named: Any) -> Any:
-        """Whatever can be awaited is."""
+        """Call the function, in a thread if necessary, and return its result, awaiting it if it is awaitable."""
         if self.in_thread:
             try:
                 result = await in_thread(partial(self._call_and_collect, *args, **named))
             except Exception as error:
-                said = next(iter(error.args), None)
-                if isinstance(said, str) and ("event loop" in said or "thread" in said):
+                message = next(iter(error.args), None)
+                if isinstance(message, str) and ("event loop" in message or "thread" in message):
                     error.add_note(THREAD_NOTE)
                 raise
         else:
@@ -57,24 +61,25 @@ class HandlerFunction:
         return await result if inspect.isawaitable(result) else result
 
     def _call_and_collect(self, *args: Any, **named: Any) -> Any:
-        """Of a generator that is no subscription, all that it makes."""
+        """Call the function, and collect the result into a list if it is a generator."""
         result = self.call(*args, **named)
         return list(result) if inspect.isgenerator(result) else result
 
     async def items(self, *args: Any, **named: Any) -> AsyncGenerator[Any, None]:
-        """Of a subscription. A plain generator makes each of them in a thread."""
+        """Call a streaming handler and yield its items. A plain generator is advanced in a worker thread unless it is
+        quick."""
         call = partial(self.call, *args, **named)
-        made = await in_thread(call) if self.in_thread and not self.is_generator else call()
-        made = await made if inspect.isawaitable(made) else made
-        if not hasattr(made, "__aiter__"):
-            made = _iterate_in_threads(iter(made)) if self.in_thread else _iterate_inline(made)
-        async with aclosing(made) if hasattr(made, "aclose") else nullcontext(made) as items:
+        produced = await in_thread(call) if self.in_thread and not self.is_generator else call()
+        produced = await produced if inspect.isawaitable(produced) else produced
+        if not hasattr(produced, "__aiter__"):
+            produced = _iterate_in_threads(iter(produced)) if self.in_thread else _iterate_inline(produced)
+        async with aclosing(produced) if hasattr(produced, "aclose") else nullcontext(produced) as items:
             async for item in items:
                 yield item
 
 
 async def _iterate_in_threads(items: Iterator[Any]) -> AsyncGenerator[Any, None]:
-    one_at_a_time = Lock()  # who is cancelled leaves a thread that makes an item
+    one_at_a_time = Lock()  # after a cancellation, a thread may still be producing an item
 
     def step() -> Any:
         with one_at_a_time:
@@ -97,14 +102,14 @@ async def _iterate_inline(items: Iterable[Any]) -> AsyncGenerator[Any, None]:
 
 
 def run_without_waiting(coroutine: Awaitable[Any]) -> Any:
-    """The result of a coroutine that does not wait."""
+    """Run a coroutine that never suspends and return its result. Raise RuntimeError if it does suspend."""
     assert isinstance(coroutine, CoroutineType)
     try:
         coroutine.send(None)
     except StopIteration as end:
         return end.value
     coroutine.close()
-    raise RuntimeError(f"{coroutine!r} waits, and has no word for it in its code")
+    raise RuntimeError(f"{coroutine!r} suspended, although its code has no await")
 
 
 def _unwrap(function: Any) -> Any:
@@ -116,12 +121,15 @@ def _unwrap(function: Any) -> Any:
         elif inspect.isroutine(function) or inspect.isclass(function):
             return function
         else:
-            function = function.__call__  # an object's
+            function = function.__call__  # a callable object
 
 
 def _never_waits(function: Any) -> bool:
-    """Whether this is an ``async def`` without a word on which it could wait: only a yield of its own suspends a
-    coroutine, and ``await`` and its kind are made of one."""
+    """Return whether ``function`` is an ``async def`` that cannot suspend.
+
+    A coroutine suspends only at a yield in its own bytecode, to which ``await``, ``async with`` and ``async for``
+    compile.
+    """
     code = getattr(function, "__code__", None)
     if not inspect.iscode(code) or not code.co_flags & inspect.CO_COROUTINE:
         return False
@@ -129,8 +137,8 @@ def _never_waits(function: Any) -> bool:
 
 
 def _needs_loop_thread(function: Any) -> bool:
-    """Whether a plain function sees by name what is for one thread alone, which is the loop's: asyncio, something from
-    it or an object of its, or a connection of sqlite3."""
+    """Return whether a plain function's globals or closure refer to asyncio, an asyncio object or a sqlite3 object, all
+    of which belong to the event loop's thread."""
     function = inspect.unwrap(getattr(function, "__func__", function))
     code = getattr(function, "__code__", None)
     if not inspect.iscode(code):
@@ -139,13 +147,14 @@ def _needs_loop_thread(function: Any) -> bool:
     for cell in function.__closure__ or ():
         try:
             used.append(cell.cell_contents)
-        except ValueError:  # not set yet
+        except ValueError:  # the closure variable is not assigned yet
             continue
     return any(_module(one).partition(".")[0] == "asyncio" or type(one).__module__ == "sqlite3" for one in used)
 
 
 def _module(value: Any) -> str:
-    """Where it is from, asked of its type where it can be: some objects stand for others, and fail without them."""
+    """Return the name of the module that ``value`` comes from. Its type is asked where possible, because proxy objects
+    can raise on attribute access."""
     kind = type(value)
     if issubclass(kind, ModuleType):
         return str(value.__name__)

@@ -1,4 +1,4 @@
-"""How a program says what its spoke answers. Not here: what becomes of a function (operations.py)."""
+"""The methods with which a program declares the operations of its spoke."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Offering:
-    """The part of a `Spoke` that is about its operations."""
+    """The base class of `Spoke` that holds its operations and the methods for declaring them."""
 
     def __init__(self) -> None:
         self._offers: dict[str, Offer] = {}
         self._description_bytes = 0
-        """Bytes of what hubs are told of them at least."""
+        """The minimum number of bytes that the declared operations take in a ``hub.register``, without their
+        descriptions."""
 
     @overload
     def operation(self, id: F, /) -> F: ...
@@ -33,11 +34,26 @@ class Offering:
     def operation(
         self, id: Any = None, *, kind: Kind | None = None, description: str | None = None, quick: bool = False
     ) -> Any:
-        """Decorator: the function answers calls of ``id`` (its own name, if none is given). Its type hints give the
-        schemas; an async generator is a subscription, and with that ``kind`` a plain one.
+        """Register the decorated function as an operation that other spokes can call.
 
-        An async function runs in the event loop. A plain one may block, and has a thread, as in FastAPI; ``quick`` says
-        that it returns at once, and has it run in the loop too, which takes a fraction of the time."""
+        The function's type hints give the operation's JSON schemas. Its parameters are the keys of the input object,
+        which is validated before each call. An async function runs in the event loop. A plain function may block, so
+        it runs in a thread, as in FastAPI.
+
+        Args:
+            id: Operation id, such as ``"stock.get"``. The default is the function's name.
+            kind: ``"query"``, ``"mutation"``, or ``"subscription"`` for a stream. The default is ``"subscription"``
+                for an async generator and ``"mutation"`` otherwise. A plain generator streams only with this kind.
+            description: Text shown in listings. The default is the function's docstring.
+            quick: Run a plain function in the event loop, which is much faster. It must not block.
+
+        Returns:
+            A decorator that returns the function unchanged. ``@spoke.operation`` also works without parentheses.
+
+        Raises:
+            TypeError: The function's signature or types cannot be mapped to JSON, or do not match ``kind``.
+            DeclarationError: The id is invalid or already used, or the operations no longer fit a registration.
+        """
 
         def declare(function: F) -> F:
             name = id if isinstance(id, str) else getattr(function, "__name__", type(function).__name__)
@@ -56,13 +72,27 @@ class Offering:
         input_schema: dict[str, Any] | None = None,
         quick: bool = False,
     ) -> None:
-        """``handler(input, call)`` answers calls of ``id``, input and output as they are on the wire."""
+        """Register a handler that takes and returns plain JSON values, without validation or conversion.
+
+        Args:
+            id: Operation id, such as ``"stock.get"``.
+            handler: Called as ``handler(input, call)``; async or plain. For the kind ``"subscription"`` it must be a
+                generator or return an iterator, async or plain.
+            kind: ``"query"``, ``"mutation"``, or ``"subscription"`` for a stream.
+            description: Text shown in listings.
+            input_schema: JSON Schema shown in listings. It is not enforced.
+            quick: Run a plain function in the event loop instead of a thread. It must not block.
+
+        Raises:
+            DeclarationError: The id is invalid or already used, or the operations no longer fit a registration.
+            TypeError: ``handler`` is not callable.
+        """
         operation = Operation(id=id, kind=kind, description=description, input_schema=input_schema)
         self._add(raw_offer(operation, handler, quick=quick))
 
     @property
     def operations(self) -> tuple[str, ...]:
-        """What it offers, by id."""
+        """The ids of the operations that this spoke provides."""
         return tuple(self._offers)
 
     def _add(self, offer: Offer) -> None:
@@ -74,7 +104,8 @@ class Offering:
         self._offers_changed()
 
     def _check_described(self, size: int) -> None:
-        """DeclarationError when whoever is connected does not take so much."""
+        """Raise DeclarationError if operations that take ``size`` bytes would not fit the hub's frame limit. `Spoke`
+        overrides this."""
 
     def _offers_changed(self) -> None:
-        """Whoever is connected is told."""
+        """Announce the changed operations to the hub and to direct peers. `Spoke` overrides this."""

@@ -1,6 +1,6 @@
-"""Typed operations: a Python function becomes an operation with a JSON Schema, a checked input and a JSON output.
+"""Turns Python functions into operations, with a JSON Schema, validated input and JSON output.
 
-Not here: what its parameters are as JSON (arguments.py), where it runs (handlers.py), and when (answers.py).
+arguments.py derives the schemas, handlers.py decides where a function runs, and server.py runs it for each call.
 """
 
 from __future__ import annotations
@@ -45,34 +45,44 @@ Kind = Literal["query", "mutation", "subscription"]
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """What a handler may know about the call that it answers."""
+    """The context of the call that a handler is serving: its ``request_id``, its ``operation`` id and the caller's
+    ``identity``.
+
+    A handler receives it through a parameter that is named ``call`` or annotated with this class.
+    """
 
     request_id: str
     operation: str
     identity: dict[str, Any]
-    """Stamped by the hub: ``id`` (the caller's NodeId), ``scopes``, ``resources``."""
+    """The caller's identity as verified by the hub: ``id`` (its NodeId), ``scopes`` and ``resources``."""
 
 
 class DirectCall(Call):
-    """One that came from its caller itself: ``identity`` is from the connection and the hub's grant."""
+    """A call that arrived on a direct connection. Its ``identity`` comes from the connection's NodeId and the hub's
+    grant."""
 
     __slots__ = ()
 
 
 Handler = Callable[[Any, Call], Any]
-"""Async or not; of a subscription it gives an async iterator, or is a generator."""
+"""An untyped handler, async or plain, that takes the input and the `Call`. A streaming handler is a generator or
+returns an async iterator."""
 InlineHandler = Callable[[Any, Call], Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """An operation and what answers it. ``handler(input, call)`` is awaited for an output, or of a subscription an
-    async iterator of them; both are JSON values."""
+    """An operation together with its handler.
+
+    ``handler(input, call)`` returns an awaitable for the output or, for a subscription, an async iterator of outputs.
+    Inputs and outputs are JSON values.
+    """
 
     operation: Operation
     handler: Callable[[Any, Call], Awaitable[Any]] | Callable[[Any, Call], AsyncIterator[Any]]
     inline: InlineHandler | None = None
-    """The same as a plain function, if it never waits for anything. What it may give to be awaited is."""
+    """A synchronous form of the handler, if it can run without a task. If it returns an awaitable, that is awaited in a
+    task."""
 
     @property
     def streams(self) -> bool:
@@ -80,8 +90,12 @@ class Offer:
 
 
 def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
-    """The offer as hubs take it beside the ``others``: its description is cut to their limit. DeclarationError says
-    what else they would refuse, and with it the whole spoke."""
+    """Check a new offer, given the ids of the spoke's ``others``, and return it with its description cut to the hubs'
+    limit.
+
+    Raise DeclarationError for a duplicate id, or for anything that would make a hub refuse the spoke's whole
+    registration.
+    """
     operation = offer.operation
     if isinstance(operation.description, str):
         text = operation.description.encode(errors="backslashreplace").decode()
@@ -90,7 +104,7 @@ def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
         raise DeclarationError(f"{operation.id} is offered already")
     if len(others) == MAX_OPERATIONS:
         log.warning(
-            "hubs take %d operations of a spoke, which is the limit: let another offer %s, and what comes after",
+            "hubs accept %d operations per spoke, which is the limit: offer %s and later ones from another spoke",
             len(others),
             operation.id,
         )
@@ -100,15 +114,16 @@ def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
 
 
 def fit_registration(detail: dict[str, Any], max_bytes: int) -> dict[str, Any]:
-    """A hub.register in as many bytes, if shorter descriptions make it so."""
+    """Return a ``hub.register`` detail with its descriptions shortened, as far as needed and possible, to fit
+    ``max_bytes``."""
     longest = MAX_DESCRIPTION
-    with suppress(NotJson):  # `registrable` says what is wrong with it
+    with suppress(NotJson):  # `check_registration` reports this error
         while longest and len(encode("hub.register", detail)) > max_bytes:
             longest //= 2
             detail = {**detail, "operations": [_truncate_description(one, longest) for one in detail["operations"]]}
     if longest < MAX_DESCRIPTION:
         log.info(
-            "descriptions of operations are cut to %d characters: %d bytes are the limit of all", longest, max_bytes
+            "operation descriptions are cut to %d characters, to fit the registration into %d bytes", longest, max_bytes
         )
     return detail
 
@@ -118,14 +133,14 @@ def _truncate_description(operation: dict[str, Any], longest: int) -> dict[str, 
 
 
 def raw_offer(operation: Operation, handler: Handler, *, quick: bool = False) -> Offer:
-    """An offer whose handler takes and gives JSON as it is on the wire."""
+    """Build an offer from a handler that takes and returns plain JSON values."""
     function = HandlerFunction(handler, quick=quick)
     if operation.kind == "subscription":
         return Offer(operation, handler if inspect.isasyncgenfunction(handler) else function.items)
-    direct: InlineHandler | None = handler if function.runs_inline else None
+    inline: InlineHandler | None = handler if function.runs_inline else None
     if function.runs_inline and function.is_async:
-        direct = lambda input, call: run_without_waiting(handler(input, call))  # noqa: E731
-    return Offer(operation, handler if inspect.iscoroutinefunction(handler) else function.result, direct)
+        inline = lambda input, call: run_without_waiting(handler(input, call))  # noqa: E731
+    return Offer(operation, handler if inspect.iscoroutinefunction(handler) else function.result, inline)
 
 
 def typed_offer(
@@ -139,28 +154,30 @@ def typed_offer(
     """Build an offer from a function's signature. A parameter named ``call`` or annotated :class:`Call` receives the
     call; the others are keys of the input object (see ``Arguments``). Results are limited to the fields of the return
     type. Raises TypeError if the function cannot be an operation."""
-    written = HandlerFunction(function, quick=quick)
-    streams = written.is_generator and (kind == "subscription" or inspect.isasyncgenfunction(written.inner))
+    handler_function = HandlerFunction(function, quick=quick)
+    streams = handler_function.is_generator and (
+        kind == "subscription" or inspect.isasyncgenfunction(handler_function.inner)
+    )
     kind = kind or ("subscription" if streams else "mutation")
     if streams != (kind == "subscription"):
-        what = "yields, so its kind is subscription" if streams else "is no subscription: that yields its items"
-        raise TypeError(f"{id}: {written.name} {what}")
-    arguments = Arguments(written, id, Call)
-    write, schema = build_output_writer(written, id, streams=streams)
+        what = "yields, so its kind must be subscription" if streams else "must be a generator to be a subscription"
+        raise TypeError(f"{id}: {handler_function.name} {what}")
+    arguments = Arguments(handler_function, id, Call)
+    write, schema = build_output_writer(handler_function, id, streams=streams)
     operation = Operation(
         id=id,
         kind=kind,
-        description=description or inspect.getdoc(written.inner),
+        description=description or inspect.getdoc(handler_function.inner),
         input_schema=arguments.schema,
         output_schema=schema,
     )
 
     async def answer(input: Any, call: Call) -> Any:
-        return write(await written.result(**arguments.read(input, call)))
+        return write(await handler_function.result(**arguments.read(input, call)))
 
-    def at_once(input: Any, call: Call) -> Any:
+    def run_inline(input: Any, call: Call) -> Any:
         result = function(**arguments.read(input, call))
-        if written.is_async:
+        if handler_function.is_async:
             result = run_without_waiting(result)
         return awaited(result) if hasattr(result, "__await__") else write(result)
 
@@ -168,10 +185,10 @@ def typed_offer(
         return write(await result)
 
     async def items(input: Any, call: Call) -> AsyncIterator[Any]:
-        async with aclosing(written.items(**arguments.read(input, call))) as made:
-            async for item in made:
+        async with aclosing(handler_function.items(**arguments.read(input, call))) as produced:
+            async for item in produced:
                 yield write(item)
 
     if streams:
         return Offer(operation, items)
-    return Offer(operation, answer, at_once if written.runs_inline else None)
+    return Offer(operation, answer, run_inline if handler_function.runs_inline else None)

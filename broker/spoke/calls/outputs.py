@@ -9,7 +9,7 @@ becomes a dict, since pydantic would read the attributes of any other. If the ty
 also filters, because what they write cannot be told from what they passed through. A field's serializer is not applied
 to a dict: that may come from ``model_dump()``, and would be serialized twice.
 
-Not here: parameters and schemas (arguments.py), and finding serializers (serializers.py).
+arguments.py builds the schemas, and serializers.py finds custom serializers.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["OutputWriter"]
 log = logging.getLogger("broker.spoke")
 
 MAX_LOGGED_PROBLEMS: Final = 32
-"""Distinct problems that are logged for one operation, each once."""
+"""Maximum number of distinct return type mismatches that are logged for one operation, each once."""
 NULL: Final = type(None)
 JSON_NAMES: Final[dict[type, str]] = {
     dict: "an object", list: "an array", str: "a string", int: "an integer", float: "a number", bool: "a boolean",
@@ -56,7 +56,7 @@ INNER: Final = {"json-or-python": "json_schema", "lax-or-strict": "lax_schema"}
 
 
 class OutputWriter:
-    """Converts the results of one operation to JSON, and logs where they differ from the declared type."""
+    """The converter of one operation's results to JSON. It logs where they differ from the declared return type."""
 
     def __init__(self, adapter: TypeAdapter[Any], hint: Any, operation: str) -> None:
         schema, self._operation = adapter.core_schema, operation
@@ -95,12 +95,13 @@ class _Findings:
     """The findings of filtering one value. Problems name fields and types, never values, which may be secret."""
 
     unions: dict[tuple[int, int], tuple[Any, _Findings, Any]]
-    """The outcome for each union and container, by id, with the container so that its id is not reused. Without it a
-    recursive union takes exponential time."""
+    """A cache of the best member for each (union, value) pair, by object ids. It holds the value so that its id is not
+    reused. Without the cache, a recursive union takes exponential time."""
     problems: dict[str, bool] = field(default_factory=dict)
-    """Each description, and whether to log it before writing, because the written JSON does not show it."""
+    """The description of each problem, mapped to whether it must be logged before serializing because the JSON will not
+    show it."""
     misplaced: int = 0
-    """Objects and arrays where the type declares something else."""
+    """The number of objects and arrays found where the type declares something else."""
     wrong_tags: int = 0
     mismatches: int = 0
     removed: int = 0
@@ -124,11 +125,13 @@ class _Findings:
 
 
 class _TypeNode:
-    """A declared type. This base class is a scalar type, or ``Any`` if it accepts everything."""
+    """A node in the filter tree of a declared type. This base class stands for a scalar type, or for ``Any`` if it
+    accepts everything."""
 
     def __init__(self, *accepts: type) -> None:
         self.accepts = accepts
-        """Values of these types need no filtering. Callers test this first, which spares a call for most values."""
+        """The Python types whose values need no filtering. Callers test this first, which saves a call for
+        most values."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         """Return ``value`` without undeclared fields. The argument is not changed."""
@@ -153,7 +156,8 @@ class _Literal(_TypeNode):
 
 
 class _Secret(_TypeNode):
-    """A secret type, before writing. A bare value is wrapped, so that it is masked."""
+    """The filter node of a pydantic secret type, applied before serializing. It wraps a bare value so that it is
+    masked."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if value is None or hasattr(value, "get_secret_value"):
@@ -165,7 +169,8 @@ class _Secret(_TypeNode):
 
 
 class _AnyModel(_TypeNode):
-    """A bare ``BaseModel``, after writing. It stands for any model, so nothing is removed."""
+    """The filter node of a bare ``BaseModel``, applied after serializing. It stands for any model, so it removes
+    nothing."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if type(value) is not dict:
@@ -177,7 +182,8 @@ class _AnyModel(_TypeNode):
 
 
 class _Array(_TypeNode):
-    """``first`` are the types of the leading items of a tuple, ``rest`` is the type of all others."""
+    """The filter node of a list, set or tuple. ``first`` has the nodes of a tuple's leading items, and ``rest`` that of
+    all other items."""
 
     def __init__(self, rest: _TypeNode, first: tuple[_TypeNode, ...] = ()) -> None:
         super().__init__(*([list] if rest is ANY and not first else []))
@@ -209,7 +215,8 @@ class _Field(NamedTuple):
 
 
 class _Object(_TypeNode):
-    """A model, dataclass or TypedDict; or a dict, which has no fields but ``extra`` ones."""
+    """The filter node of a model, dataclass or TypedDict, or of a dict, all of whose values are filtered by
+    ``extra``."""
 
     def __init__(self, name: str, extra: _TypeNode | None = None, *, keeps_class: bool = False) -> None:
         super().__init__()
@@ -217,7 +224,7 @@ class _Object(_TypeNode):
         """Whether a mapping that needs no change is returned as it is: a custom serializer may need its class."""
         self.name, self.extra = name, extra
         self.fields: dict[str, _Field | None] = {}
-        """By name and by alias. None: the field is excluded from serialization."""
+        """The declared fields, by name and by alias. None marks a field that is excluded from serialization."""
         self.required: dict[str, set[str]] = {}
         """The key under which each required field is written, with all the keys that may stand for it."""
 
@@ -257,7 +264,7 @@ class _Optional(_TypeNode):
 
 
 class _Union(_TypeNode):
-    """Filters a value by the member that fits it best."""
+    """The filter node of a union type, which filters a value by the member that fits it best."""
 
     def __init__(self, members: list[_TypeNode]) -> None:
         super().__init__(*(kind for member in members for kind in member.accepts))

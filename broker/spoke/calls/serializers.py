@@ -1,7 +1,5 @@
-"""Finds the custom serializers in a pydantic core schema, and adapts it for a bare ``BaseModel``.
-
-Not here: which values they are applied to (outputs.py).
-"""
+"""Helpers for outputs.py that find custom serializers in a pydantic core schema and adapt it for a bare
+``BaseModel``."""
 
 from __future__ import annotations
 
@@ -17,19 +15,20 @@ CoreSchema = Mapping[str, Any]
 
 
 def is_custom(serializer: CoreSchema | None) -> bool:
-    """Whether a serializer may write something other than its schema describes. Pydantic's own wrappers do not."""
+    """Return whether a serializer may write something other than its schema describes. Pydantic's own
+    wrappers do not."""
     if serializer is None or serializer["type"] == "any":
         return False
     return not (serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."))
 
 
 def is_secret(serializer: CoreSchema | None) -> bool:
-    """Whether this is the serializer of ``SecretStr``, ``SecretBytes`` or ``Secret``."""
+    """Return whether this is the serializer of ``SecretStr``, ``SecretBytes`` or ``Secret``."""
     return serializer is not None and _module(serializer) == "pydantic.types" and "secret" in _name(serializer)
 
 
 def has_custom(schema: CoreSchema) -> bool:
-    """Whether there is a custom serializer at any depth of ``schema``."""
+    """Return whether there is a custom serializer at any depth of ``schema``."""
     parts: list[Any] = [schema]
     seen = set()
     for part in parts:

@@ -1,9 +1,10 @@
-"""The answering side of calls: runs handlers and sends what they give, on top of protocol/calls/answering.py.
+"""The serving side of RPC in a spoke: runs handlers and sends their results, on top of protocol/calls/answering.py.
 
-A handler that may wait runs as a task. One that cannot (operations.py knows) is called where its call arrives: a task
-costs more than all else that is done for a call here. It has a context of its own as a task has, and what it sees as
-its current task is one that is over. A handler that raises is an EXECUTION_ERROR for its caller and nothing more; a
-call that is aborted cancels its handler. Not here: which operations there are (operations.py).
+A handler that may wait runs as a task. One that cannot wait is called inline when its request arrives, because a task
+costs more than everything else that a call needs here. An inline handler gets its own context, as a task would, and its
+``current_task()`` is a finished placeholder.
+
+An exception in a handler affects only its own call. Aborting a call cancels its handler.
 """
 
 from __future__ import annotations
@@ -39,18 +40,18 @@ __all__ = [
 log = logging.getLogger("broker.spoke")
 
 CANCEL_TIMEOUT = 2.0
-"""Seconds in which a cancelled handler should be over; then it is left to itself."""
+"""Seconds to wait for a cancelled handler to finish before abandoning it."""
 
 MAX_ERROR_BYTES = 65_536
-"""Bytes of a call.error, if the hub takes so many. Of a larger one the details are left out, and the message is cut to
-a 16th of as many characters: one may take 6 bytes."""
+"""Maximum size of a ``call.error``, unless the frame limit is lower. A larger error loses its details, and its message
+is cut to a sixteenth as many characters, since one character can take 6 bytes."""
 
 CallEndedListener = Callable[[str, str, float], None]
-"""Is told operation, code and seconds of each call that was answered."""
+"""A callback that receives the operation, result code and duration in seconds of each call that this spoke served."""
 
 
 class RunningHandler:
-    """A handler that runs as a task."""
+    """The state of a call whose handler runs as a task."""
 
     __slots__ = ("call", "children", "live", "task", "timed_out")
 
@@ -59,30 +60,35 @@ class RunningHandler:
         self.task: asyncio.Task[None]
         self.live = True
         self.timed_out = False
-        """Cancelled because its time was over."""
+        """Whether the task was cancelled because the call's deadline passed."""
         self.children: dict[str, Callable[[str], None]] = {}
-        """By requestId, what aborts those of its calls of which the hub cannot know: it or they came directly."""
+        """Abort callbacks, by request id, for the child calls that the hub cannot abort because they or their parent
+        are direct."""
 
     @property
     def hub_request_id(self) -> str | None:
-        """Its requestId there."""
+        """The id under which the hub knows this call, or None if it arrived on a direct connection."""
         return self.call.request_id if type(self.call) is Call else None
 
 
 current_call: ContextVar[Call | None] = ContextVar("broker_current_call", default=None)
-"""The call whose handler this is, or was: work that it left behind has it too."""
+"""The call that the current handler is serving. Tasks that the handler started inherit it, also after the call has
+ended."""
 _current: ContextVar[RunningHandler | None] = ContextVar("broker_running", default=None)
 
 
 def parent_call() -> RunningHandler | None:
-    """The call for whose handler this is done: calls made for it are its children, and end with it. Work that it left
-    behind is nobody's child."""
+    """Return the running handler in whose context this code runs, or None.
+
+    Calls made in that context are its children and are aborted with it. Background work that outlives the handler has
+    no parent.
+    """
     running = _current.get()
     return running if running is not None and running.live else None
 
 
 class CallServer(Component):
-    """The calls that this spoke is answering."""
+    """The spoke component that runs handlers for the calls that arrive on one connection, and sends their results."""
 
     def __init__(
         self,
@@ -95,8 +101,12 @@ class CallServer(Component):
         call: type[Call] = Call,
         resume: Callable[[answering.StartCall], Offer | None] | None = None,
     ) -> None:
-        """``send`` may refuse, then outputs wait for :meth:`drained`. ``control`` takes errors and ends. ``call`` is
-        what handlers are given. ``resume`` gives what answers a call that was asked over a direct connection before."""
+        """Create a server for the operations in ``offers``.
+
+        ``send`` sends outputs and may return False, in which case they wait for :meth:`on_drained`. ``control`` sends
+        errors and stream ends. ``call`` is the class of the context that handlers receive. ``resume`` returns the offer
+        that serves a call resumed from a direct connection.
+        """
         self._offers, self._send, self._control, self._new_call = offers, send, control, call
         self._clock, self._listeners, self._resume = clock, listeners, resume or unknown_result_offer
         self.controls = {
@@ -104,7 +114,7 @@ class CallServer(Component):
             **{type: partial(self.on_message, type) for type in ("call.aborted", "call.credit")},
         }
         self.denied: set[str] = set()
-        """Operations that the hub does not let it offer."""
+        """The ids of the operations that the hub does not allow this spoke to provide."""
         self._writable = asyncio.Event()
         self._incoming = answering.IncomingCalls()
         self._max_error_bytes = MAX_ERROR_BYTES
@@ -113,7 +123,7 @@ class CallServer(Component):
         self._alarm = Alarm(clock, self._tick)
         self._loop: asyncio.AbstractEventLoop
         self._placeholder_task: asyncio.Task[None]
-        """What is current while a handler is called without a task of its own."""
+        """A finished task that is made the current task while a handler runs inline."""
         self._credit: dict[str, asyncio.Event] = {}
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
@@ -136,7 +146,7 @@ class CallServer(Component):
         await self.finish(0)
 
     def on_requested(self, detail: Any) -> None:
-        """call.requested."""
+        """Handle a ``call.requested``: run the operation's handler inline or as a task, or reply with an error."""
         start = self._incoming.on_requested(detail)
         if not isinstance(start, answering.StartCall):
             if start is not None:
@@ -145,55 +155,56 @@ class CallServer(Component):
         request_id, operation = start.request_id, start.operation
         offer = self._offers.get(operation) if start.resume is None else self._resume(start)
         if offer is None:
-            why = f"this spoke does not offer {operation}"
-            self._apply(self._incoming.fail(request_id, "OPERATION_NOT_FOUND", why))
+            message = f"this spoke does not offer {operation}"
+            self._apply(self._incoming.fail(request_id, "OPERATION_NOT_FOUND", message))
             return
         call = self._new_call(request_id, operation, start.identity or {})
         if offer.inline is None or not self._try_inline(offer.inline, call, start):
-            made = cast("Any", offer.handler(start.input, call))
-            self._spawn(self._stream(made, call) if offer.streams else self._respond(made, call), call, start.timeout)
+            work = cast("Any", offer.handler(start.input, call))
+            self._spawn(self._stream(work, call) if offer.streams else self._respond(work, call), call, start.timeout)
 
     def on_message(self, type: str, detail: Any) -> None:
-        """call.aborted or call.credit."""
+        """Handle a ``call.aborted`` or ``call.credit``."""
         self._apply(self._incoming.on_message(type, detail, self._clock.monotonic()))
 
     def on_connected(self, *, peer_gives_credit: bool, max_frame_bytes: int) -> None:
-        """Whether this hub gives credit to streams, and the largest frame that it takes."""
+        """Prepare for a new connection, given whether its peer supports stream credit and its frame limit."""
         self._incoming.peer_gives_credit = peer_gives_credit
         self._max_error_bytes = min(MAX_ERROR_BYTES, max_frame_bytes)
         self._loop = asyncio.get_running_loop()
         self._placeholder_task = self._loop.create_task(_nothing(), name="broker-answers")
 
     def on_connection_lost(self) -> None:
-        """The connection is gone: nobody is there to hear the answers."""
+        """Cancel all running handlers, because their results can no longer be delivered."""
         for task in self._other_tasks():
             self._cancel(task)
         self._incoming.on_connection_lost()
 
     def suspend(self) -> None:
-        """The connection is gone, and calls may be asked for again: they go on, and streams when there is credit."""
+        """Keep handlers running after a direct connection has ended, so that calls can be resumed. Streams wait for new
+        credit."""
         self._incoming.pause_streams()
-        self.on_drained()  # answers that wait for room are remembered, and need none
+        self.on_drained()  # outputs that waited for the send queue now go to the result cache
 
     def ensure_credit(self, request_id: str, n: int) -> None:
-        """A stream may have credit for ``n`` items now."""
+        """Raise the credit of a stream to at least ``n`` items."""
         if (more := n - self._incoming.credit(request_id)) > 0:
             self.on_message("call.credit", {"requestId": request_id, "n": more})
 
     def abort_all_except(self, keep: Container[str]) -> int:
-        """Ends some of the calls that run, as if they were aborted. How many."""
+        """Abort the running calls whose request id is not in ``keep``, and return their number."""
         stopped = [request_id for request_id in self._tasks if request_id not in keep]
         for request_id in stopped:
             self.on_message("call.aborted", {"requestId": request_id, "reason": "nobody waits for it"})
         return len(stopped)
 
     def on_drained(self) -> None:
-        """The path to the hub has room again."""
+        """Wake the handlers that wait for capacity in the connection's send queue."""
         self._writable.set()
         self._writable = asyncio.Event()
 
     async def finish(self, timeout: float) -> int:
-        """Waits for the running handlers, then cancels the rest. Returns how many were cancelled."""
+        """Wait up to ``timeout`` seconds for the running handlers, cancel the rest, and return the number cancelled."""
         tasks = self._other_tasks()
         if not tasks:
             return 0
@@ -205,8 +216,10 @@ class CallServer(Component):
         return len(pending)
 
     def _other_tasks(self) -> list[asyncio.Task[None]]:
-        """The running handlers. One that itself ends its spoke is none of them from then on: it must see to that, and
-        would wait for itself."""
+        """Return the tasks of the running handlers, after removing the current task from them.
+
+        A handler that closes its own spoke must not be cancelled or waited for, or it would wait for itself.
+        """
         me = asyncio.current_task()
         self._tasks = {request_id: task for request_id, task in self._tasks.items() if task is not me}
         return list(self._tasks.values())
@@ -228,7 +241,7 @@ class CallServer(Component):
                     self._send_error(effect.detail)
 
     def _send_error(self, error: dict[str, Any]) -> None:
-        """Sends a call.error. Its text and details are the handler's, so they may be more than a frame takes."""
+        """Send a ``call.error``, shortening it if the handler's message and details are too large or not JSON."""
         try:
             encoded = encode("call.error", error)
             fits = len(encoded) <= self._max_error_bytes
@@ -240,30 +253,31 @@ class CallServer(Component):
             )
         self._control("call.error", error)
 
-    # Handlers that cannot wait.
+    # Inline handlers.
 
-    def _try_inline(self, direct: InlineHandler, call: Call, start: answering.StartCall) -> bool:
-        """False: not here, since this is inside of some task, which is nothing to the handler."""
+    def _try_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> bool:
+        """Run a handler inline. Return False if a task is currently running, which the handler must not see
+        as its own."""
         try:
             _enter_task(self._loop, self._placeholder_task)
         except RuntimeError:
             return False
         try:
-            copy_context().run(self._run_inline, direct, call, start)
+            copy_context().run(self._run_inline, inline, call, start)
         finally:
             _leave_task(self._loop, self._placeholder_task)
         return True
 
-    def _run_inline(self, direct: InlineHandler, call: Call, start: answering.StartCall) -> None:
+    def _run_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> None:
         current_call.set(call)
         if _current.get() is not None:
-            _current.set(None)  # it is over before anybody can make a call for it
+            _current.set(None)  # an inline handler ends before it could make a child call
         began, code = self._clock.monotonic(), "OK"
         try:
-            output = direct(start.input, call)
+            output = inline(start.input, call)
         except (KeyboardInterrupt, SystemExit):
             raise
-        except BaseException as error:  # a panic in an extension is one, and no more than this call's
+        except BaseException as error:  # includes a panic in an extension, which must fail only this call
             code = self._report_exception(call, error)
         else:
             if hasattr(output, "__await__"):
@@ -273,16 +287,16 @@ class CallServer(Component):
                 try:
                     if not self._send("call.responded", {"requestId": call.request_id, "output": output}):
                         self._spawn(self._deliver(call, output), call, start.timeout)
-                        return  # and is told of when it is done
+                        return  # the task notifies the listeners
                 except (ValueError, EventTooLarge) as error:
                     code = self._report_unsendable(call, error)
-        for ended in self._listeners:
-            ended(call.operation, code, self._clock.monotonic() - began)
+        for listener in self._listeners:
+            listener(call.operation, code, self._clock.monotonic() - began)
 
-    # Handlers that may wait.
+    # Handlers that run as tasks.
 
     def _spawn(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None) -> None:
-        """``work`` gives the code that the call ends with."""
+        """Start a task for a call, with its deadline. ``work`` returns the call's result code."""
         running = RunningHandler(call)
         self._tasks[call.request_id] = running.task = self._loop.create_task(self._run(work, call, timeout, running))
         if timeout is not None:
@@ -293,21 +307,22 @@ class CallServer(Component):
     async def _run(
         self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None, running: RunningHandler
     ) -> None:
-        """What the task of a call does, from its start to its end."""
+        """Run ``work`` as the body of a call's task: report errors, timeouts and cancellation to the caller, then clean
+        up."""
         current_call.set(call)
-        _current.set(running)  # a task has a context of its own
+        _current.set(running)  # each task has its own context
         began, code = self._clock.monotonic(), "ABORTED"
         try:
             code = await work
         except asyncio.CancelledError as error:
-            if not running.task.cancelling():  # not this task, but something that it waited for
+            if not running.task.cancelling():  # something that the task awaited was cancelled, not the task
                 code = self._report_exception(call, error)
-            elif not running.timed_out or running.task.uncancel():  # there is another reason than the time
-                message = f"the spoke stopped before {call.operation} was done"  # and another may answer
+            elif not running.timed_out or running.task.uncancel():  # cancelled for another reason than the deadline
+                message = f"the spoke stopped before {call.operation} was done"  # another provider may succeed
                 self._apply(self._incoming.fail(call.request_id, "EXECUTION_ERROR", message, {"retryable": True}))
                 raise
             else:
-                code, message = "TIMEOUT", f"{call.operation} was not done in {timeout} s"
+                code, message = "TIMEOUT", f"{call.operation} did not finish within {timeout} s"
                 self._apply(self._incoming.fail(call.request_id, code, message))
         except (KeyboardInterrupt, SystemExit):
             raise
@@ -321,8 +336,8 @@ class CallServer(Component):
             if self._tasks.get(call.request_id) is running.task:
                 del self._tasks[call.request_id]
             self._credit.pop(call.request_id, None)
-            for ended in self._listeners:
-                ended(call.operation, code, self._clock.monotonic() - began)
+            for listener in self._listeners:
+                listener(call.operation, code, self._clock.monotonic() - began)
 
     async def _respond(self, answer: Awaitable[Any], call: Call) -> str:
         output = await answer
@@ -334,20 +349,22 @@ class CallServer(Component):
         return "OK"
 
     async def _deliver(self, call: Call, output: Any) -> str:
-        """Waits while the path to the hub is full: an output is never dropped while the connection lasts."""
+        """Send an output, waiting while the send queue is full. Outputs are never dropped while the
+        connection lasts."""
         while not self._send("call.responded", {"requestId": call.request_id, "output": output}):
             await self._writable.wait()
         return "OK"
 
     async def _stream(self, outputs: AsyncGenerator[Any, None], call: Call) -> str:
-        """Sends items while there is credit; a consumer that reads slowly slows the generator."""
+        """Send a generator's items as credit allows, so that a slow caller slows the generator. Return the call's
+        result code."""
         request_id = call.request_id
         async with aclosing(outputs) as items:
             async for output in items:
                 while (effects := self._incoming.send_item(request_id, output)) is None:
                     credit = self._credit[request_id] = asyncio.Event()
                     await credit.wait()
-                if not effects:  # it is cancelled. Without a wait of its own it would never come to that
+                if not effects:  # the call was aborted; a generator that never waits would not see the cancellation
                     return "ABORTED"
                 await self._deliver(call, output)
         if self._incoming.end(request_id):
@@ -355,13 +372,15 @@ class CallServer(Component):
         return "OK"
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
-        """After its first step: a task that is cancelled before takes none, and nobody would tidy up and count."""
+        """Cancel a handler's task after its first step. A task cancelled earlier would never run its cleanup and
+        counting."""
         self._loop.call_soon(task.cancel)
 
-    # How a call fails.
+    # Failures.
 
     def _report_exception(self, call: Call, error: BaseException) -> str:
-        """What its handler raised, as the caller hears it. The call's code."""
+        """Send a handler's exception to the caller as a ``call.error``, log it unless it is a CallError, and return the
+        error code."""
         code, message, details = "EXECUTION_ERROR", f"{type(error).__name__}: {_safe_str(error)}", None
         if isinstance(error, CallError):
             code, message, details = _safe_str(error.code), _safe_str(error.message), error.details
@@ -388,7 +407,8 @@ class CallServer(Component):
 
 
 def unknown_result_offer(start: answering.StartCall) -> Offer:
-    """Answers a call that was asked before, and of which nothing is known: it may have run."""
+    """Return an offer that fails a resumed call with a retryable error, because it is not known whether the call has
+    run."""
 
     async def fails(_input: Any, _call: Call) -> Any:
         raise unknown_result_error(start.operation)
@@ -397,17 +417,16 @@ def unknown_result_offer(start: answering.StartCall) -> Offer:
 
 
 def unknown_result_error(operation: str) -> ExecutionFailed:
-    return ExecutionFailed(f"{operation} may have been done; its answer is not kept here", retryable=True)
+    return ExecutionFailed(f"{operation} may have run, but its result is no longer available", retryable=True)
 
 
-def _safe_str(said: object) -> str:
-    """What a handler said, as a text that can be sent: the name of a file need not be Unicode, and any ``__str__`` may
-    raise."""
+def _safe_str(value: object) -> str:
+    """Return ``str(value)`` as text that can be sent. File names can hold surrogates, and any ``__str__`` can raise."""
     try:
-        return str(said).encode(errors="backslashreplace").decode()
+        return str(value).encode(errors="backslashreplace").decode()
     except Exception:
         return "(its text cannot be read)"
 
 
 async def _nothing() -> None:
-    """The life of a task that is over."""
+    """Return immediately; this is the body of the placeholder task."""

@@ -1,7 +1,7 @@
-"""Threads for functions that block: each loop has its own, so many at a time, and who waits for one waits in the loop.
+"""A bounded pool of worker threads for blocking handlers, one pool for each event loop.
 
-Not `asyncio.to_thread`: its threads hold up the end of a program until their functions return, and its queue has no
-bound for functions that nobody waits for any more. Not here: which functions go there (handlers.py).
+`asyncio.to_thread` is not used because its threads delay the program's exit until their functions return, and its queue
+grows without bound with functions that nobody waits for any more.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ from weakref import WeakKeyDictionary, finalize
 __all__ = ["MAX_THREADS", "in_thread"]
 
 MAX_THREADS: Final = 40
-"""Of one event loop: as many as FastAPI has. What more is asked for waits, in bounds: a spoke answers 1,024 calls at a
-time."""
+"""Maximum number of worker threads for one event loop, the same as in FastAPI. Further jobs wait; the limit of 1,024
+running calls bounds their number."""
 
 Job = tuple[Callable[[], Any], Context, asyncio.Future[Any]]
 
 
 class _ThreadPool:
-    """Changed in the loop's thread alone. It holds nothing that holds the loop, which it ends with."""
+    """The worker threads of one event loop. Only the loop's thread changes it. It must not keep the loop alive, because
+    it is finalized with the loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.waiting: dict[asyncio.Future[Any], Job] = {}
@@ -55,7 +56,8 @@ _pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDicti
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
-    """What it returns. Who is cancelled meanwhile leaves it to itself: it has its thread until it returns."""
+    """Run ``function`` in a worker thread and return its result. After a cancellation, a started function still runs to
+    its end."""
     loop = asyncio.get_running_loop()
     if (threads := _pools.get(loop)) is None:
         threads = _pools[loop] = _ThreadPool(loop)
@@ -72,14 +74,14 @@ def _work(jobs: SimpleQueue[Job | None], free: Callable[[SimpleQueue[Job | None]
         function, context, result = job
         try:
             value, error = context.run(function), None
-        except BaseException as raised:  # whatever it is, it is for who waits
+        except BaseException as raised:  # every exception is passed to the waiting task
             value, error = None, raised
         loop = result.get_loop()
         try:
             loop.call_soon_threadsafe(_deliver_result, free, jobs, result, value, error)
         except RuntimeError:  # the loop is closed
             return
-        del job, function, context, result, value, error, loop  # an idle thread holds nobody's objects
+        del job, function, context, result, value, error, loop  # an idle thread must not keep the job's objects alive
 
 
 def _deliver_result(
@@ -91,10 +93,10 @@ def _deliver_result(
 ) -> None:
     free(jobs)
     if result.done():
-        return  # nobody waits any more
+        return  # the waiting task was cancelled
     if error is None:
         result.set_result(value)
-    elif isinstance(error, StopIteration):  # no future takes it, and no coroutine lets it out
+    elif isinstance(error, StopIteration):  # futures and coroutines cannot raise StopIteration
         result.set_exception(RuntimeError(f"the function raised {error!r}"))
     else:
         result.set_exception(error)

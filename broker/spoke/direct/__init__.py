@@ -1,1 +1,1 @@
-"""Connections from spoke to spoke, and calls that go there."""
+"""Direct connections between spokes, on which calls bypass the hub."""

@@ -36,9 +36,10 @@ __all__ = ["DirectLink", "DirectLinkOwner", "PeerStatus"]
 log = logging.getLogger("broker.spoke")
 
 MAX_BACKLOG_BYTES: Final = 8 * 1024 * 1024
-"""Control messages that wait for room. A spoke that lets so many wait is not reading."""
+"""Maximum bytes of frames that wait for capacity on a direct connection. Beyond it, the peer is disconnected as a slow
+consumer."""
 MAX_HELD_CALL_BYTES: Final = MAX_BACKLOG_BYTES - 1024 * 1024
-"""Of that, for calls and answers."""
+"""The share of the backlog that requests and responses on a shortcut may fill; the rest is for control messages."""
 RESPONSE_TYPES: Final = ("call.responded", "call.completed", "call.error")
 
 
@@ -73,7 +74,8 @@ class DirectLinkOwner(Protocol):
 
 
 class DirectLink:
-    """A connection and what both sides may do on it. It is the `Way` of the calls that are asked here."""
+    """A direct connection to another spoke. It is the `DirectRoute` of outgoing calls, and serves incoming calls that a
+    grant allows."""
 
     def __init__(
         self,
@@ -94,19 +96,19 @@ class DirectLink:
         self.conn, self.node_id, self.dialled, self.since = conn, peer.node_id, dialled, since
         self.peer, self._hub = peer, hub
         self.registered = self.ended = False
-        # Asking.
+        # Outgoing calls.
         self.in_flight: dict[str, tuple[dict[str, Any], float]] = {}
         self.accepted = False
-        """The other side has taken our grant."""
+        """Whether the other spoke has accepted this spoke's grant."""
         self.operations: dict[str, Kind] = {}
-        """What it lets us ask."""
+        """The operations that the other spoke lets this one call, with their kinds."""
         self.resumes_streams = False
         self.name: str | None = None
         self.largest_frame = self.call_count = 0
         self.report: CallReporter | None = None
         self._connection_id = hub.rng.randbytes(8).hex()
         self._responses_received = 0
-        # Answering.
+        # Incoming calls.
         self.peer_claims: Claims | None = None
         self.results: ConnectionResults | None = None
         self.server = CallServer(offers, self._send_response, self._send_final, hub.clock, listeners, call=DirectCall)
@@ -115,9 +117,10 @@ class DirectLink:
         assert hub.transport is not None
         self._transport = hub.transport
         self._max_frame = self._max_shortcut_frame = hub.peer_frame_bytes
-        """Bytes of a frame; on a shortcut no more than the hub takes."""
+        """The largest frame to send, in bytes. On a shortcut the hub's limit applies too (``_max_shortcut_frame``)."""
         self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
-        """Frames, and between them what the later ones wait for."""
+        """Frames that wait to be sent, each with the request id if it is a response, and futures that block the frames
+        behind them."""
         self._confirmed_changes = 0
         self._backlog_bytes = 0
         self._receivers: dict[str, Callable[[Any], None]] = {
@@ -129,7 +132,7 @@ class DirectLink:
             **{type: self._response_handler(type) for type in RESPONSE_TYPES},
         }
 
-    # What is asked here (broker.spoke.calls.client.Way).
+    # Outgoing calls (the DirectRoute protocol).
 
     def send_request(self, detail: dict[str, Any]) -> bool:
         if self.ended:
@@ -139,25 +142,25 @@ class DirectLink:
             return self._send(self._encode_checked("call.requested", detail, self._max_frame))
         if self._send_on_shortcut(self._encode_checked("call.requested", detail, self._max_shortcut_frame)):
             return True
-        # By way of the hub it would overtake those that wait here.
-        raise ExecutionFailed(f"{detail['operationId']} was not asked: the queue to its spoke is full", retryable=True)
+        # Falling back to the hub would let this call overtake those that wait here.
+        raise ExecutionFailed(f"{detail['operationId']} was not sent: the queue to its spoke is full", retryable=True)
 
     def control(self, type: str, detail: Any) -> None:
         self._queue(encode(type, detail))
 
     @property
     def resume_info(self) -> dict[str, Any]:
-        """How the calls that are asked here are named when they are asked once more."""
+        """The fields of ``again`` that identify this connection when its calls are resumed through the hub."""
         return {"id": self.node_id, "connection": self._connection_id, "heard": self._responses_received}
 
     def _response_handler(self, type: str) -> Callable[[Any], None]:
-        def hears(detail: Any) -> None:
+        def on_response(detail: Any) -> None:
             self._responses_received += 1
             self._calls.on_direct_response(self, type, detail)
 
-        return hears
+        return on_response
 
-    # What is asked of us.
+    # Incoming calls.
 
     @property
     def serves_shortcut(self) -> bool:
@@ -165,7 +168,7 @@ class DirectLink:
         return self.peer.calls_by_shortcut
 
     def granted_operations(self) -> tuple[Operation, ...]:
-        """What the other side may ask: what is offered here, as far as its grant goes."""
+        """Return this spoke's operations that the other spoke's grant allows it to call; none while draining."""
         if self.peer_claims is None or self._owner.draining:
             return ()
         names = self.peer_claims.operations
@@ -173,10 +176,10 @@ class DirectLink:
 
     def _on_requested(self, detail: Any) -> None:
         request_id = request_id_of(detail, "call.requested")
-        claims, life, operation = self.peer_claims, self.results, detail.get("operationId")
+        claims, results, operation = self.peer_claims, self.results, detail.get("operationId")
         if claims is None or not isinstance(operation, str) or operation not in claims.operations:
             self._owner.counts["denied"] += 1
-            message = f"no grant of {self.node_id[:10]}'s that counts now covers {str(operation)[:80]!r}"
+            message = f"{self.node_id[:10]} has no valid grant that covers {str(operation)[:80]!r}"
             self._queue(encode("call.error", error_detail(request_id, "ACCESS_DENIED", message)), request_id)
             return
         offer = self._offers.get(operation)
@@ -191,8 +194,8 @@ class DirectLink:
             self._queue(encode("call.error", busy), request_id)
             return
         stream = offer is not None and offer.streams
-        if life is None or not self._cache.begin_call(life, request_id, operation, stream=stream):
-            return  # it is known already
+        if results is None or not self._cache.begin_call(results, request_id, operation, stream=stream):
+            return  # a duplicate request, or the connection is sealed
         detail["identity"] = {"id": self.node_id, "scopes": list(claims.scopes), "resources": {}}
         detail.pop("again", None)
         self._owner.counts["answered"] += 1
@@ -211,18 +214,18 @@ class DirectLink:
         self.server.on_message("call.credit", detail)
 
     def _send_response(self, type: str, detail: Any) -> bool:
-        """A call's answer, or an item of a stream."""
+        """Send and cache a call's output or a stream item. Return False if the send queue is full."""
         request_id = detail["requestId"]
-        short = self.peer.calls_by_shortcut
-        frame = self._encode_checked(type, detail, self._max_shortcut_frame if short else self._max_frame)
-        asked = None if self.results is None else self.results.calls.get(request_id)
-        if asked is None or not asked.stream:
+        is_shortcut = self.peer.calls_by_shortcut
+        frame = self._encode_checked(type, detail, self._max_shortcut_frame if is_shortcut else self._max_frame)
+        cached = None if self.results is None else self.results.calls.get(request_id)
+        if cached is None or not cached.stream:
             if self.ended:
                 self._cache_final(request_id, frame)
                 return True
-            if asked is not None:
-                self._cache.end_call(asked.connection, request_id, frame)
-            if short:
+            if cached is not None:
+                self._cache.end_call(cached.connection, request_id, frame)
+            if is_shortcut:
                 return self._send_on_shortcut(frame, request_id)
             if not self._send(frame):
                 return False
@@ -230,12 +233,12 @@ class DirectLink:
             return True
         if not self.ended and not self._send(frame):
             return False
-        self._cache.add_item(asked, frame)
-        self._resumer.on_result(asked)
+        self._cache.add_item(cached, frame)
+        self._resumer.on_result(cached)
         return True
 
     def _send_final(self, type: str, detail: Any) -> None:
-        """A call's error, or the end of a stream."""
+        """Cache and send a ``call.error`` or ``call.completed``."""
         request_id = detail["requestId"]
         frame = encode(type, detail)
         self._cache_final(request_id, frame)
@@ -243,18 +246,19 @@ class DirectLink:
             self._queue(frame, request_id)
 
     def _cache_final(self, request_id: str, frame: bytes) -> None:
-        asked = None if self.results is None else self.results.calls.get(request_id)
-        if asked is not None and self._cache.end_call(asked.connection, request_id, frame):
-            self._resumer.on_result(asked)
+        cached = None if self.results is None else self.results.calls.get(request_id)
+        if cached is not None and self._cache.end_call(cached.connection, request_id, frame):
+            self._resumer.on_result(cached)
 
     def _count_sent(self, request_id: str) -> None:
         if self.results is not None:
             self._cache.on_sent(self.results, request_id)
 
-    # Who is there, and what is granted.
+    # Registration and grants.
 
     def send_registration(self) -> None:
-        """``hub.register``: who this is, our own grant, and what the other side's lets it ask."""
+        """Send a ``hub.register`` with this spoke's name, its own grant, and the operations that the other spoke may
+        call."""
         self._announced = self.granted_operations()
         self._hub.set_receive_limit(self.conn, self._hub.peer_frame_bytes)
         registration = Registration(
@@ -265,12 +269,12 @@ class DirectLink:
             max_frame_bytes=self._hub.peer_frame_bytes,
         )
         grant = self._owner.grant_for(self.node_id)
-        shown = {} if grant is None else {"grant": grant}
+        grant_field = {} if grant is None else {"grant": grant}
         detail = {**to_detail(registration), "connection": self._connection_id, "granted": self.peer_claims is not None}
-        self._queue(encode("hub.register", {**detail, **shown}))
+        self._queue(encode("hub.register", {**detail, **grant_field}))
 
     def send_registration_if_changed(self) -> None:
-        """The same, if what may be asked is something else than was told."""
+        """Send a new ``hub.register`` if the operations that the other spoke may call have changed."""
         if self.granted_operations() != self._announced:
             self.send_registration()
 
@@ -280,7 +284,7 @@ class DirectLink:
         if self.results is None:
             self.results = self._resumer.on_link_opened(self, direct.connection)
             if self.results is None:
-                self.close(CloseCode.LIMIT, "this spoke remembers as many direct connections as it may")
+                self.close(CloseCode.LIMIT, "this spoke has reached its limit of recent direct connections")
                 return
         self._max_frame = min(self._hub.peer_frame_bytes, registration.max_frame_bytes or self._max_frame)
         self._max_shortcut_frame = min(self._max_frame, self._hub.max_frame_bytes)
@@ -298,7 +302,7 @@ class DirectLink:
             claims = self._owner.verify_grant(grant, caller=self.node_id)
         except BadGrant as error:
             self._owner.counts[f"refused_{error.reason}"] += 1
-            log.warning("%s shows a grant that does not count: %s", self.node_id[:10], error)
+            log.warning("%s presented an invalid grant: %s", self.node_id[:10], error)
             if self._owner.grant_for(self.node_id) is None:
                 self.close(CloseCode.NOT_ADMITTED, f"not admitted: {error}")
             else:
@@ -331,7 +335,7 @@ class DirectLink:
             self.close(error.close_code, str(error))
 
     def hold_until(self, until: asyncio.Future[None]) -> None:
-        """What is sent from now on waits for that, in order."""
+        """Hold back all frames sent from now on, in order, until the future ``until`` is done."""
         self._backlog.append(until)
         until.add_done_callback(lambda _: self.on_drained())
 
@@ -352,12 +356,12 @@ class DirectLink:
         self.server.on_drained()
 
     def close(self, code: int, reason: str) -> None:
-        """Ends it from this side. Nothing that comes from now on is read."""
+        """Close the connection from this side. Frames that arrive later are ignored."""
         self._hub.peer_connections.close(self.conn, code, reason)
         self._owner.on_link_ended(self, code, reason)
 
     def mark_ended(self) -> None:
-        """It has ended. What runs here goes on: it may be asked for again."""
+        """Record that the connection has ended. Running handlers continue, because their calls may be resumed."""
         self.ended = True
         self._backlog.clear()
         self.server.suspend()
@@ -370,15 +374,18 @@ class DirectLink:
         return frame
 
     def _send_on_shortcut(self, frame: bytes, request_id: str | None = None) -> bool:
-        """A call or its answer overtakes no subscription or offer that this spoke has told the hub of: who subscribes
-        and then starts a job hears its first event. False: there is no room."""
+        """Send or queue a request or response on a shortcut. Return False if the backlog is full.
+
+        The frame waits until the hub has this spoke's earlier changes of subscriptions and operations, so that a
+        program that subscribes and then starts a job receives the job's first event.
+        """
         if self._confirmed_changes != self._hub.changes and self._owner.hub_answers_pings:
             self._confirmed_changes = self._hub.changes
             self.hold_until(self._owner.ping_hub())
         if self._backlog or not self._transport.send(self.conn, [frame], CALLS):
             if self._backlog_bytes + len(frame) > MAX_HELD_CALL_BYTES:
                 return False
-            self._queue(frame, request_id)  # also if the connection has ended, and that is still to be told
+            self._queue(frame, request_id)  # also if the connection has closed and that is not reported yet
         elif request_id is not None and self.results is not None:
             self._cache.on_sent(self.results, request_id)
         return True
@@ -387,7 +394,8 @@ class DirectLink:
         return not self._backlog and self._transport.send(self.conn, [frame], CALLS)
 
     def _queue(self, frame: bytes, request_id: str | None = None) -> None:
-        """One that waits for room, in order. ``requestId``: it is an answer."""
+        """Send a frame, or append it to the backlog if the connection is full. ``request_id`` is given if the frame is
+        a response."""
         if self.ended:
             return
         if self._send(frame):
@@ -397,4 +405,4 @@ class DirectLink:
         self._backlog.append((frame, request_id))
         self._backlog_bytes += len(frame)
         if self._backlog_bytes > MAX_BACKLOG_BYTES:
-            self.close(CloseCode.SLOW_CONSUMER, "this spoke does not read what it is answered")
+            self.close(CloseCode.SLOW_CONSUMER, "this spoke does not read its responses")

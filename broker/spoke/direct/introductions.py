@@ -1,8 +1,4 @@
-"""What a hub says of introductions, read into frozen values, and which of two connections stays.
-
-A detail is wholly right or refused: FrameError 24. Not here: what follows from it (directs.py), and grants
-(protocol/access/grants.py).
-"""
+"""A spoke's view of the hub's introductions, and the rule that picks one of two connections to the same peer."""
 
 from __future__ import annotations
 
@@ -14,12 +10,14 @@ from broker.protocol.topics.positions import MAX_ID_CHARS
 __all__ = ["SIMULTANEOUS_DIAL_WINDOW", "Introduction", "keep_newer", "parse_introduction"]
 
 SIMULTANEOUS_DIAL_WINDOW: Final = 3.0
-"""Seconds. Of two connections that are further apart the older one is from before something broke."""
+"""Seconds within which two connections count as dialled simultaneously. If they are further apart, the older one is
+presumed broken."""
 MAX_REASON: Final = 300
 
 
 class Introduction(NamedTuple):
-    """Another spoke: where it is, and what the hub lets one of the two ask the other. ``grant`` None: it is over."""
+    """Another spoke's addresses and the hub's grant for calls between the two. A ``grant`` of None revokes the
+    introduction."""
 
     node_id: str
     name: str | None
@@ -27,16 +25,17 @@ class Introduction(NamedTuple):
     relays: tuple[str, ...]
     grant: dict[str, Any] | None
     now: float
-    """The hub's clock, Unix milliseconds."""
+    """The hub's clock when it sent the introduction, in Unix milliseconds."""
     ref: str
-    """Of the one that is asked: what to answer with."""
+    """The id that the callee must quote in its reply to the hub."""
     reason: str
     shortcut: bool = False
-    """No program has asked for it (shortcuts.py)."""
+    """Whether the introduction is for an automatic direct connection, which no program asked for."""
 
 
 def parse_introduction(detail: Any) -> Introduction:
-    """Reads a ``hub.introduce``, or the answer to a call of that name."""
+    """Parse a ``hub.introduce`` message, or the result of a ``hub.introduce`` call. Raise FrameError if it is
+    malformed."""
     if isinstance(detail, dict) and "grant" in detail and detail["grant"] is None:
         revocation = RevocationMessage.read(detail)
         return Introduction(revocation.id, None, (), (), None, 0.0, "", str(revocation.reason)[:MAX_REASON])
@@ -48,8 +47,11 @@ def parse_introduction(detail: Any) -> Introduction:
 
 
 def keep_newer(me: str, other: str, *, older: tuple[bool, float], newer: tuple[bool, float]) -> bool:
-    """Of two connections between the same spokes, each given as (whether this side dialled it, when it was there): when
-    both sides dialled at once, the one that the smaller NodeId dialled stays. Both sides come to the same answer."""
+    """Return whether the newer of two connections between the spokes ``me`` and ``other`` is the one to keep.
+
+    Each connection is given as (whether this side dialled it, when it opened). If both sides dialled simultaneously,
+    the one dialled by the smaller NodeId is kept, so that both make the same choice.
+    """
     if older[0] == newer[0] or newer[1] - older[1] > SIMULTANEOUS_DIAL_WINDOW:
         return True
     return newer[0] == (me < other)

@@ -1,9 +1,9 @@
-"""Direct connections with other spokes: how they come about and end, and which calls go there.
+"""Opens and closes a spoke's direct connections, and chooses which calls use them.
 
-The side that asks the hub dials at once and the other one a moment later, so that each opens its NAT for the other; one
-connection stays (introductions.py). When it ends, its calls go on by way of the hub.
+The spoke that asked for the introduction dials immediately and the other a moment later, so that each opens its NAT for
+the other; one connection is kept (introductions.py). When it ends, its calls resume through the hub.
 
-Not here: what is said on a connection (connection.py), and with whom there may be one (introduced.py).
+connection.py implements one connection, and peers.py tracks the peers and their grants.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ __all__ = ["DirectManager", "Neighbour"]
 log = logging.getLogger("broker.spoke")
 
 REGISTER_TIMEOUT: Final = 10.0
-"""Seconds for a connection to bring its ``hub.register``."""
-DUPLICATE_REASON: Final = "another connection between these spokes stays"
+"""Seconds within which a new direct connection must deliver its ``hub.register``."""
+DUPLICATE_REASON: Final = "these spokes already have another connection"
 
 
 class Neighbour(NamedTuple):
-    """Another spoke to which there is a direct connection, and what can be called there."""
+    """Another spoke to which this one has a direct connection: its NodeId, its name, and the ids of the operations that
+    can be called there."""
 
     node_id: str
     name: str | None
@@ -49,7 +50,7 @@ class Neighbour(NamedTuple):
 
 
 class DirectManager(Component):
-    """All of a spoke's. It is the host of their connections (broker.spoke.link.connections.Host)."""
+    """The spoke component that owns all direct connections, as their `ConnectionHandler` and `DirectLinkOwner`."""
 
     def __init__(
         self,
@@ -65,46 +66,51 @@ class DirectManager(Component):
         self.resumer = CallResumer(offers, link.clock)
         self.peers = DirectPeers(link, calls, dial=self._dial, on_change=self.update_routes)
         self.counts = self.peers.counts
-        """Beside what peers count: calls ``answered`` and ``denied`` here."""
-        self._take: Acceptor = link.peer_connections.acceptor_for(self)
+        """The counters of `DirectPeers`, to which connections add the direct calls that were ``answered`` and
+        ``denied``."""
+        self._accept: Acceptor = link.peer_connections.acceptor_for(self)
         self._links: dict[int, DirectLink] = {}
         self.explicit_routes: dict[str, list[DirectLink]] = {}
+        """The connections that the program asked for, by the ids of the operations that can be called on them."""
         self.shortcut_routes: dict[str, DirectLink] = {}
-        """By operation: connections that the program has asked for, and shortcuts."""
+        """The automatic direct connection of each operation that has one."""
         self.hub_answers_pings = False
         self._pings: deque[asyncio.Future[None]] = deque()
         self.controls = {"hub.introduce": self.peers.on_introduce, "hub.pong": self._on_pong}
 
-    # What the program wants.
+    # Requests of the program.
 
     async def connect(self, spoke: str, timeout: float) -> Neighbour:
-        """A connection with a spoke (its name or NodeId) from now on."""
+        """Connect directly to the spoke with this name or NodeId, and keep the connection. Raise Unreachable after
+        ``timeout`` seconds."""
         try:
             async with asyncio.timeout(timeout):
                 peer = await self.peers.introduce(spoke, timeout)
                 await self.peers.wait_usable(peer)
         except TimeoutError:
-            why = f"no direct connection with {spoke} within {timeout:g} s; calls go by way of the hub"
-            raise Unreachable(why) from None
+            message = f"no direct connection with {spoke} within {timeout:g} s; calls go through the hub"
+            raise Unreachable(message) from None
         self.peers.keep_connected(peer)
         return _neighbour(peer)
 
     def disconnect(self, spoke: str) -> None:
-        """Ends the direct connection with a spoke (its name or NodeId), if there is one."""
+        """Close the direct connection to the spoke with this name or NodeId, if there is one."""
         for peer in self.peers.find(spoke):
-            self.peers.drop(peer, CloseCode.NORMAL, "not wanted any more")
+            self.peers.drop(peer, CloseCode.NORMAL, "the program closed the direct connection")
 
     def neighbours(self) -> list[Neighbour]:
         return [_neighbour(peer) for peer in self.peers.by_id.values() if peer.usable]
 
     def find_route(self, operation: str, *, stream: bool = False) -> DirectLink | None:
-        """The least busy connection with a spoke that offers it. Items come from a subscription, one answer from
-        anything else; whoever wants it otherwise asks the hub."""
+        """Return the least busy explicitly requested connection that provides ``operation``, or None to use the hub.
+
+        The operation's kind must match: ``stream`` for a subscription, and a single response for the other kinds.
+        """
         links = self.explicit_routes.get(operation) if self.explicit_routes else None
         if links is None:
             return None
-        fit = [one for one in links if (one.operations[operation] == "subscription") is stream]
-        return min(fit, key=lambda one: len(one.in_flight), default=None)
+        matching = [one for one in links if (one.operations[operation] == "subscription") is stream]
+        return min(matching, key=lambda one: len(one.in_flight), default=None)
 
     def update_routes(self) -> None:
         self.explicit_routes.clear()
@@ -119,10 +125,11 @@ class DirectManager(Component):
                     dict.fromkeys(peer.shortcut_active.intersection(peer.operations), peer.link)
                 )
 
-    # What connections ask, and tell.
+    # Services and callbacks for connections.
 
     def ping_hub(self) -> asyncio.Future[None]:
-        """Done when the hub has all that it was told so far, or is gone."""
+        """Ping the hub, and return a future that completes when it has handled all earlier messages or has
+        disconnected."""
         self._pings.append(done := asyncio.get_running_loop().create_future())
         self.hub.control("hub.ping", {})
         return done
@@ -141,12 +148,12 @@ class DirectManager(Component):
         return self.peers.verify_grant(grant, caller=caller)
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
-        """Our own, for calls there."""
+        """Return this spoke's own grant for calls to ``node_id``, or None if it has none."""
         peer = self.peers.by_id.get(node_id)
         return None if peer is None else peer.grant
 
     def on_peer_registered(self, node_id: str) -> None:
-        """Something else can be called there than before."""
+        """Update routes, name and grant timers after a direct peer has sent a ``hub.register``."""
         self.update_routes()
         if (peer := self.peers.by_id.get(node_id)) is not None:
             if peer.link is not None:
@@ -155,30 +162,34 @@ class DirectManager(Component):
             peer.signal()
 
     def on_peer_error(self, node_id: str, message: str) -> None:
-        """The other side complains, about our grant as a rule."""
+        """Record a direct peer's ``hub.error``, usually a rejection of this spoke's grant, as the reason why connecting
+        failed."""
         if (peer := self.peers.by_id.get(node_id)) is not None and not peer.usable:
             peer.failure = Refused(f"{peer} refuses: {message}", reason=message)
             peer.signal()
 
     # Connections.
 
-    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        """It was introduced, or brings a grant: this spoke may have forgotten, and the hub be gone."""
+    def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
+        """Return an acceptor if the connecting spoke was introduced or presents a valid grant, and otherwise None.
+
+        A grant alone is enough because this spoke may have forgotten the introduction while the hub is unreachable.
+        """
         if node_id in self.peers.by_id:
-            return self._take
-        grant = None if said is None else RegistrationCredentials.read_leniently(said).grant
+            return self._accept
+        grant = None if registration is None else RegistrationCredentials.read_leniently(registration).grant
         if grant is None or not self.hub.options.introduced or self.draining:
             return None
         try:
             claims = self.peers.verify_grant(grant, caller=node_id)
         except BadGrant as error:
             self.counts[f"refused_{error.reason}"] += 1
-            log.warning("%s shows a grant that does not count: %s", node_id[:10], error)
+            log.warning("%s presented an invalid grant: %s", node_id[:10], error)
             return None
-        return self._take if self.peers.add_from_grant(node_id, claims) else None
+        return self._accept if self.peers.add_from_grant(node_id, claims) else None
 
     def _dial(self, peer: DirectPeer) -> None:
-        """Unless there is a connection, or will be."""
+        """Dial a peer, unless it has been dropped, is connected or is being dialled."""
         if not self.peers.is_current(peer) or peer.link is not None or peer.token or self.hub.endpoint is None:
             return
         try:
@@ -193,7 +204,7 @@ class DirectManager(Component):
         if peer is not None and token == peer.token:
             peer.token = 0
         older = None if peer is None else peer.link
-        # Of a connection that is dialled the other side knows nothing as long as nothing is said on it.
+        # The peer does not see a dialled connection until something is sent on it, so it can be dropped safely.
         if peer is None or (dialled and older is not None and older.registered):
             self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
             return
@@ -233,11 +244,11 @@ class DirectManager(Component):
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if (link := self._links.pop(conn, None)) is not None:
-            live = not link.ended  # else this side ended it, and may have been introduced anew since
+            live = not link.ended  # otherwise this side closed it, and there may be a new introduction since
             self.on_link_ended(link, code, reason, gone=remote and code == CloseCode.GOING_AWAY)
             banned = live and remote and code == CloseCode.BANNED
             if banned and (peer := self.peers.by_id.get(link.node_id)) is not None:
-                self.peers.drop(peer, CloseCode.BANNED, reason)  # it was told so by the hub
+                self.peers.drop(peer, CloseCode.BANNED, reason)  # the peer closed it on the hub's instruction
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         for peer in self.peers.by_id.values():
@@ -246,11 +257,14 @@ class DirectManager(Component):
                 if kind == "refused":
                     peer.failure = Refused(f"{peer} refused: {message}", close_code=code or 0, reason=message)
                 else:
-                    peer.failure = Unreachable(f"{peer} did not answer: {message}; calls go by way of the hub")
+                    peer.failure = Unreachable(f"{peer} did not answer: {message}; calls go through the hub")
                 peer.signal()
 
     def on_link_ended(self, link: DirectLink, code: int | None, reason: str, *, gone: bool = False) -> None:
-        """Its calls go by way of the hub. ``gone``: the other side has stopped, and will not ask for what it asked."""
+        """Clean up after a direct connection, and resume its outgoing calls through the hub.
+
+        ``gone`` means that the other spoke has stopped and will not resume its own calls.
+        """
         if link.ended:
             return
         link.mark_ended()
@@ -270,13 +284,14 @@ class DirectManager(Component):
         self.calls.on_route_lost(link, link.resume_info if self.peers.hub_introduces else None)
 
     def on_caller_gone(self, node_id: str) -> None:
-        """One that has a shortcut here has left the hub. What it asked ends with its connection, as at the hub."""
+        """Handle a shortcut caller's disconnect from the hub: its calls are cancelled when its connection ends, as they
+        would be at the hub."""
         self.resumer.on_caller_gone(node_id)
         if (peer := self.peers.by_id.get(node_id)) is not None and peer.calls_by_shortcut:
             peer.left_hub, peer.inbound_until = True, 0.0
             self.peers.check_grants(peer)
 
-    # Life.
+    # Lifecycle.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.peers.on_hub_up(hub.registration, hub.node_id)
@@ -294,13 +309,14 @@ class DirectManager(Component):
             await link.server.finish(0)
 
     def on_offers_changed(self) -> None:
-        """This spoke offers something else than before, or nothing any more."""
+        """Tell all direct peers about a change in the operations that this spoke provides."""
         for link in list(self._links.values()):
             if link.registered and not link.ended:
                 link.send_registration_if_changed()
 
     async def finish(self, timeout: float) -> int:
-        """As `Answers.finish`, of all connections. Nobody is let in from now on."""
+        """Stop admitting peers, and wait for the handlers of all direct connections as `CallServer.finish` does. Return
+        the number cancelled."""
         self.peers.stopping = True
         self.on_offers_changed()
         return sum(await asyncio.gather(*(link.server.finish(timeout) for link in self._links.values())))
@@ -312,7 +328,7 @@ class DirectManager(Component):
     def close(self) -> None:
         self.peers.stopping = True
         for peer in list(self.peers.by_id.values()):
-            self.peers.drop(peer, CloseCode.GOING_AWAY, "the spoke stops")
+            self.peers.drop(peer, CloseCode.GOING_AWAY, "the spoke is stopping")
         self.resumer.close()
 
 

@@ -1,9 +1,10 @@
-"""Other spokes that the hub has introduced: who they are, what they and we are granted, and until when.
+"""The spokes that the hub has introduced to this one, with the grants in both directions and their expiry.
 
-Whoever wants to call another one directly asks the hub (``hub.introduce``), which tells both where the other is. Grants
-are renewed at half of their life while there is a hub. Without one they count to their end, and so does the connection.
+A spoke that wants to call another directly asks the hub (``hub.introduce``), which gives each the other's addresses.
+Grants are renewed halfway through their lifetime while a hub is connected. Without a hub, a grant and its connection
+last until the grant expires.
 
-Not here: connections (directs.py), and who is introduced to whom (hub/spokes/introductions.py).
+manager.py owns the connections; the hub's side is hub/spokes/introductions.py.
 """
 
 from __future__ import annotations
@@ -41,27 +42,29 @@ __all__ = ["DIAL_TIMEOUT", "DirectPeer", "DirectPeers"]
 log = logging.getLogger("broker.spoke")
 
 MAX_PEERS: Final = 64
-"""Other spokes at a time, in both directions together."""
+"""Maximum number of direct peers of one spoke, callers and callees together."""
 MAX_SHORTCUTS: Final = 32
-"""With so many there is no further shortcut: the rest is for those that programs ask for."""
+"""Number of direct peers at which no further shortcut is set up, leaving the rest for connections that programs ask
+for."""
 HEAD_START: Final = 0.15
-"""Seconds that the asking side has before the other dials too: where nothing is in the way, one dial is enough."""
+"""Seconds that the callee waits before it dials too. If no NAT is in the way, the caller's dial has
+succeeded by then."""
 DIAL_TIMEOUT: Final = 10.0
 EXPIRY_MARGIN_MS: Final = 1_000
-"""Milliseconds before its grant's end in which nothing new is asked on a connection."""
+"""Milliseconds before a grant's expiry during which no new call is sent under it."""
 INITIAL_BACKOFF, MAX_BACKOFF = 0.5, 30.0
-"""Seconds between attempts to have a lost connection again, with full jitter."""
+"""The initial and maximum backoff, in seconds, between attempts to restore a direct connection."""
 RENEWAL_SPREAD: Final = 1.0
-"""Seconds over which spokes that have a hub again renew their grants."""
+"""Seconds over which spokes randomly spread their grant renewals after reconnecting to a hub."""
 MAX_REVOKED: Final = 1_024
-"""NodeIds whose grants were taken back, those that count longest. They are here for minutes."""
+"""Maximum number of revoked NodeIds that are remembered; the one whose grants expire first is evicted."""
 CLOSE_LINGER: Final = 1.5
-"""Seconds that the extension takes to end a connection at most, with what was still to be said."""
-EXPIRED_REASON: Final = "not admitted: the grant has ended"
+"""Maximum seconds that the extension takes to send a connection's remaining data and close it."""
+EXPIRED_REASON: Final = "not admitted: the grant has expired"
 
 
 class DirectPeer:
-    """One that was introduced."""
+    """Another spoke that the hub has introduced: its addresses, grants, connection and renewal state."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -70,23 +73,25 @@ class DirectPeer:
         self.relays: tuple[str, ...] = ()
         self.grant: dict[str, Any] | None = None
         self.claims: Claims | None = None
-        """What we may ask it, as the hub signed it and as it is read."""
+        """The verified content of ``grant``, the hub's signed permission for this spoke to call the peer."""
         self.inbound_until = 0.0
-        """Until when it may ask us, as the hub has said: the door is open for it so long."""
+        """The hub time, in Unix milliseconds, until which the peer may call this spoke and is therefore admitted."""
         self.link: DirectLink | None = None
         self.token = 0
-        """Of a dial that is under way."""
+        """The token of the dial in progress, or 0 if there is none."""
         self.wanted = False
-        """The program wants a connection."""
+        """Whether the program currently wants the connection, so that its grant is renewed and it is redialled."""
         self.explicit = False
-        """It has ever said so: all that the grant covers goes there."""
+        """Whether the program has ever asked for this connection, so that all granted operations use it."""
         self.shortcut_allowed = self.shortcut_active = frozenset[str]()
-        """Else, of a shortcut there: what the hub lets go that way, and what of it does."""
+        """The operations for which the hub allows a shortcut to this peer. ``shortcut_active`` has those that use it
+        already."""
         self.calls_by_shortcut = self.left_hub = False
-        """It calls here by a shortcut; the hub has lost it since."""
+        """Whether the peer calls this spoke over a shortcut. ``left_hub`` is set if it has since disconnected from the
+        hub."""
         self.attempt = 0
         self.renew_at = math.inf
-        """When the hub is asked again."""
+        """The hub time, in Unix milliseconds, at which to request a new introduction."""
         self.failure: BaseException | None = None
         self.change = asyncio.Event()
         self.timer: Timer | None = None
@@ -106,19 +111,21 @@ class DirectPeer:
 
     @property
     def usable(self) -> bool:
-        """Whether it can be asked something."""
+        """Whether this spoke can call the peer now: it is connected, and has accepted an unexpired grant."""
         return self.link is not None and self.link.accepted and self.claims is not None
 
     @property
     def operations(self) -> tuple[str, ...]:
-        """What it can be asked: what it says, as far as the hub's grant goes, since it may say anything."""
+        """The operations that can be called at the peer: those that it announces, limited to the grant because it could
+        announce anything."""
         if self.link is None or self.claims is None:
             return ()
         return tuple(id for id in self.link.operations if id in self.claims.operations)
 
 
 class DirectPeers:
-    """All of them. ``dial`` makes a connection, ``changed`` is told when something else can be called than before."""
+    """The table of a spoke's direct peers. ``dial`` opens a connection, and ``on_change`` is called when the callable
+    operations change."""
 
     def __init__(
         self,
@@ -131,13 +138,13 @@ class DirectPeers:
         self._link, self._calls = link, calls
         self._dial, self._on_change = dial, on_change
         self.counts: Counter[str] = Counter()
-        """Grants ``refused_...`` by their reason, and connections that the hub has ended (``cut``)."""
+        """Counters of refused grants (``refused_<reason>``) and of connections that the hub revoked (``cut``)."""
         self.stopping = False
         self.hub_introduces = False
-        """Whether the hub makes introductions, and knows ``again``."""
+        """Whether the hub supports introductions and resumed calls."""
         self.by_id: dict[str, DirectPeer] = {}
         self._revoked: dict[str, float] = {}
-        """Whom the hub took back, and when the last of its grants ends."""
+        """The NodeIds that the hub has revoked, each with the expiry of its last known grant."""
         self._hubs: tuple[str, ...] = ()
         self._hub_time, self._hub_time_at = 0.0, 0.0
 
@@ -146,11 +153,11 @@ class DirectPeers:
         return self._link.endpoint.node_id if self._link.endpoint is not None else ""
 
     def find(self, spoke: str) -> list[DirectPeer]:
-        """By name or NodeId."""
+        """Return the peers whose name or NodeId is ``spoke``."""
         return [one for one in self.by_id.values() if spoke in (one.node_id, one.name)]
 
     def is_current(self, peer: DirectPeer) -> bool:
-        """Whether it is still one of them."""
+        """Return whether this peer object is still in the table, and has not been dropped or replaced."""
         return self.by_id.get(peer.node_id) is peer
 
     def has_capacity(self, node_id: str, *, shortcut: bool) -> bool:
@@ -159,7 +166,7 @@ class DirectPeers:
     # The hub.
 
     def on_hub_up(self, hub: Registration, node_id: str) -> None:
-        """It is told with whom there are connections, so that it can say who of them must not be."""
+        """Report the direct peers to a newly connected hub, so that it can revoke them, and schedule grant renewals."""
         self._hubs = tuple(dict.fromkeys((node_id, *hub.hubs)))
         self.hub_introduces = DIRECT in hub.capabilities
         if self.hub_introduces and self.by_id:
@@ -169,60 +176,67 @@ class DirectPeers:
                 self._renew_in(peer, self._link.rng.uniform(0, RENEWAL_SPREAD))
 
     def on_introduce(self, detail: Any) -> None:
-        """Somebody may call us directly, or must not any more."""
-        said = parse_introduction(detail)
-        if said.grant is None:
-            self.revoke(said.node_id, f"the hub says that this is over: {said.reason}")
+        """Handle ``hub.introduce``: accept or refuse a spoke that wants to call this one directly, or drop a revoked
+        peer."""
+        introduction = parse_introduction(detail)
+        if introduction.grant is None:
+            self.revoke(introduction.node_id, f"the hub revoked the direct connection: {introduction.reason}")
             return
-        self._set_hub_time(said.now)
+        self._set_hub_time(introduction.now)
         try:
-            until = self._check_introduction(said)
+            until = self._check_introduction(introduction)
         except BadGrant as error:
             self.counts[f"refused_{error.reason}"] += 1
-            self._link.control("hub.introduced", {"ref": said.ref, "refused": str(error)})
+            self._link.control("hub.introduced", {"ref": introduction.ref, "refused": str(error)})
             return
-        self._revoked.pop(said.node_id, None)
-        peer = self._add_or_update(said)
-        peer.inbound_until, peer.calls_by_shortcut, peer.left_hub = max(peer.inbound_until, until), said.shortcut, False
+        self._revoked.pop(introduction.node_id, None)
+        peer = self._add_or_update(introduction)
+        peer.inbound_until, peer.calls_by_shortcut, peer.left_hub = (
+            max(peer.inbound_until, until),
+            introduction.shortcut,
+            False,
+        )
         self._update_allow_list()
-        self._link.control("hub.introduced", {"ref": said.ref, **self.own_addresses()})
+        self._link.control("hub.introduced", {"ref": introduction.ref, **self.own_addresses()})
         self.check_grants(peer)
         self._link.clock.call_later(HEAD_START, self._dial, peer)
 
-    def _check_introduction(self, said: Introduction) -> int:
-        """Until when its grant counts. BadGrant says why this introduction is not taken."""
+    def _check_introduction(self, introduction: Introduction) -> int:
+        """Return the expiry of an incoming introduction's grant, or raise BadGrant with the reason for refusing it."""
         if not self._link.options.introduced:
-            raise BadGrant("takes_none", "it takes no introductions (SpokeOptions.direct)")
+            raise BadGrant("takes_none", "it does not accept direct connections (SpokeOptions.direct)")
         if self.stopping:
             raise BadGrant("stopping", "it is about to stop")
-        if not self.has_capacity(said.node_id, shortcut=said.shortcut):
+        if not self.has_capacity(introduction.node_id, shortcut=introduction.shortcut):
             raise BadGrant("limit", f"it has {len(self.by_id)} direct connections, which is the limit")
-        return self.verify_grant(said.grant, caller=said.node_id).until
+        return self.verify_grant(introduction.grant, caller=introduction.node_id).until
 
     async def introduce(self, spoke: str, timeout: float) -> DirectPeer:
-        """Asks the hub. CallError is its refusal, or the other spoke's."""
+        """Ask the hub for an introduction to ``spoke`` and return the peer. Raise CallError if the hub or that spoke
+        refuses."""
         if self._link.transport is None:
             raise Closed("the spoke was closed, or has not started")
         if self._link.endpoint is None:
-            raise Unreachable("direct connections need iroh; calls go by way of the hub")
+            raise Unreachable("direct connections need iroh; calls go through the hub")
         if not self._link.up or not self.hub_introduces:
-            raise ExecutionFailed("there is no hub now that makes introductions", retryable=not self._link.up)
+            raise ExecutionFailed("no hub that supports direct connections is connected", retryable=not self._link.up)
         if len(self.by_id) >= MAX_PEERS and not self.find(spoke):
             raise ExecutionFailed(f"{MAX_PEERS} direct connections are the limit", retryable=True)
         input = {"spoke": spoke, **self.own_addresses()}
-        said = parse_introduction(await self._calls.call("hub.introduce", input, timeout=timeout, parent=None))
-        return self.accept_grant(said, explicit=True)
+        introduction = parse_introduction(await self._calls.call("hub.introduce", input, timeout=timeout, parent=None))
+        return self.accept_grant(introduction, explicit=True)
 
-    def accept_grant(self, said: Introduction, *, explicit: bool = False) -> DirectPeer:
-        """The hub lets this spoke call another, which is dialled if need be. ExecutionFailed."""
-        self._set_hub_time(said.now)
+    def accept_grant(self, introduction: Introduction, *, explicit: bool = False) -> DirectPeer:
+        """Store the hub's grant for calling another spoke, and dial it if necessary. Raise ExecutionFailed if the grant
+        is invalid."""
+        self._set_hub_time(introduction.now)
         try:
-            claims = read(said.grant, self._hubs, ext.verify)
-            check(claims, caller=self.own_node_id, callee=said.node_id, now=self.hub_time())
+            claims = read(introduction.grant, self._hubs, ext.verify)
+            check(claims, caller=self.own_node_id, callee=introduction.node_id, now=self.hub_time())
         except BadGrant as error:
-            raise ExecutionFailed(f"the hub gave a grant that does not count: {error}") from None
-        peer = self._add_or_update(said)
-        peer.grant, peer.claims, peer.failure = said.grant, claims, None
+            raise ExecutionFailed(f"the hub issued an invalid grant: {error}") from None
+        peer = self._add_or_update(introduction)
+        peer.grant, peer.claims, peer.failure = introduction.grant, claims, None
         peer.explicit |= explicit
         self._on_change()
         self._update_allow_list()
@@ -234,10 +248,10 @@ class DirectPeers:
         return peer
 
     async def wait_usable(self, peer: DirectPeer) -> None:
-        """Returns when it can be asked something. Raises what stands in the way: Refused, Unreachable."""
+        """Wait until ``peer`` can be called. Raise Refused or Unreachable if connecting fails."""
         while not peer.usable:
             if not self.is_current(peer):
-                raise peer.failure or Refused(f"{peer} is not to be connected with any more")
+                raise peer.failure or Refused(f"the direct connection to {peer} was closed or revoked")
             if peer.failure is not None and not peer.token and peer.link is None:
                 raise peer.failure
             await peer.change.wait()
@@ -250,7 +264,8 @@ class DirectPeers:
     # Grants.
 
     def verify_grant(self, grant: Any, *, caller: str) -> Claims:
-        """What a grant says, if ``caller`` may show it here now. BadGrant."""
+        """Return the claims of a grant that ``caller`` presents. Raise BadGrant unless it is currently valid for calls
+        to this spoke."""
         claims = read(grant, self._hubs, ext.verify)
         check(claims, caller=caller, callee=self.own_node_id, now=self.hub_time())
         return claims
@@ -259,20 +274,24 @@ class DirectPeers:
         self._hub_time, self._hub_time_at = now, self._link.clock.monotonic()
 
     def hub_time(self) -> float:
-        """The hub's clock in milliseconds, as it was last told: grants are by that."""
+        """Return the hub's clock in Unix milliseconds, extrapolated from its last report. Grants expire by
+        that clock."""
         if not self._hub_time:
             return self._link.clock.time() * 1000
         return self._hub_time + (self._link.clock.monotonic() - self._hub_time_at) * 1000
 
-    # Who is one of them.
+    # The peer table.
 
-    def _add_or_update(self, said: Introduction) -> DirectPeer:
-        peer = self.by_id.get(said.node_id) or self.by_id.setdefault(said.node_id, DirectPeer(said.node_id))
-        peer.name, peer.addrs, peer.relays = said.name or peer.name, said.addrs, said.relays
+    def _add_or_update(self, introduction: Introduction) -> DirectPeer:
+        peer = self.by_id.get(introduction.node_id) or self.by_id.setdefault(
+            introduction.node_id, DirectPeer(introduction.node_id)
+        )
+        peer.name, peer.addrs, peer.relays = introduction.name or peer.name, introduction.addrs, introduction.relays
         return peer
 
     def add_from_grant(self, node_id: str, claims: Claims) -> bool:
-        """One that brings a grant, of which the hub has not told us. False: there is no room, or it was cut."""
+        """Add a peer that presents a valid grant without an introduction. Return False if the table is full or the
+        grant was revoked."""
         if len(self.by_id) >= MAX_PEERS or claims.until <= self._revoked.get(node_id, 0):
             return False
         peer = self.by_id[node_id] = DirectPeer(node_id)
@@ -281,24 +300,24 @@ class DirectPeers:
         return True
 
     def _update_allow_list(self) -> None:
-        """Lets those in that were introduced, and whoever may be let in anyway."""
+        """Configure the endpoint to admit the current peers, and everyone if the spoke listens (``accept``)."""
         if (endpoint := self._link.endpoint) is not None:
             endpoint.admit(open=self._link.options.accept, allow=list(self.by_id), deny=[])
 
     def drop(self, peer: DirectPeer, code: int, reason: str) -> None:
-        """It is none any more, and has no connection."""
+        """Remove a peer from the table and close its connection with this code and reason."""
         self.by_id.pop(peer.node_id, None)
         peer.wanted, peer.grant, peer.claims = False, None, None
         peer.failure = peer.failure or Refused(reason, close_code=code, reason=reason)
         peer.stop()
         if peer.link is not None:
             peer.link.close(code, reason)
-        # Not at once: that would end the connection before the other side has heard why.
+        # Removing the peer from the allow list now would cut the connection before the close reason has arrived.
         self._link.clock.call_later(CLOSE_LINGER, self._update_allow_list)
         peer.signal()
 
     def revoke(self, node_id: str, reason: str) -> None:
-        """It must not call here any more, whatever grant it shows, unless the hub introduces it anew."""
+        """Drop a peer and reject its existing grants, until the hub introduces it again."""
         if (peer := self.by_id.get(node_id)) is not None:
             theirs = peer.link.peer_claims if peer.link is not None else None
             self._revoked[node_id] = max(peer.inbound_until, theirs.until if theirs is not None else 0)
@@ -307,10 +326,10 @@ class DirectPeers:
         if len(self._revoked) > MAX_REVOKED:
             del self._revoked[min(self._revoked, key=self._revoked.__getitem__)]
 
-    # Time.
+    # Expiry and renewal.
 
     def keep_connected(self, peer: DirectPeer) -> None:
-        """Its grant is to be renewed, and its connection made again, until it is dropped."""
+        """Keep renewing the grant for ``peer`` and restoring its connection, until it is dropped."""
         peer.wanted, peer.attempt = True, 0
         if peer.claims is not None:
             peer.renew_at = peer.claims.until - peer.claims.lifetime_ms / 2
@@ -325,7 +344,7 @@ class DirectPeers:
         self.check_grants(peer)
 
     def check_grants(self, peer: DirectPeer) -> None:
-        """What is over ends, what will be soon is renewed. Comes again when there is something to do."""
+        """Expire a peer's grants, start a renewal if one is due, and set a timer for the next such check."""
         if not self.is_current(peer):
             return
         now, link = self.hub_time(), peer.link
@@ -354,13 +373,14 @@ class DirectPeers:
             peer.timer = self._link.clock.call_later(seconds, self.check_grants, peer)
 
     def _start_renewal(self, peer: DirectPeer) -> None:
-        """For a new grant, and for a connection if there is none."""
+        """Start a task that renews the grant for ``peer`` and reconnects to it, unless one is running."""
         peer.renew_at = math.inf
         if peer.renewal is None:
             peer.renewal = asyncio.create_task(self._renew(peer), name=f"broker-direct-{peer}")
 
     async def _renew(self, peer: DirectPeer) -> None:
-        """The last grant counts to its end, also while there is no hub to ask."""
+        """Renew a peer's grant and connection, and schedule the next renewal or a retry. Without a hub, redial with the
+        existing grant."""
         try:
             async with asyncio.timeout(DIAL_TIMEOUT):
                 if self._link.up or peer.claims is None:

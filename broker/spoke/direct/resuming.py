@@ -1,8 +1,8 @@
-"""Calls that came over a direct connection and are asked again by way of the hub: each goes on where it was.
+"""The callee's side of resuming calls through the hub after their direct connection has ended.
 
-One that never came begins. Of any other its caller gets what it has not heard: the answer that it had, or the one that
-it will have; of a stream the items from there on, and its end. Not here: what is remembered and for how long
-(protocol/calls/result_cache.py), and who asks again (calls.py).
+A call whose request never arrived starts now. For any other, the caller receives what it missed: the cached or future
+result of a call, or the remaining items and the end of a stream. protocol/calls/result_cache.py defines what is cached,
+and spoke/calls/client.py is the caller's side.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from broker.spoke.calls.server import CallServer, unknown_result_error, unknown_
 __all__ = ["CallResumer"]
 
 PREFETCH_ITEMS: Final = 4
-"""Items of a stream that are made before they are wanted. One at a time takes twice as long; each waits here, and may
-be as large as a frame."""
+"""Number of items that a resumed stream produces ahead of demand. One at a time takes twice as long; each is buffered
+and can be as large as a frame."""
 
 
 class ResumableLink(Protocol):
@@ -47,55 +47,60 @@ class ResumableLink(Protocol):
 
 
 class CallResumer:
-    """The memory of one spoke."""
+    """The owner of a spoke's result cache. It serves resumed calls from the cache and from the handlers that are still
+    running."""
 
     def __init__(self, offers: Mapping[str, Offer], clock: Clock) -> None:
         self._offers, self._clock = offers, clock
         self.cache = ResultCache()
         self.counts = {"resumed": 0, "forgotten": 0}
-        """Calls that were asked again here, and those that were not after their connection's end, and were stopped."""
+        """Counters of the calls that were ``resumed`` here, and of those cancelled because nobody resumed them
+        (``forgotten``)."""
         self._links: dict[ConnectionResults, ResumableLink] = {}
         self._waiting: dict[CallResults, asyncio.Future[None]] = {}
 
-    def on_link_opened(self, link: ResumableLink, word: str) -> ConnectionResults | None:
-        """A caller has said what it calls its connection. None: there is no room for one more."""
-        if (life := self.cache.open(link.node_id, word)) is not None:
-            self._links[life] = link
-        return life
+    def on_link_opened(self, link: ResumableLink, connection_id: str) -> ConnectionResults | None:
+        """Start caching results for a connection under its caller's id for it. Return None if the cache refuses the
+        connection."""
+        if (results := self.cache.open(link.node_id, connection_id)) is not None:
+            self._links[results] = link
+        return results
 
-    def on_link_ended(self, life: ConnectionResults, link: ResumableLink, *, permanently: bool) -> None:
-        """A connection has ended. ``for_good``: nobody will ask for what came over it, which stops."""
+    def on_link_ended(self, results: ConnectionResults, link: ResumableLink, *, permanently: bool) -> None:
+        """Start the retention period of an ended connection's results or, if ``permanently``, cancel its calls and
+        discard them."""
         if permanently:
             link.server.on_connection_lost()
-            self._forget(life)
+            self._forget(results)
             return
-        self.cache.on_closed(life, self._clock.monotonic())
+        self.cache.on_closed(results, self._clock.monotonic())
         self._clock.call_later(RETENTION_SECONDS, self._tick)
 
     def on_caller_gone(self, caller: str) -> None:
-        """It will not ask again for what came over shortcuts that have ended."""
-        for life, link in list(self._links.items()):
-            if life.caller == caller and link.ended and link.serves_shortcut:
-                self.on_link_ended(life, link, permanently=True)
+        """Cancel the calls from the ended shortcuts of a caller that has left the hub and will not resume them."""
+        for results, link in list(self._links.items()):
+            if results.caller == caller and link.ended and link.serves_shortcut:
+                self.on_link_ended(results, link, permanently=True)
 
-    def on_result(self, asked: CallResults) -> None:
-        """A call has an answer, or an item more."""
-        if (waiter := self._waiting.get(asked)) is not None and not waiter.done():
+    def on_result(self, call: CallResults) -> None:
+        """Wake the resumed call that waits for this call's next response, if there is one."""
+        if (waiter := self._waiting.get(call)) is not None and not waiter.done():
             waiter.set_result(None)
 
     def resume(self, start: StartCall) -> Offer | None:
-        """What answers a call that was asked before. None: the operation is not offered."""
+        """Return the offer that serves a resumed call, or None if the call is new and its operation is not provided
+        here."""
         assert start.resume is not None
         caller, again = str((start.identity or {}).get("id")), start.resume
         connection, request_id = again["connection"], again["requestId"]
-        life = self.cache.find_connection(caller, connection)
+        results = self.cache.find_connection(caller, connection)
         found = self.cache.resume(caller, connection, request_id, again["heard"], start.operation)
         self.counts["resumed"] += 1
-        if life is None:
+        if results is None:
             return unknown_result_offer(start)
-        link = self._links[life]
-        if not link.ended:  # this side has not noticed yet; what it still brings must not be read
-            link.close(CloseCode.NORMAL, "the caller asks again by way of the hub")
+        link = self._links[results]
+        if not link.ended:  # this side has not noticed the loss yet; late requests on it must not run
+            link.close(CloseCode.NORMAL, "the caller resumes its calls through the hub")
         if found is ResumeStatus.NEW:
             return self._offers.get(start.operation)
         if found is ResumeStatus.UNKNOWN:
@@ -105,64 +110,67 @@ class CallResumer:
         return raw_offer(Operation(start.operation), self._call_handler(found, link))
 
     def close(self) -> None:
-        for life, link in list(self._links.items()):
+        for results, link in list(self._links.items()):
             link.server.on_connection_lost()
-            self._forget(life)
+            self._forget(results)
 
-    # Going on with a call.
+    # Serving resumed calls.
 
-    def _call_handler(self, asked: CallResults, link: ResumableLink) -> Any:
+    def _call_handler(self, call: CallResults, link: ResumableLink) -> Any:
         async def answer(_input: Any, _call: Call) -> Any:
             try:
-                return _output_or_raise(*await self._next_response(asked, link))
+                return _output_or_raise(*await self._next_response(call, link))
             finally:
-                self._release(asked, link)
+                self._release(call, link)
 
         return answer
 
-    def _stream_handler(self, asked: CallResults, link: ResumableLink) -> Any:
+    def _stream_handler(self, call: CallResults, link: ResumableLink) -> Any:
         async def items(_input: Any, _call: Call) -> AsyncIterator[Any]:
             try:
-                while (said := await self._next_response(asked, link))[0] != "call.completed":
-                    yield _output_or_raise(*said)
+                while (response := await self._next_response(call, link))[0] != "call.completed":
+                    yield _output_or_raise(*response)
             finally:
-                self._release(asked, link)
+                self._release(call, link)
 
         return items
 
-    async def _next_response(self, asked: CallResults, link: ResumableLink) -> tuple[str, Any]:
-        """The type and detail of the next message that its caller has not heard. A stream makes items when all that was
-        under way when its connection ended has been taken."""
-        while (found := self.cache.pop_response(asked)) is None:
-            waiter = self._waiting[asked] = asyncio.get_running_loop().create_future()
-            if asked.stream:
-                link.server.ensure_credit(asked.request_id, PREFETCH_ITEMS)
+    async def _next_response(self, call: CallResults, link: ResumableLink) -> tuple[str, Any]:
+        """Wait for the next response that the caller has missed, and return its type and detail.
+
+        A stream's generator gets new credit only after all of its cached items have been delivered.
+        """
+        while (found := self.cache.pop_response(call)) is None:
+            waiter = self._waiting[call] = asyncio.get_running_loop().create_future()
+            if call.stream:
+                link.server.ensure_credit(call.request_id, PREFETCH_ITEMS)
             try:
                 await waiter
             finally:
-                del self._waiting[asked]
+                del self._waiting[call]
         if isinstance(found, ResumeStatus):
-            raise unknown_result_error(asked.operation)
+            raise unknown_result_error(call.operation)
         type, detail, _ = decode(found)
         return type, detail
 
-    def _release(self, asked: CallResults, link: ResumableLink) -> None:
-        """Its caller has all of it, or wants no more."""
-        if asked.running:
-            link.server.on_message("call.aborted", {"requestId": asked.request_id, "reason": "the caller gave up"})
-        self.cache.drop(asked.connection, asked.request_id)
+    def _release(self, call: CallResults, link: ResumableLink) -> None:
+        """Remove a resumed call from the cache after it has finished or was aborted, and cancel its handler if that
+        still runs."""
+        if call.running:
+            link.server.on_message("call.aborted", {"requestId": call.request_id, "reason": "the caller gave up"})
+        self.cache.drop(call.connection, call.request_id)
 
-    # The end of what is remembered.
+    # Expiry.
 
     def _tick(self) -> None:
-        """What runs for a connection that is long gone, and was not asked for again, stops."""
-        for life in self.cache.tick(self._clock.monotonic()):
-            link = self._links.pop(life)
-            self.counts["forgotten"] += link.server.abort_all_except(life.calls)
+        """Discard the connections whose retention has expired, and cancel their calls that were not resumed."""
+        for results in self.cache.tick(self._clock.monotonic()):
+            link = self._links.pop(results)
+            self.counts["forgotten"] += link.server.abort_all_except(results.calls)
 
-    def _forget(self, life: ConnectionResults) -> None:
-        self._links.pop(life, None)
-        self.cache.forget(life)
+    def _forget(self, results: ConnectionResults) -> None:
+        self._links.pop(results, None)
+        self.cache.forget(results)
 
 
 def _output_or_raise(type: str, detail: Any) -> Any:

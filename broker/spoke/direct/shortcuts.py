@@ -1,8 +1,8 @@
-"""Calls go the short way by themselves: who keeps calling an operation asks the hub for a shortcut to its spoke.
+"""The caller's side of shortcuts: direct connections that are set up automatically for frequently called operations.
 
-No call waits for one: they go by way of the hub until there is a connection on a direct path, and again as soon as the
-hub says so, the hub is gone, or that path is silent. Streams and roll-calls stay at the hub. Not here: when there may
-be a shortcut (hub/spokes/shortcuts.py), its connection (directs.py), and its grant (introduced.py).
+No call waits for a shortcut. Calls go through the hub until there is a connection on a direct network path, and return
+to the hub when it withdraws the shortcut, when it disconnects, or when that path falls silent. Streams and
+scatter-gather calls always use the hub. hub/spokes/shortcuts.py decides when a shortcut is allowed.
 """
 
 from __future__ import annotations
@@ -35,22 +35,25 @@ __all__ = ["Shortcuts"]
 log = logging.getLogger("broker.spoke")
 
 TRIGGER_CALLS, TRIGGER_WINDOW = 32, 10.0
-"""So many calls of one operation in so many seconds are worth a handshake and a connection's keep-alives."""
+"""A shortcut is requested after this many calls of one operation within this many seconds, which justifies a
+handshake and keep-alives."""
 INITIAL_COOLDOWN, MAX_COOLDOWN = 2.0, 600.0
-"""Seconds before an operation's next attempt; four times as many after each that came to nothing."""
+"""The initial and maximum seconds before another shortcut is requested for an operation. The time quadruples after
+each failed attempt."""
 MAX_TRACKED_OPERATIONS: Final = 1_024
-"""Operations whose calls are counted; the oldest makes room."""
+"""Maximum number of operations whose calls are counted; the oldest entry is evicted."""
 POLL_INTERVAL: Final = 0.5
-"""Seconds between two looks at a shortcut, and for which the hub's metrics may be behind."""
+"""Seconds between checks of a shortcut, and the longest delay of the call reports to the hub."""
 MAX_SILENT_POLLS: Final = 3
-"""Turns without a packet from who was asked something, after which the hub's way is tried. QUIC would take 6 s."""
+"""Number of polls without a packet from a callee that owes a reply, after which calls return to the hub. QUIC's own
+timeout would take 6 s."""
 MAX_CALLS_PER_REPORT: Final = 256
-"""Calls in one ``hub.called``."""
+"""Maximum number of calls in one ``hub.called`` message."""
 
 
 @dataclass(slots=True)
 class _Demand:
-    """For one operation, by way of the hub."""
+    """The recent calls of one operation through the hub, and the earliest time for its next shortcut request."""
 
     since: float
     calls: int = 0
@@ -59,7 +62,8 @@ class _Demand:
 
 
 class Shortcuts(Component):
-    """Those that this spoke takes as a caller. Each is a task, from the first question to its end."""
+    """The spoke component that requests and maintains shortcuts for outgoing calls. Each shortcut is one task, from the
+    request to its end."""
 
     def __init__(self, link: Link, manager: DirectManager) -> None:
         self._link, self._manager, self._peers, self._clock = link, manager, manager.peers, link.clock
@@ -71,7 +75,7 @@ class Shortcuts(Component):
         self._refs = count(1)
         self._pending: dict[str, asyncio.Future[DirectPeer]] = {}
         self._durations: dict[tuple[str, str], list[int]] = {}
-        """By operation and code, the microseconds of calls that the hub has yet to hear of."""
+        """The durations in microseconds of the calls not yet reported to the hub, by operation and result code."""
         self._last_request_ids: dict[tuple[str, str], str] = {}
         self._in_flight = 0
         self._alarm = Alarm(link.clock, self._send_report)
@@ -80,11 +84,12 @@ class Shortcuts(Component):
         return len(set(self._manager.shortcut_routes.values()))
 
     def find_route(self, operation: str) -> DirectLink | None:
-        """For a call that is about to be made. None: the hub's."""
-        directs = self._manager
+        """Return the direct route for a call that is about to be made, or None for the hub, and count it towards a
+        shortcut."""
+        manager = self._manager
         if type(operation) is not str:
-            return None  # and is told so there
-        if way := (directs.explicit_routes and directs.find_route(operation)) or directs.shortcut_routes.get(operation):
+            return None  # the call itself then raises TypeError
+        if way := (manager.explicit_routes and manager.find_route(operation)) or manager.shortcut_routes.get(operation):
             return way
         if self._enabled:
             demand = self._demands.get(operation) or self._track(operation)
@@ -93,11 +98,11 @@ class Shortcuts(Component):
                 self._maybe_start(operation, demand)
         return None
 
-    # Life.
+    # Lifecycle.
 
     def extend_registration(self, registration: dict[str, Any]) -> None:
         options = self._link.options
-        if options.introduced and options.max_frame_bytes >= MAX_FRAME_BYTES:  # a grant may take half of that
+        if options.introduced and options.max_frame_bytes >= MAX_FRAME_BYTES:  # a grant can take half of that size
             registration["capabilities"] = [*registration["capabilities"], SHORTCUT]
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
@@ -105,7 +110,7 @@ class Shortcuts(Component):
         self._enabled, self._in_flight = able and self._link.options.direct is not False, 0
 
     def on_hub_disconnected(self) -> None:
-        """Nobody would say that a shortcut is over. Calls that are on one end there."""
+        """Stop using shortcuts, because no hub could withdraw them now. Calls that are already on one finish there."""
         self._enabled = False
         self._demands.clear()
         for task in self._tasks:
@@ -122,7 +127,7 @@ class Shortcuts(Component):
         self.on_hub_disconnected()
         self._alarm.cancel()
 
-    # One shortcut.
+    # The task of a shortcut.
 
     def _track(self, operation: str) -> _Demand:
         if len(self._demands) >= MAX_TRACKED_OPERATIONS:
@@ -143,25 +148,26 @@ class Shortcuts(Component):
         began = self._clock.monotonic()
         try:
             peer = await self._request(operation)
-            if peer not in self._maintained:  # else its task finds what is new
+            if peer not in self._maintained:  # otherwise the peer's existing task picks up the new operations
                 self._maintained.add(peer)
                 try:
                     link = await self._wait_for_direct_path(peer)
-                    demand.not_before = began  # the shortcut may go on without this operation
+                    demand.not_before = began  # the shortcut may outlast this operation's use of it
                     await self._maintain(peer, link)
                 finally:
                     self._maintained.remove(peer)
                     peer.shortcut_active = frozenset()
                     self._manager.update_routes()
         except (BrokerError, TimeoutError) as error:
-            log.debug("calls of %s go by way of the hub: %s", operation, error)
+            log.debug("calls of %s go through the hub: %s", operation, error)
         now = self._clock.monotonic()
         lasted = now - began > 3 * DIAL_TIMEOUT
         demand.cooldown = INITIAL_COOLDOWN if lasted else min(max(4 * demand.cooldown, INITIAL_COOLDOWN), MAX_COOLDOWN)
         demand.not_before = now + demand.cooldown
 
     async def _wait_for_direct_path(self, peer: DirectPeer) -> DirectLink:
-        """A relay is no shorter than the hub."""
+        """Wait until the connection to ``peer`` has a direct network path, since a relayed one is no shorter than the
+        hub."""
         async with asyncio.timeout(DIAL_TIMEOUT):
             while True:
                 await self._peers.wait_usable(peer)
@@ -170,8 +176,8 @@ class Shortcuts(Component):
                 await asyncio.sleep(POLL_INTERVAL)
 
     async def _maintain(self, peer: DirectPeer, link: DirectLink) -> None:
-        """Until it is over, or was not used for half of a grant's life."""
-        received, silent, renewed, looked = self._bytes_received(link), 0, link.call_count, link.call_count
+        """Renew and monitor a shortcut until it ends, or until it has been unused for half of a grant's lifetime."""
+        received, silent, renewed, last_count = self._bytes_received(link), 0, link.call_count, link.call_count
         while not link.ended and not peer.explicit and peer.shortcut_allowed and peer.claims is not None:
             if not peer.shortcut_allowed <= peer.shortcut_active:
                 await self._activate(peer, link)
@@ -182,20 +188,22 @@ class Shortcuts(Component):
                 await self._request(min(peer.shortcut_allowed))
             else:
                 before, received = received, self._bytes_received(link)
-                used, looked = bool(link.in_flight or silent) or link.call_count != looked, link.call_count
+                used, last_count = bool(link.in_flight or silent) or link.call_count != last_count, link.call_count
                 silent = silent + 1 if used and received == before else 0
                 if received is None or silent >= MAX_SILENT_POLLS:
-                    link.close(CloseCode.NORMAL, "the caller asks by way of the hub")
+                    link.close(CloseCode.NORMAL, "the caller sends its calls through the hub")
                     raise Unreachable(f"the direct path to {peer} is lost")
                 if silent:
-                    link.control("hub.ping", {})  # for QUIC to acknowledge
+                    link.control("hub.ping", {})  # makes the peer's QUIC send an acknowledgement
                 if used:
                     self._alarm.set(self._clock.monotonic())
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _activate(self, peer: DirectPeer, link: DirectLink) -> None:
-        """No call overtakes those that went to the hub: the first wait for a question that follows these to the other
-        spoke."""
+        """Route the allowed operations over the shortcut without reordering calls.
+
+        The first direct calls wait for a request that follows the earlier calls through the hub to the callee.
+        """
         link.hold_until(passed := asyncio.get_running_loop().create_future())
         link.report = self._record_call
         peer.shortcut_active = peer.shortcut_allowed
@@ -206,11 +214,11 @@ class Shortcuts(Component):
             passed.set_result(None)
 
     def _bytes_received(self, link: DirectLink) -> int | None:
-        """Bytes so far; None: it has no direct path."""
+        """Return the bytes received on a direct connection so far, or None if it has no direct network path."""
         stats = self._link.endpoint.stats(link.conn) if self._link.endpoint is not None else None
         return stats.bytes_received if stats is not None and stats.path == "direct" else None
 
-    # The hub.
+    # Messages to and from the hub.
 
     async def _request(self, operation: str) -> DirectPeer:
         ref = str(next(self._refs))
@@ -223,27 +231,27 @@ class Shortcuts(Component):
             del self._pending[ref]
 
     def _on_update(self, detail: Any) -> None:
-        said = ShortcutUpdate.read(detail)
-        if said.gone:
-            self._manager.on_caller_gone(said.id)
+        update = ShortcutUpdate.read(detail)
+        if update.gone:
+            self._manager.on_caller_gone(update.id)
             return
-        if said.ref is not None:
-            if (answer := self._pending.get(said.ref)) is None or answer.done():
+        if update.ref is not None:
+            if (answer := self._pending.get(update.ref)) is None or answer.done():
                 return
             try:
-                if said.refused is not None or not self._peers.has_capacity(said.id, shortcut=True):
-                    raise ExecutionFailed(said.refused or "this spoke has as many shortcuts as it may")
+                if update.refused is not None or not self._peers.has_capacity(update.id, shortcut=True):
+                    raise ExecutionFailed(update.refused or "this spoke has reached its limit of shortcuts")
                 answer.set_result(self._peers.accept_grant(parse_introduction(detail)))
             except ExecutionFailed as error:
                 answer.set_exception(error)
                 return
-        if (peer := self._peers.by_id.get(said.id)) is not None:
-            peer.shortcut_allowed = said.operations
-            peer.shortcut_active &= said.operations
+        if (peer := self._peers.by_id.get(update.id)) is not None:
+            peer.shortcut_allowed = update.operations
+            peer.shortcut_active &= update.operations
             self._manager.update_routes()
 
     def _record_call(self, request_id: str, operation: str, code: str, seconds: float) -> None:
-        """A call has ended on a shortcut."""
+        """Record a finished call on a shortcut for the next report to the hub."""
         key = operation, code if code == "OK" or code in ERROR_CODES else "UNKNOWN_ERROR"
         if (times := self._durations.get(key)) is None:
             times = self._durations[key] = []

@@ -1,1 +1,1 @@
-"""The connection to the hub: kept, lost, found again, refused and ended; and who else may connect to this spoke."""
+"""A spoke's connection to its hub (dialling, reconnecting, failover) and the admission of incoming connections."""

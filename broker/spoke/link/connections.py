@@ -1,7 +1,6 @@
-"""The connections of a spoke beside the one to its hub: those that it dials, and those that are let in.
-Each has a host, who alone is told what comes.
+"""A spoke's connections other than the one to its hub, both dialled and accepted.
 
-Not here: why anybody is let in (incoming.py), the hub's own connection (link.py), and what hosts do with theirs.
+Each connection has one `ConnectionHandler`, which receives all of its events. incoming.py decides who is admitted.
 """
 
 from __future__ import annotations
@@ -19,37 +18,40 @@ from broker.transport import CALLS, Transport
 __all__ = ["ConnectionHandler", "PeerConnections"]
 
 FIRST_MESSAGE_TIMEOUT: Final = 10.0
-"""Seconds for a stranger to say why it comes."""
+"""Seconds that an unknown peer has to send the first message, which decides its admission."""
 HANDSHAKE_LINGER: Final = 4.0
-"""Seconds for which QUIC keeps a handshake that had no answer."""
+"""Seconds for which QUIC keeps the state of an unanswered handshake."""
 
 NOT_ADMITTED_REASON: Final = (
-    "this NodeId is not one of the hubs that may dial this spoke, and brings no secret of its ticket nor anything else "
-    "that would let it in"
+    "this NodeId is not one of the hubs that may dial this spoke, and presented neither the secret of its ticket "
+    "nor another valid credential"
 )
 
 
 class ConnectionHandler(Protocol):
-    """Who deals with a connection. Calls are in the order of arrival; :meth:`closed` is the last of each connection."""
+    """The receiver of a peer connection's events. They arrive in order, and :meth:`on_closed` is the last for each
+    connection."""
 
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
-        """It was let in (token 0), or what was dialled with this token is there."""
+        """Handle a new connection: an accepted one if ``token`` is 0, and otherwise the result of the dial with that
+        token."""
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
-        """What it says; of one that was let in, the ``hub.register`` first."""
+        """Handle received frames. On an accepted connection, the first is the peer's ``hub.register``."""
 
     def on_drained(self, conn: int) -> None:
-        """A lane that refused a send has room again."""
+        """Handle the notice that a send queue that was full has capacity again."""
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        """It has ended. ``code`` is None when its path died."""
+        """Handle the end of a connection. ``code`` is None if its network path was lost."""
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        """A dial came to nothing: ``unreachable``, ``refused`` or ``closed``."""
+        """Handle a failed dial. ``kind`` is ``unreachable``, ``refused`` or ``closed``."""
 
 
 class PeerConnections:
-    """``transport`` gives the transport of the moment."""
+    """The dispatcher of events from a spoke's non-hub connections to their handlers. ``transport`` returns the current
+    transport."""
 
     def __init__(
         self, transport: Callable[[], Transport | None], incoming: PendingConnections, clock: Clock, rng: Random
@@ -61,10 +63,10 @@ class PeerConnections:
 
     @property
     def has_unanswered_dials(self) -> bool:
-        """Whether a goodbye would wait for somebody who was dialled and has not answered."""
+        """Whether closing the endpoint would wait for a dialled peer that has not answered."""
         return bool(self._dials) or self._clock.monotonic() < self._failed_at + HANDSHAKE_LINGER
 
-    # What hosts do.
+    # Used by handlers.
 
     def dial(
         self,
@@ -75,8 +77,11 @@ class PeerConnections:
         *,
         timeout: float,
     ) -> int:
-        """Returns the token of what follows, ``opened`` or ``dial_failed``. Without addresses those count that were
-        learnt. ValueError for malformed ones; Closed after the transport was closed."""
+        """Dial a peer, and return the token that ``handler`` later receives in ``on_opened`` or ``on_dial_failed``.
+
+        Without ``addrs``, the addresses learnt earlier are used. Raise ValueError for a malformed address, and Closed
+        if the transport is closed.
+        """
         transport = self._transport()
         assert transport is not None
         token = self._rng.getrandbits(62) | 1
@@ -85,16 +90,16 @@ class PeerConnections:
         return token
 
     def acceptor_for(self, handler: ConnectionHandler) -> Callable[[int, str], None]:
-        """What a reason to let somebody in answers for this host."""
+        """Return the acceptor that an admission check returns in order to give a connection to ``handler``."""
 
-        def take(conn: int, node_id: str) -> None:
+        def accept(conn: int, node_id: str) -> None:
             self._handlers[conn] = handler
             handler.on_opened(conn, node_id, 0)
 
-        return take
+        return accept
 
     def send(self, conn: int, frames: list[bytes], lane: int = CALLS) -> bool:
-        """False: its lane is full, or it is gone."""
+        """Send frames on a connection. Return False if the lane's queue is full or the connection is gone."""
         transport = self._transport()
         return transport is not None and transport.send(conn, frames, lane)
 
@@ -102,49 +107,50 @@ class PeerConnections:
         if (transport := self._transport()) is not None:
             transport.close_connection(conn, code, reason)
 
-    # What the link passes on.
+    # Events forwarded by the link.
 
     def on_incoming(self, conn: int, node_id: str) -> None:
-        """An incoming connection."""
-        if (take := self.incoming.admit(node_id, None)) is not None:
-            take(conn, node_id)
+        """Accept an incoming connection by its NodeId, or hold it as pending until its first message."""
+        if (accept := self.incoming.admit(node_id, None)) is not None:
+            accept(conn, node_id)
         elif self.incoming.add(conn, node_id):
             self._clock.call_later(FIRST_MESSAGE_TIMEOUT, self._close_if_pending, conn)
         else:
-            self.close(conn, CloseCode.LIMIT, "too many strangers at the door; try again")
+            self.close(conn, CloseCode.LIMIT, "too many connections are waiting for admission; try again")
 
     def on_dialled(self, conn: int, node_id: str, token: int) -> bool:
-        """False: nobody here has dialled this."""
-        if (host := self._dials.pop(token, None)) is None:
+        """Give a dialled connection to its handler. Return False if ``token`` does not belong to one of these dials."""
+        if (handler := self._dials.pop(token, None)) is None:
             return False
-        self._handlers[conn] = host
-        host.on_opened(conn, node_id, token)
+        self._handlers[conn] = handler
+        handler.on_opened(conn, node_id, token)
         return True
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
-        """A stranger's first frame may find it a host, or make it the hub."""
+        """Pass frames to the connection's handler. A pending connection's first frame admits it, as a peer or as the
+        hub, or closes it."""
         if conn in self.incoming:
-            node_id, take = self.incoming.on_first_frame(conn, frames[0])
-            if take is None:
+            node_id, accept = self.incoming.on_first_frame(conn, frames[0])
+            if accept is None:
                 self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
             else:
-                take(conn, node_id)
-        if (host := self._handlers.get(conn)) is not None:
-            host.on_frames(conn, frames)
+                accept(conn, node_id)
+        if (handler := self._handlers.get(conn)) is not None:
+            handler.on_frames(conn, frames)
 
     def on_drained(self, conn: int) -> None:
-        if (host := self._handlers.get(conn)) is not None:
-            host.on_drained(conn)
+        if (handler := self._handlers.get(conn)) is not None:
+            handler.on_drained(conn)
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         self.incoming.remove(conn)
-        if (host := self._handlers.pop(conn, None)) is not None:
-            host.on_closed(conn, code, reason, remote)
+        if (handler := self._handlers.pop(conn, None)) is not None:
+            handler.on_closed(conn, code, reason, remote)
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        if (host := self._dials.pop(token, None)) is not None:
+        if (handler := self._dials.pop(token, None)) is not None:
             self._failed_at = self._clock.monotonic()
-            host.on_dial_failed(token, kind, code, message)
+            handler.on_dial_failed(token, kind, code, message)
 
     def _close_if_pending(self, conn: int) -> None:
         if self.incoming.remove(conn) is not None:

@@ -1,7 +1,5 @@
-"""The hubs that a spoke knows: its ticket's, the realm's others as they are told, and where each was last.
-
-Not here: which of them is dialled, and when (link.py).
-"""
+"""The hubs that a spoke can connect to: those of its ticket and those that its cluster announces, with their last
+addresses."""
 
 from __future__ import annotations
 
@@ -22,16 +20,17 @@ __all__ = ["KnownHubs"]
 log = logging.getLogger("broker.spoke")
 
 MAX_HUBS: Final = 16
-"""Of a realm, as a spoke remembers them."""
+"""Maximum number of hubs of a cluster that a spoke remembers."""
 
 
 class KnownHubs:
-    """``book``: the file of the addresses (None: they are remembered while the process runs)."""
+    """A spoke's list of hubs for failover. ``book`` is the address book file; with None, addresses are remembered only
+    in memory."""
 
     def __init__(self, book: Path | None) -> None:
         self._book = AddressBook(book)
         self._hubs: dict[str, Ticket] = {}
-        """The ticket's own first."""
+        """The ticket of each known hub by NodeId, starting with the primary hub."""
         self._file: TicketFile | None = None
 
     def __len__(self) -> int:
@@ -42,19 +41,21 @@ class KnownHubs:
 
     @property
     def primary(self) -> str | None:
-        """The NodeId that the ticket names."""
+        """The NodeId of the hub that the spoke's ticket names, or None before a ticket is set."""
         return next(iter(self._hubs), None)
 
     def set_ticket(self, ticket: Ticket, file: TicketFile | None = None) -> None:
-        """The spoke's own ticket, and where it is from."""
+        """Replace the known hubs with those of ``ticket``. ``file`` is the ticket file that it was read
+        from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
         self._file = file
 
     def reload_ticket_file(self) -> None:
-        """A hub that began anew has written another ticket into the file."""
+        """Read the ticket file again, and switch to its ticket if that has a URL or names another hub, as after a hub's
+        reset."""
         if self._file is None:
             return
-        with contextlib.suppress(TicketError):  # it is being written, or away
+        with contextlib.suppress(TicketError):  # the file is missing or being written
             ticket = self._file.read()
             if ticket.node_id != self.primary:
                 log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
@@ -62,35 +63,38 @@ class KnownHubs:
                 self.set_ticket(ticket, self._file)
 
     def invite_for(self, node_id: str) -> str | None:
-        """The secret of the ticket, for the hub that it names."""
+        """Return the ticket's invite secret if ``node_id`` is the hub that the ticket names, and otherwise None."""
         own = self.primary
         return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
 
     def nth(self, turn: int) -> Ticket:
-        """One after the other, each with all addresses that it may have."""
+        """Return the ticket to dial on attempt number ``turn``, cycling through the hubs, with all known addresses and
+        relays."""
         given = list(self._hubs.values())[turn % len(self._hubs)]
         known = self._book.find(given.node_id) or given
         addrs = tuple(dict.fromkeys((*known.addrs, *given.addrs)))
-        # A hub tells of one relay, its home. When that one fails it is at another of its ticket's.
+        # A hub announces only its home relay. If that fails, it moves to another relay of its ticket.
         relays = tuple(dict.fromkeys((*known.relays, *given.relays)))
         return Ticket(given.node_id, addrs, relays)
 
     def on_cluster_update(self, hubs: Sequence[Any]) -> None:
-        """The hub tells where the realm's other hubs are. Who came by a URL cannot go there."""
+        """Add the other hubs that the cluster announces. They are ignored if the spoke connected by URL, since it
+        cannot dial them."""
         if self.primary == ANYBODY:
             return
-        for place in hubs[:MAX_HUBS]:
-            with contextlib.suppress(TicketError):  # another version's idea of a place
-                one = Ticket.at(place)
+        for entry in hubs[:MAX_HUBS]:
+            with contextlib.suppress(TicketError):  # skip entries in a format that this version cannot read
+                one = Ticket.at(entry)
                 if one.node_id != self.primary and (one.node_id in self._hubs or len(self._hubs) < MAX_HUBS):
                     self._hubs[one.node_id] = one
 
-    def on_registered(self, node_id: str, said: Registration, seen: str | None) -> None:
-        """A hub tells where it is; ``seen`` is the address at which it has answered."""
-        addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *said.addrs)))
-        if node_id in self._hubs and (addrs or said.relays):
+    def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
+        """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it
+        answered."""
+        addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *registration.addrs)))
+        if node_id in self._hubs and (addrs or registration.relays):
             with contextlib.suppress(TicketError):
-                self._book.learn(Ticket(node_id, addrs, said.relays))
+                self._book.learn(Ticket(node_id, addrs, registration.relays))
 
     def save(self) -> None:
         self._book.save()

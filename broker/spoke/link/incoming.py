@@ -1,8 +1,8 @@
-"""Who is let in at a spoke, and what for. Anybody else is a stranger, and told nothing.
+"""Admission of incoming connections at a spoke. A peer that is not admitted is sent nothing but the close reason.
 
-A reason is asked twice: when a connection has come, with its NodeId alone, and with what its first message says, which
-is a ``hub.register``. A hub's reason is asked first, then that of each part. Which NodeIds get as far as this is the
-extension's matter (``accept`` and ``open`` of its endpoint). Not here: connections that are let in (connections.py).
+Admission checks run twice: when the connection opens, with only the NodeId, and on its first message, which must be a
+``hub.register``. The check for hubs runs first, then that of each component. Before any of this, the extension filters
+NodeIds (``accept`` and ``open`` of its endpoint).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from broker.protocol.registration import RegistrationCredentials
 __all__ = ["MAX_PENDING", "Acceptor", "AdmissionCheck", "HubAdmission", "PendingConnections"]
 
 MAX_PENDING = 8
-"""Connections at a time that have yet to say why they come: one is here for a round trip."""
+"""Maximum number of connections that wait for admission; each normally waits for one round trip."""
 SECRET_BYTES = 20
 
 _NODE_ID = re.compile(r"[0-9a-f]{64}")
@@ -28,18 +28,19 @@ _NODE_ID = re.compile(r"[0-9a-f]{64}")
 Acceptor = Callable[[int, str], None]
 """Takes a connection (its id and the NodeId). Its frames follow, the ``hub.register`` first."""
 AdmissionCheck = Callable[[str, Mapping[str, Any] | None], Acceptor | None]
-"""A NodeId, and the detail of its first message (None: it has said nothing yet). None: this is no reason."""
+"""A function that returns the acceptor for a connecting peer, or None if it has no reason to admit it. It receives the
+NodeId and the ``hub.register`` detail, which is None before the first message."""
 
 
 class PendingConnections:
-    """Connections that have yet to say why they come. ``lets_in`` says who takes one; None: nobody, so far."""
+    """The incoming connections that wait for their first message. ``admit`` is the check that decides on them."""
 
     def __init__(self, admit: AdmissionCheck) -> None:
         self.admit = admit
         self._pending: dict[int, str] = {}
 
     def add(self, conn: int, node_id: str) -> bool:
-        """A stranger is there. False: there is no room for one more."""
+        """Hold a connection until its first message. Return False if too many are pending."""
         if len(self._pending) < MAX_PENDING:
             self._pending[conn] = node_id
         return conn in self._pending
@@ -48,11 +49,12 @@ class PendingConnections:
         return conn in self._pending
 
     def remove(self, conn: int) -> str | None:
-        """The NodeId of a stranger that is none any more."""
+        """Remove a connection and return its NodeId, or None if it was not pending."""
         return self._pending.pop(conn, None)
 
     def on_first_frame(self, conn: int, frame: bytes) -> tuple[str, Acceptor | None]:
-        """A stranger's first message decides. It is none any more."""
+        """Remove a pending connection, and return its NodeId with the acceptor that its first frame earns, or with
+        None."""
         node_id = self._pending.pop(conn)
         try:
             type, detail, _ = decode(frame)
@@ -62,8 +64,12 @@ class PendingConnections:
 
 
 class HubAdmission:
-    """The reason of a hub: it brings the secret of the spoke's own ticket, or its NodeId was given. ValueError for what
-    is no NodeId. The secret follows from the spoke's identity, so that its ticket outlasts a restart."""
+    """The admission check for a hub that dials this spoke: its NodeId is in ``hubs``, or it presents the secret of the
+    spoke's ticket.
+
+    The secret is derived from the spoke's key, so the ticket stays valid across restarts. The constructor raises
+    ValueError for a malformed NodeId.
+    """
 
     def __init__(self, identity: bytes, hubs: tuple[str, ...], accept: Acceptor) -> None:
         self.secret = blake2b(key=identity, digest_size=SECRET_BYTES, person=b"spoke-ticket").hexdigest()
@@ -72,10 +78,10 @@ class HubAdmission:
             raise ValueError(f"SpokeOptions.hubs: {wrong[0][:80]!r} is not a NodeId, which is 64 hex digits")
         self._accept = accept
 
-    def __call__(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        if said is None:
+    def __call__(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
+        if registration is None:
             return self._accept if node_id in self._hubs else None
-        if (brought := RegistrationCredentials.read_leniently(said).invite) is None:
+        if (invite := RegistrationCredentials.read_leniently(registration).invite) is None:
             return None
-        right = hmac.compare_digest(brought.encode("utf-8", "replace"), self.secret.encode())
-        return self._accept if right else None
+        valid = hmac.compare_digest(invite.encode("utf-8", "replace"), self.secret.encode())
+        return self._accept if valid else None

@@ -1,8 +1,8 @@
-"""Keeps one connection to the hub: dials, waits for the hub's word, and dials again when it is gone.
+"""A spoke's connection to its hub: dials, waits for the hub's registration, and reconnects with jittered backoff.
 
-The link is the transport's handler (border.py). It decodes frames and passes each message to the part that takes its
-type; it knows nothing of calls or topics. Attempts are spaced with full jitter. A spoke that is dialled (``accept``)
-waits for the hub instead. Connections with anybody else are passed on to their hosts (connections.py).
+The link is the transport's event handler (runtime/ffi.py). It decodes frames and dispatches each message by type, and
+knows nothing about calls or topics. A listening spoke (``accept``) waits for the hub to dial instead. Events of all
+other connections go to `PeerConnections`.
 """
 
 from __future__ import annotations
@@ -47,37 +47,41 @@ LEAVE_TIMEOUT = 3.0
 """Default seconds that a closing spoke waits for the hub to acknowledge what was published. The hub may delay
 acknowledgements for a slow subscriber's backpressure budget, 2 s by default."""
 CLOSE_TIMEOUT = 1.0
-"""Seconds for the last messages to go out."""
+"""Seconds that closing waits for the last messages to reach the hub."""
 MAX_BACKLOG_BYTES = 8 * 1024 * 1024
-"""Control messages that wait for room in the queue to the hub. A hub that lets so many wait is not reading."""
+"""Maximum bytes of control messages that wait for capacity in the send queue. Beyond it, the spoke assumes that the hub
+is not reading, and reconnects."""
 COALESCE_DELAY = 0.005
-"""Seconds in which changes of what this spoke offers become one message. Each has all of it: up to a frame."""
+"""Seconds during which changes to the spoke's operations are merged into one ``hub.register``, since each repeats all
+operations and can fill a frame."""
 QUICK_CLOSE_TIMEOUT = 0.1
-"""Seconds for it where the hub does not hear it: to neighbours, and the members of swarms."""
+"""Seconds for closing the transport when the hub is unreachable, which is enough to notify direct peers and swarm
+members."""
 REGISTER_TIMEOUT = 10.0
-"""A hub that took the connection says hub.register within this time, or the connection counts as failed."""
+"""Seconds within which a hub that accepted the connection must send its ``hub.register``, or the attempt fails."""
 STABLE_AFTER = 5.0
-"""Seconds a connection has to last to count as good. One that fails as soon as it is there is not dialled again at the
-first, shortest wait over and over."""
+"""Seconds that a connection must last before the backoff is reset, so that one that fails immediately is not redialled
+at the shortest delay forever."""
 FAILOVER_DIAL_TIMEOUT = 3.0
-"""Seconds for one hub to answer, where there are others to go to."""
+"""Dial timeout in seconds for one hub, if the spoke knows others to fail over to."""
 MAX_SWARM_BACKOFF = 3.0
-"""Seconds between attempts, at most, of who is in a swarm: overlays that were split merge by way of the hub, and have
-10 s for it after a partition, of which an attempt that is under way then may take as many before it fails."""
+"""Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
+do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
 
 ADMISSION_CODES = (CloseCode.NOT_ADMITTED, CloseCode.BANNED, CloseCode.KICKED)
 PROTOCOL_ERROR_CODES = range(CloseCode.EMPTY_FRAME, CloseCode.BAD_MESSAGE + 1)
 
 
 class LinkListener(Protocol):
-    """All parts of a spoke as one (life.py); part.py says what each word means."""
+    """The receiver of the link's events, which `SpokeRuntime` implements for all components. `Component` documents the
+    hooks."""
 
     @property
     def controls(self) -> Mapping[str, Control]: ...
     @property
     def swarms(self) -> SwarmHandler: ...
     def registration(self) -> dict[str, Any]: ...
-    def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None: ...
+    def admit(self, node_id: str, hub: Mapping[str, Any] | None) -> Acceptor | None: ...
     def needs_fast_reconnect(self) -> bool: ...
     def on_hub_connected(self, hub: ConnectedHub) -> None: ...
     def on_hub_disconnected(self) -> None: ...
@@ -88,7 +92,8 @@ class LinkListener(Protocol):
 
 
 class Link:
-    """One connection at a time. It asks nothing of ``parts`` before :meth:`bind`: they are built from it."""
+    """A spoke's connection to one hub at a time. It does not use ``listener`` before :meth:`bind`, so the listener may
+    still be under construction."""
 
     def __init__(
         self,
@@ -108,35 +113,37 @@ class Link:
         self._bound: BoundTransport | None = None
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
-        """The transport, if that is iroh's."""
+        """The transport if it is an iroh endpoint; None for other transports."""
         self.hub_node_id = ""
         self._token = self.connects = self.message_bytes = 0
         self.changes = 0
-        """How often this spoke has changed what it offers or subscribes to."""
+        """A counter of the changes to this spoke's operations and subscriptions."""
         self._conn: int | None = None
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._coalesced: Callable[[], None] | None = None
-        """What `before_others` was told."""
+        """The pending callback that `coalesce` was given, if any."""
         self._registered = self._closing = False
         self._change = asyncio.Event()
         self._failure: ConnectError | None = None
         self._connect_task: asyncio.Task[None] | None = None
 
-    # Life.
+    # Lifecycle.
 
     def configure(self, secret: bytes, options: SpokeOptions) -> None:
-        """Takes the place of what it was made with. Before :meth:`bind`."""
+        """Replace the secret key and the options. This must happen before :meth:`bind`."""
         self._secret, self.options = secret, options
         self.max_frame_bytes = options.max_frame_bytes
-        """The largest frame to send: what this spoke may and its hub, if it says so, takes."""
+        """The largest frame to send to the hub: the smaller of this spoke's own limit and the one that the hub
+        announces."""
         self.peer_frame_bytes = options.max_frame_bytes
-        """The largest frame on a direct connection: no less than any hub allowed, because calls move there unasked."""
+        """The largest frame on a direct connection: no less than any hub has allowed, because calls move there
+        automatically."""
         self.hubs = KnownHubs(options.address_book)
         self.hub_admission = HubAdmission(secret, options.hubs, self._accept_hub)
 
     def bind(self, ticket: Ticket | None = None) -> None:
-        """Opens the transport, for the way to the ticket's hubs. Raises BindError, ConfigError, DeclarationError."""
+        """Open a transport that can reach the ticket's hubs. Raises BindError, ConfigError or DeclarationError."""
         check_registration(self._listener.registration(), self.options.max_frame_bytes)
         bound = self._bound = self._network(self._secret, self.options, ticket, self, self._listener.swarms)
         self.transport, self.endpoint = bound.transport, bound.endpoint
@@ -145,7 +152,7 @@ class Link:
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
 
     def start(self, ticket: Ticket, file: TicketFile | None = None) -> None:
-        """From now on there is a connection to the ticket's hub, as far as the network lets."""
+        """Start the task that connects to the ticket's hubs and reconnects whenever the connection is lost."""
         self.hubs.set_ticket(ticket, file)
         self._connect_task = asyncio.create_task(self._stay_connected(), name="broker-link")
 
@@ -155,11 +162,11 @@ class Link:
 
     @property
     def up(self) -> bool:
-        """Connected, and the hub has registered."""
+        """Whether the spoke is connected and the hub has sent its registration."""
         return self._registered
 
     def failure_summary(self) -> str | None:
-        """Why there is no hub, as far as it is known."""
+        """Return one line on why the spoke has no hub, or None if it is connected or no reason is known."""
         return None if self._registered or self._failure is None else str(self._failure).splitlines()[0]
 
     def failure(self) -> ConnectError | Closed | None:
@@ -168,8 +175,11 @@ class Link:
         return None if self._registered else self._failure or Unreachable("this spoke is not connected")
 
     async def wait_up(self, timeout: float | None) -> None:
-        """Returns when up. Raises what the first attempt failed with: Refused, Unreachable, or ConnectError at the
-        deadline."""
+        """Wait until the hub has registered.
+
+        Raise Refused or Closed as soon as that is known. After ``timeout`` seconds, raise the latest ConnectError, or
+        Unreachable.
+        """
         try:
             async with asyncio.timeout(timeout):
                 while not self._registered:
@@ -186,7 +196,8 @@ class Link:
             raise failure
 
     async def wait_closed(self, insist: bool) -> None:
-        """Returns after :meth:`close`. Raises Refused when the hub will not have this spoke, unless it ``insist``s."""
+        """Wait until :meth:`close` is called. Unless ``insist`` is set, raise Refused if the hub refuses a spoke that
+        has never connected."""
         while not self._closing:
             if isinstance(self._failure, Refused) and not self.connects and not insist:
                 raise self._failure
@@ -208,40 +219,43 @@ class Link:
                         while self._conn is not None:
                             await self._change.wait()
             if (bound := self._bound) is None:
-                return  # another close (run's own, say) ended meanwhile
+                return  # a concurrent close, such as that of run(), has finished meanwhile
             self._bound = self.transport = self.endpoint = None
             bound.detach()
-            # QUIC would wait all the time that it is given for whoever has never answered.
+            # QUIC would use the whole timeout waiting for a peer that never answered.
             bound.close(
                 2.0 if self.connects and not self.peer_connections.has_unanswered_dials else QUICK_CLOSE_TIMEOUT
             )
             self._reset_connection()
 
     def abort(self) -> None:
-        """The hub hears no goodbye: :meth:`close` does not wait for it."""
+        """Disconnect and close the transport quickly, so that :meth:`close` does not wait for an unresponsive hub."""
         if self._bound is not None:
-            self.disconnect("the spoke stops")
+            self.disconnect("the spoke is stopping")
             self._bound.close(QUICK_CLOSE_TIMEOUT)
 
     # Sending.
 
     def coalesce(self, send: Callable[[], None]) -> None:
-        """``say`` is called once before anything else is sent, and in a moment if nothing is: what changes a thousand
-        times in a row is said a few times."""
+        """Call ``send`` once before the next outgoing message, or after a short delay, so that a burst of changes is
+        announced only a few times."""
         if self._coalesced is None:
             self.clock.call_later(COALESCE_DELAY, self._flush_coalesced)
         self._coalesced = send
         self.changes += 1
 
     def _flush_coalesced(self) -> None:
-        """Not while others wait for room: that comes back here."""
+        """Run the pending `coalesce` callback, unless there is a backlog; `_send_backlog` then calls this again."""
         if self._coalesced is not None and not self._backlog:
-            say, self._coalesced = self._coalesced, None
-            say()
+            send, self._coalesced = self._coalesced, None
+            send()
 
     def send(self, type: str, detail: Any) -> bool:
-        """One call or answer, before all topics. False while not :attr:`up` or when its queue is full. ValueError for
-        what is not JSON, EventTooLarge for what no frame takes."""
+        """Send a request or response, ahead of all events. Return False if the link is not :attr:`up` or the queue is
+        full.
+
+        Raise ValueError if ``detail`` is not JSON, and EventTooLarge if the message exceeds the frame limit.
+        """
         frame = encode(type, detail)
         limit = self.max_frame_bytes
         if len(frame) > limit:
@@ -253,19 +267,20 @@ class Link:
             )
         if self._coalesced is not None:
             self._flush_coalesced()
-        # Before the hub has registered nobody would be told that the connection went, and with it the call.
+        # Before the hub has registered, a disconnect is not reported to components, so the call would never fail.
         conn, transport = self._conn, self.transport
         return self._registered and conn is not None and transport is not None and transport.send(conn, [frame], CALLS)
 
     def control(self, type: str, detail: Any) -> None:
-        """One message that may not be lost while the connection lasts: it waits for room, in order."""
+        """Send a control message, queueing it in order if necessary. It is dropped only if the connection ends or there
+        is none."""
         if self._conn is not None:
             self._flush_coalesced()
             self.send_control_frame(encode(type, detail))
 
     def send_topic_control(self, type: str, detail: dict[str, Any]) -> None:
-        """Send a control message, split if its ``topics`` exceed a frame or the number that a hub accepts in one
-        message. Only the last part carries the tag."""
+        """Send a control message, split into chunks if its ``topics`` exceed a frame or the number that a hub accepts
+        in one message. Only the last chunk carries the tag."""
         if "topics" not in detail:
             self.control(type, detail)
         elif self._conn is not None:
@@ -276,7 +291,7 @@ class Link:
                 self.send_control_frame(frame)
 
     def send_control_frame(self, frame: bytes) -> None:
-        """The same, encoded."""
+        """Send an encoded control message, or append it to the backlog if the send queue is full."""
         if self._conn is None or self.transport is None:
             return
         if not self._backlog and self.send_calls([frame]):
@@ -299,21 +314,24 @@ class Link:
         return self._conn is not None and self.transport is not None and self.transport.send(self._conn, frames, TOPICS)
 
     def send_datagram(self, payload: bytes) -> bool:
-        """False: there is no hub, or no room. EventTooLarge names what the path takes."""
-        conn, way = self._conn, self.transport
-        return self._registered and conn is not None and way is not None and way.send_datagram(conn, payload)
+        """Send a datagram to the hub. Return False if there is no hub or no buffer space; raise EventTooLarge if it
+        exceeds the path's limit."""
+        conn, transport = self._conn, self.transport
+        return (
+            self._registered and conn is not None and transport is not None and transport.send_datagram(conn, payload)
+        )
 
     def fail(self, error: FrameError) -> None:
-        """Ends the connection: the peer broke the rules."""
+        """Close the connection because the hub violated the protocol."""
         if self._conn is not None and self.transport is not None:
             log.warning("the hub broke the protocol: %s", error)
             self.transport.close_connection(self._conn, error.close_code, str(error))
 
     def disconnect(self, reason: str) -> None:
-        """Ends the connection, without waiting for its end."""
+        """Close the connection to the hub without waiting for the close to complete."""
         if self._conn is not None and self.transport is not None:
             self.transport.close_connection(self._conn, CloseCode.NORMAL, reason)
-            self._failure = ConnectionLost(f"the connection to the hub was left: {reason}")
+            self._failure = ConnectionLost(f"this spoke closed its connection to the hub: {reason}")
             self._reset_connection()
 
     def set_receive_limit(self, conn: int, limit: int) -> None:
@@ -324,7 +342,7 @@ class Link:
     def stats(self) -> Stats | None:
         return self.transport.stats(self._conn) if self.transport is not None and self._conn is not None else None
 
-    # What the border tells (broker.runtime.ffi.Handler).
+    # Transport events (broker.runtime.ffi.Handler).
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if incoming:
@@ -334,11 +352,11 @@ class Link:
         elif not self.peer_connections.on_dialled(conn, node_id, token):
             self._reject_second_hub(conn)
 
-    def _admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        return self.hub_admission(node_id, said) or self._listener.admit(node_id, said)
+    def _admit(self, node_id: str, hub: Mapping[str, Any] | None) -> Acceptor | None:
+        return self.hub_admission(node_id, hub) or self._listener.admit(node_id, hub)
 
     def _accept_hub(self, conn: int, node_id: str) -> None:
-        """A hub was let in."""
+        """Adopt an admitted incoming connection as the hub connection, or close it if there already is one."""
         if self._conn is None:
             self._adopt(conn, node_id, True)
         else:
@@ -349,14 +367,14 @@ class Link:
         self.transport.close_connection(conn, CloseCode.NORMAL, "this spoke has a hub already")
 
     def _adopt(self, conn: int, node_id: str, incoming: bool) -> None:
-        """This is the hub now."""
+        """Make ``conn`` the hub connection, and send this spoke's ``hub.register`` on it."""
         self._conn, self.hub_node_id = conn, node_id
         self.set_receive_limit(conn, transport_frame_limit(self.options))
         registration = self._listener.registration()
         if (invite := self.hubs.invite_for(node_id)) is not None:
-            registration["invite"] = invite  # each time: the answer to the first may have been lost
+            registration["invite"] = invite  # on every connect, because the reply to the first may have been lost
         self.control("hub.register", registration)
-        if incoming:  # who dialled and says nothing must not keep the hub out
+        if incoming:  # a peer that connects and stays silent must not lock the real hub out
             self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn)
         self._signal()
 
@@ -367,7 +385,7 @@ class Link:
     def frames(self, conn: int, frames: list[bytes]) -> None:
         if conn != self._conn:
             self.peer_connections.on_frames(conn, frames)
-            if conn != self._conn:  # else its first frame has just made it the hub
+            if conn != self._conn:  # otherwise its first frame has just made it the hub
                 return
         controls, references = self._listener.controls, self.references
         at, end = 0, len(frames)
@@ -378,10 +396,10 @@ class Link:
                 if (control := controls.get(kind)) is not None:
                     control(message.detail)
                 elif kind.startswith(RESERVED_PREFIXES) and not kind.startswith(HUB_TOPIC_PREFIXES):
-                    pass  # of a later hub
+                    pass  # a control message of a newer hub
                 elif not references.known:
                     taken = self._listener.on_event(message, frames, at)
-                elif references.verify_message(message, frames[at]):  # else a hole still, and asked for again
+                elif references.verify_message(message, frames[at]):  # otherwise the gap stays and is requested again
                     self._listener.on_event(message, [frames[at]], 0)
                 at += taken
         except FrameError as error:
@@ -428,33 +446,34 @@ class Link:
         self._listener.on_batch()
 
     def on_register(self, hub_registration: Any) -> None:
-        """The hub has said hub.register: the connection is good. A later one tells where it is now."""
+        """Handle the hub's ``hub.register``. The first one brings the link up; later ones only update the hub's
+        addresses."""
         stats = self.stats()
         seen = stats.remote_addr if stats is not None and stats.path == "direct" else None
-        said = parse(hub_registration, from_hub=True)
-        self.hubs.on_registered(self.hub_node_id, said, seen)
+        hub = parse(hub_registration, from_hub=True)
+        self.hubs.on_registered(self.hub_node_id, hub, seen)
         if not self._registered:
             self._registered, self._failure = True, None
             self.connects += 1
             own = own_frame_limit(self.options)
-            self.max_frame_bytes = min(own or MAX_HUB_FRAME_BYTES, said.max_frame_bytes or self.options.max_frame_bytes)
+            self.max_frame_bytes = min(own or MAX_HUB_FRAME_BYTES, hub.max_frame_bytes or self.options.max_frame_bytes)
             self.peer_frame_bytes = max(self.peer_frame_bytes, self.max_frame_bytes)
-            self._listener.on_hub_connected(ConnectedHub(self.hub_node_id, said, self.max_frame_bytes, own))
+            self._listener.on_hub_connected(ConnectedHub(self.hub_node_id, hub, self.max_frame_bytes, own))
             self._signal()
 
     def _on_cluster_update(self, detail: Any) -> None:
         self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
 
-    # Inside.
+    # Connection state and reconnecting.
 
     @property
     def node_id(self) -> str:
-        """Empty before it is bound and after its end."""
+        """This spoke's NodeId, or an empty string while no transport is open."""
         return self.transport.node_id if self.transport is not None else ""
 
     def _reset_connection(self) -> None:
         was_up, self._registered, self._conn = self._registered, False, None
-        self._token = -1  # the attempt is over, also if it came and went in one batch
+        self._token = -1  # ends the attempt, even if it opened and closed within one batch
         self._backlog.clear()
         self._backlog_bytes, self._coalesced = 0, None
         if was_up:
@@ -466,26 +485,25 @@ class Link:
         self._change = asyncio.Event()
 
     async def _stay_connected(self) -> None:
-        """To one hub after the other: who lost one, or did not get it, goes to the next at once, and waits when it has
-        been at all of them."""
+        """Connect and reconnect until cancelled. After a failure, try the next hub immediately, and back off once all
+        have been tried."""
         attempt = turn = 0
-        told = set[type]()
-        """What the log has heard of this outage."""
+        logged = set[type]()  # the types of failure that were already logged during this outage
         while True:
             self.hubs.reload_ticket_file()
             if await self._dial(self.hubs.nth(turn)):
                 since = self.clock.monotonic()
-                if self.connects > 1:  # as loud as the word that it was gone
+                if self.connects > 1:  # at the same level as the message about the disconnect
                     log.warning("connected to hub %s", self.hub_node_id[:10])
                 while self._conn is not None:
                     await self._change.wait()
                 log.warning("%s; connecting again", self._failure)
-                told = {ConnectionLost, Unreachable}
+                logged = {ConnectionLost, Unreachable}
                 if self.clock.monotonic() - since >= STABLE_AFTER:
                     attempt = 0
-            elif type(self._failure) not in told:
-                log.warning("not connected yet, trying on: %s", self._failure)
-                told.add(type(self._failure))
+            elif type(self._failure) not in logged:
+                log.warning("not connected yet, still trying: %s", self._failure)
+                logged.add(type(self._failure))
             turn += 1
             if len(self.hubs) > 1 and turn % len(self.hubs):
                 continue
@@ -496,7 +514,7 @@ class Link:
             attempt += 1
 
     async def _dial(self, ticket: Ticket) -> bool:
-        """Dials once. True when the hub has registered."""
+        """Make one connection attempt, and return whether the hub has registered."""
         assert self.transport is not None
         self._token = token = self.rng.getrandbits(62)
         try:
@@ -514,19 +532,22 @@ class Link:
                     await self._change.wait()
         except TimeoutError:
             self.disconnect("no hub.register in time")
-            self._failure = Unreachable("the hub took the connection and then said nothing")
+            self._failure = Unreachable("the hub accepted the connection but sent no hub.register")
             self._token = -1
         return self._registered
 
 
 def is_refusal(code: int | None, *, registered: bool) -> bool:
-    """Whether a connection that ended with this code will end so again. Before the hub has ``registered``, what it
-    found wrong can only be this spoke's hub.register."""
+    """Return whether a close code means that reconnecting would fail in the same way.
+
+    A protocol error counts only before the hub has ``registered``, when its cause can only be this spoke's
+    ``hub.register``.
+    """
     return code in ADMISSION_CODES or (code in PROTOCOL_ERROR_CODES and not registered)
 
 
 def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
-    """The error for it, with what to do."""
+    """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
     advice = f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
     text = f"the hub refused this spoke: {reason}{advice if code in ADMISSION_CODES else ''}"
     return Refused(text, close_code=code or 0, reason=reason)

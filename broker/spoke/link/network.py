@@ -1,4 +1,4 @@
-"""How a spoke comes by its transport. Not here: what it does with it (link.py)."""
+"""The functions that open a spoke's transport: iroh, or WebSocket for a hub URL."""
 
 from __future__ import annotations
 
@@ -17,36 +17,39 @@ from broker.transport.base import Bounds
 __all__ = ["BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
 INBOX_BYTES: Final = 131_072
-"""Read ahead of the program. Some hundred events: more leave the processor's cache before they are read (measured: 2.9
-us of a subscriber's CPU an event beside 2.2). QUIC's windows hold the rest."""
+"""Bytes that the extension reads ahead of the program: a few hundred events. More would leave the CPU cache before they
+are read (measured: 2.9 us of subscriber CPU per event instead of 2.2). QUIC's windows buffer the rest."""
 
 
 class BoundTransport(NamedTuple):
-    """A transport that tells its handler what arrives."""
+    """An open transport that is attached to its event handler, with the functions that detach and close it."""
 
     transport: Transport
     detach: Callable[[], None]
-    """The handler is told nothing more."""
+    """A function that stops the delivery of events to the handler."""
     close: Callable[[float], None]
-    """Ends it, with so many seconds for goodbyes. It may be called twice."""
+    """A function that closes the transport, waiting at most the given seconds to notify peers. It may be
+    called twice."""
     endpoint: ext.Endpoint | None = None
-    """Without one there is no gossip, no direct connection and no relay."""
+    """The iroh endpoint, or None for a transport without gossip, direct connections and relays."""
     set_receive_limit: Callable[[int, int], None] = lambda _conn, _limit: None
-    """Sets the largest frame that one connection accepts. Only for a transport that also connects to others than the
-    hub: its connections begin with ``options.max_frame_bytes``."""
+    """A function that sets the largest frame that one connection accepts. Only transports that also connect to other
+    spokes need it; their connections start with ``options.max_frame_bytes``."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]
-"""Binds an identity's secret, for the way to a ticket's hubs (None: it waits to be dialled)."""
+"""A function that opens a spoke's transport from its secret key, options, ticket and handlers. The ticket is None for a
+spoke that only listens."""
 
 
 def bind_for_ticket(
     secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
 ) -> BoundTransport:
-    """WebSocket for a URL, else iroh."""
+    """Open a WebSocket transport if the ticket has a URL, and an iroh endpoint otherwise."""
     if ticket is None or ticket.url is None:
         return bind_iroh(secret, options, ticket, handler, swarms)
-    from broker.transport.websocket.client import WebSocketClient  # who never dials a URL does not load picows
+    # imported here so that other spokes do not load picows
+    from broker.transport.websocket.client import WebSocketClient
 
     client = WebSocketClient(secret, SystemClock(), Bounds(transport_frame_limit(options)), ca=options.hub_ca)
     return BoundTransport(client, client.attach(handler), client.close)
@@ -55,7 +58,7 @@ def bind_for_ticket(
 def bind_iroh(
     secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
 ) -> BoundTransport:
-    """Raises BindError, ConfigError."""
+    """Open an iroh endpoint for a spoke and attach the handlers to it. Raises BindError or ConfigError."""
     address, relays = way(ticket, options.relays)
     endpoint = ext.Endpoint.bind(
         secret,

@@ -1,6 +1,7 @@
-"""Leaves a connection to the hub through which nothing comes any more though QUIC keeps it. When that is, is the core's
-to say (protocol/stall.py). The link then dials again, with every address and relay that it knows, and what was under
-way ends as with any connection that was lost. Not here: connections between spokes.
+"""Disconnects from the hub when the connection stalls, that is, stays open but delivers no data.
+
+protocol/stall.py decides when that is the case. The link then redials with every address and relay that it knows, and
+calls in flight fail as after any disconnect. Direct connections between spokes are not watched.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Prober(Protocol):
 
 
 class StallWatch(Component):
-    """Of one spoke's link."""
+    """The spoke component that polls the hub connection's paths, sends probes, and disconnects after a stall."""
 
     def __init__(self, link: Link, calls: Prober) -> None:
         self._link, self._calls = link, calls
@@ -36,7 +37,7 @@ class StallWatch(Component):
         self._alarm = Alarm(link.clock, self._on_alarm)
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Without relays there is nothing to watch: direct paths QUIC gives up soon."""
+        """Start polling, but only if the endpoint uses relays: QUIC abandons dead direct paths quickly by itself."""
         self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
         if (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
             self._alarm.set(self._link.clock.monotonic() + POLL_INTERVAL)
@@ -63,5 +64,5 @@ class StallWatch(Component):
                 self._answer = self._calls.probe()
                 self._detector.on_probe_sent(self._answer is not None)
             case "leave":
-                log.warning("nothing comes through the connection to the hub any more; connecting again")
-                link.disconnect("nothing came through it any more, though one of its paths was alive")
+                log.warning("the connection to the hub has stalled; connecting again")
+                link.disconnect("the connection stalled, although one of its paths was alive")
