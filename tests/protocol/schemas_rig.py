@@ -6,10 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from broker import Hub, Spoke
+from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.registration import Registration
 from broker.spoke.component import ConnectedHub
-from broker.protocol.codec import MAX_FRAME_BYTES
-from broker import Hub, Spoke
+from tests.hub.spokes.rig import message_routes
 from tests.spoke.direct.rig import link
 
 Handlers = dict[str, Callable[[Any], None]]
@@ -22,7 +23,7 @@ def hub_handlers(hub: Hub, sender: Spoke) -> Handlers:
     """
     (session,) = hub.router.sessions.by_node[sender.node_id].values()
     session.is_hub = True
-    return {type: partial(handler, session) for type, (_, handler) in hub.router._routes.items()}
+    return {type: partial(handler, session) for type, (_, handler) in message_routes(hub).items()}
 
 
 def spoke_handlers(spoke: Spoke) -> Handlers:

@@ -1,4 +1,4 @@
-"""A control message is wholly right or refused, and the refusal names the field."""
+"""A control message is accepted whole or refused, and the refusal names the field."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.parametrize("shape", RIGHT)
-def test_what_was_read_is_written_the_same_without_unknown_keys(shape):
+def test_a_message_round_trips_without_its_unknown_keys(shape):
     assert decode(shape.read({**RIGHT[shape], "later": 1}).frame()) == (shape.TYPE, RIGHT[shape], None)
 
 
@@ -93,7 +93,7 @@ def test_too_many_patterns_are_over_a_limit():
     assert error.value.close_code == 40
 
 
-def test_nonsense_in_a_lenient_field_is_as_if_it_were_left_out():
+def test_an_invalid_lenient_field_gets_its_default():
     said = m.ProgressMessage.read({**RIGHT[m.ProgressMessage], "first": 0, "acked": "all", "gossip": None, "author": 1})
     assert said == m.ProgressMessage("t", EPOCH, 4)
 

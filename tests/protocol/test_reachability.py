@@ -1,4 +1,5 @@
-"""What a hub does about relays that fail, in virtual time: a model of relays decides how probes end."""
+"""The hub's recovery from failing relays, in virtual time, with a model of the relays that decides each probe's
+outcome."""
 
 from __future__ import annotations
 
@@ -23,18 +24,18 @@ from broker.protocol.reachability import (
 A, B = "https://a.example", "https://b.example"
 TURN = 0.25
 NOTICED = 10.0
-"""Seconds within which the hub is to be elsewhere."""
+"""Seconds within which the hub must have moved to another relay."""
 CONNECTS = 1.0
-"""For an endpoint that was made anew to be connected to a relay."""
+"""Seconds that a rebuilt endpoint takes to connect to a relay."""
 SENT = (0.0, 1.0, 3.0)
-"""When a dial says so, as long as nobody answers."""
+"""Seconds after which an unanswered dial fails."""
 TOLD = 0.5
-"""After which the endpoint says that a relay is gone."""
+"""Seconds after which the endpoint reports that a relay is down."""
 
 
 @dataclass
 class Relays:
-    """Relays as they are, and a hub's endpoint that is at home on the first one that is in its choice and there."""
+    """A model of the relays, and of a hub endpoint whose home is the first relay that is eligible and running."""
 
     watch: RelayMonitor
     urls: tuple[str, ...]
@@ -45,7 +46,7 @@ class Relays:
     now: float = 0.0
     home: str | None = None
     stuck: float = 0.0
-    """Until then the endpoint takes nothing from any relay, unless it is made anew."""
+    """Until then the endpoint receives nothing from any relay, unless it is rebuilt."""
     rebuilt: list[float] = field(default_factory=list)
     done: list[object] = field(default_factory=list)
     _ends: tuple[float, str, str] | None = None
@@ -68,19 +69,19 @@ class Relays:
             self.turn()
 
     def dies(self, url: str, *, told: bool = True) -> None:
-        """A relay, and it takes the endpoint along at once."""
+        """Stop a relay in a way that also blocks the endpoint."""
         self.state[url], self.stuck = "down", self.now + STUCK_WINDOW
         if told:
             self.run(TOLD)
             self.watch.on_relays_lost(self.now, [url])
 
     def until_reachable(self) -> None:
-        """Until the endpoint takes again what relays bring."""
+        """Run until the endpoint receives from relays again."""
         while self.stuck > self.now:
             self.turn()
 
     def after(self, effect: object, seconds: float) -> float:
-        """The time until it is done."""
+        """Return the time until the effect is carried out."""
         began, count = self.now, len(self.done)
         while effect not in self.done[count:]:
             self.turn()
@@ -125,7 +126,7 @@ def started(*urls: str) -> Relays:
     return relays
 
 
-def test_a_relay_that_brings_probes_through_is_reachable_and_left_alone() -> None:
+def test_a_relay_that_delivers_probes_is_reachable_and_kept() -> None:
     relays = started(A, B)
     relays.run(600)
     assert relays.watch.reachable is True
@@ -144,7 +145,7 @@ def test_a_hub_moves_on_from_a_relay_that_is_silent_within_ten_seconds() -> None
         assert relays.watch.moves == 1
 
 
-def test_a_connection_that_is_dead_is_made_anew_and_the_relay_kept() -> None:
+def test_a_dead_connection_is_reopened_and_the_relay_kept() -> None:
     relays = started(A, B)
     relays.state[A] = "stuck"
     relays.after(ReconnectRelay(A), NOTICED)
@@ -153,14 +154,14 @@ def test_a_connection_that_is_dead_is_made_anew_and_the_relay_kept() -> None:
     assert (relays.home, relays.watch.moves, relays.watch.renewals) == (A, 0, 1)
 
 
-def test_the_only_relay_is_asked_again_until_it_is_back_and_then_at_once() -> None:
+def test_the_only_relay_is_retried_and_reconnected_when_it_returns() -> None:
     relays = started(A)
     relays.state[A] = "down"
     relays.run(60)
     assert relays.watch.reachable is False
     assert relays.watch.relays()[A] == (False, "refused")
     assert relays.out == set(), "the only relay is never left"
-    relays.state[A] = "stuck"  # there again, and the endpoint still waits for its next try
+    relays.state[A] = "stuck"  # the relay is back, but the endpoint still waits for its next attempt
     relays.after(ReconnectRelay(A), NOTICED)
     relays.run(5)
     assert relays.watch.reachable is True
@@ -177,7 +178,7 @@ def test_of_two_relays_that_have_failed_the_one_that_comes_back_is_found() -> No
     assert relays.home == A
 
 
-def test_a_relay_that_failed_comes_back_into_the_choice_later_each_time() -> None:
+def test_a_failed_relay_is_excluded_for_longer_each_time() -> None:
     relays = started(A, B)
     relays.state[A] = "down"
     relays.after(RemoveRelay(A), NOTICED)
@@ -187,7 +188,7 @@ def test_a_relay_that_failed_comes_back_into_the_choice_later_each_time() -> Non
     assert relays.after(RestoreRelay(A), 80) >= 2 * first - 1
 
 
-def test_a_relay_that_lets_no_probe_in_is_not_known_to_be_anything() -> None:
+def test_a_relay_that_refuses_probes_has_unknown_reachability() -> None:
     relays = started(A, B)
     relays.state[A] = "deaf"
     relays.run(60)
@@ -202,7 +203,7 @@ def test_a_hub_that_is_not_admitted_goes_to_the_other_relay() -> None:
     assert relays.watch.relays()[A] == (False, "not admitted")
 
 
-def test_a_probe_whose_end_is_never_told_does_not_end_the_watch() -> None:
+def test_a_probe_without_a_result_does_not_stop_the_monitor() -> None:
     watch = RelayMonitor((A,), 0.0)
     assert watch.poll(1.0, A) == [ProbeRelay(A, 4.0)]
     assert watch.poll(5.0, A) == []
@@ -228,7 +229,7 @@ def test_a_relay_that_dies_and_takes_the_endpoint_along_costs_ten_seconds_at_mos
             assert (len(relays.rebuilt), relays.watch.rebuilds, relays.watch.renewals) == (1, 1, 0)
 
 
-def test_an_endpoint_that_is_stuck_on_another_relay_than_its_home_is_made_anew_as_soon() -> None:
+def test_an_endpoint_stuck_on_another_relay_is_rebuilt_as_quickly() -> None:
     relays = started(A, B)
     died = relays.now
     relays.dies(B)
@@ -239,7 +240,7 @@ def test_an_endpoint_that_is_stuck_on_another_relay_than_its_home_is_made_anew_a
     assert relays.watch.reachable is True
 
 
-def test_an_endpoint_is_made_anew_when_a_new_connection_did_not_help() -> None:
+def test_the_endpoint_is_rebuilt_when_reconnecting_did_not_help() -> None:
     for urls in ((A,), (A, B)):
         relays = started(*urls)
         relays.stuck = relays.now + 600
@@ -249,7 +250,7 @@ def test_an_endpoint_is_made_anew_when_a_new_connection_did_not_help() -> None:
         assert (relays.watch.reachable, relays.watch.moves) == (True, 0)
 
 
-def test_relays_that_are_away_are_no_reason_to_make_the_endpoint_anew() -> None:
+def test_relays_that_are_down_do_not_cause_a_rebuild() -> None:
     for state in ("down", "silent", "closed", "deaf"):
         relays = started(A, B)
         relays.state |= {A: state, B: state}
@@ -258,7 +259,7 @@ def test_relays_that_are_away_are_no_reason_to_make_the_endpoint_anew() -> None:
         assert relays.rebuilt == []
 
 
-def test_one_probe_that_is_lost_is_no_reason_unless_another_relay_is_gone() -> None:
+def test_one_lost_probe_causes_no_rebuild_unless_another_relay_is_down() -> None:
     relays = started(A, B)
     relays.dies(B)
     relays.stuck = 0.0
@@ -268,7 +269,7 @@ def test_one_probe_that_is_lost_is_no_reason_unless_another_relay_is_gone() -> N
     assert (relays.rebuilt, relays.watch.renewals, relays.watch.reachable) == ([], 0, True)
 
 
-def test_a_relay_that_swallows_everything_makes_the_endpoint_anew_less_and_less_often() -> None:
+def test_a_relay_that_drops_everything_causes_rebuilds_less_and_less_often() -> None:
     for urls in ((A,), (A, B)):
         relays = started(*urls)
         relays.state |= dict.fromkeys(urls, "swallows")
@@ -284,7 +285,7 @@ STATES = st.sampled_from(["up", "down", "silent", "stuck"])
 
 
 @given(st.lists(st.tuples(st.sampled_from([A, B]), STATES, st.booleans(), st.floats(1, 60)), max_size=12))
-def test_whatever_relays_do_a_hub_is_reachable_soon_after_one_is_well(
+def test_a_hub_is_reachable_soon_after_any_relay_is_healthy(
     changes: list[tuple[str, str, bool, float]],
 ) -> None:
     relays = started(A, B)
@@ -295,7 +296,7 @@ def test_whatever_relays_do_a_hub_is_reachable_soon_after_one_is_well(
         relays.run(seconds)
         assert relays.out != {A, B}, "no relay is left to choose"
     relays.state |= {A: "up", B: "up"}
-    # An endpoint that was stuck just after it had been made anew is left to itself.
+    # An endpoint that gets stuck right after a rebuild is not rebuilt again yet.
     relays.run(40 + max(0.0, relays.stuck - relays.now))
     assert relays.watch.reachable is True
     assert all(later - sooner >= INITIAL_REBUILD_INTERVAL for sooner, later in pairwise(relays.rebuilt))

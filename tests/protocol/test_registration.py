@@ -1,4 +1,4 @@
-"""``hub.register`` is read whole or refused with the name of the field; offers follow who is there."""
+"""``hub.register`` is accepted whole or refused with the field's name, and load balancing follows the registrations."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ json = st.recursive(
 
 
 @given(registrations)
-def test_what_is_written_is_read(registration: Registration) -> None:
+def test_a_registration_round_trips(registration: Registration) -> None:
     assert parse(orjson.loads(orjson.dumps(to_detail(registration)))) == registration
 
 
@@ -151,7 +151,7 @@ def test_a_fault_names_the_field(detail: Any, field: str) -> None:
     assert caught.value.close_code == 23
 
 
-def test_little_is_enough() -> None:
+def test_every_field_is_optional() -> None:
     assert parse({}) == Registration()
     assert parse({"operations": None, "name": None, "more": 1}) == Registration()
     assert parse({"name": ""}) == Registration()
@@ -159,12 +159,12 @@ def test_little_is_enough() -> None:
     assert len(parse({"operations": [op(id=".".join("x" * 16)), op(id="hubs.x"), op(id="x.hub")]}).operations) == 3
 
 
-def test_the_hub_may_name_its_own() -> None:
+def test_only_the_hub_may_register_hub_operations() -> None:
     hub = Registration(operations=(Operation("hub.spokes"),), name="hub")
     assert parse(to_detail(hub), from_hub=True) == hub
 
 
-def test_what_is_not_told_is_left_out() -> None:
+def test_unset_fields_are_omitted() -> None:
     assert to_detail(Registration()) == {"operations": [], "protocol": 1}
     assert operation_detail(Operation("a", "mutation", input_schema=False)) == {
         "id": "a",
@@ -173,7 +173,7 @@ def test_what_is_not_told_is_left_out() -> None:
     }
 
 
-def test_schemas_take_no_more_room_than_in_their_frame() -> None:
+def test_schemas_take_no_more_memory_than_their_frame() -> None:
     text = b'{"x":[%b]}' % b",".join([b"{}"] * 100_000)
 
     def register() -> Registration:
@@ -191,7 +191,7 @@ def test_schemas_take_no_more_room_than_in_their_frame() -> None:
     assert held < 2 * len(text) + 10_000
 
 
-# Offers
+# Load balancing
 
 
 def peer(name: str) -> Provider:
@@ -205,14 +205,14 @@ def offers(operation: str, *peers: Provider, kind: Kind = "query") -> LoadBalanc
     return all
 
 
-def test_what_nobody_offers_is_not_picked() -> None:
+def test_an_operation_without_providers_has_no_pick() -> None:
     none: LoadBalancer[Provider] = LoadBalancer()
     assert none.pick("a") is None
     assert none.providers_of("a") == []
     assert "a" not in none
 
 
-def test_equals_take_turns() -> None:
+def test_idle_providers_take_turns() -> None:
     a, b, c = (peer(name) for name in "abc")
     all = offers("x", a, b, c)
     assert [all.pick("x") for _ in range(7)] == [a, b, c, a, b, c, a]
@@ -237,7 +237,7 @@ def test_equally_busy_ones_take_turns_too() -> None:
     assert [all.pick("x") for _ in range(6)] == peers * 2
 
 
-def test_of_very_many_every_one_has_its_turn() -> None:
+def test_every_one_of_very_many_providers_gets_a_turn() -> None:
     peers = [peer(str(n)) for n in range(4 * MAX_SCANNED)]
     all = offers("x", *peers)
     for n in range(10 * len(peers)):
@@ -261,7 +261,7 @@ def test_a_later_list_replaces_the_earlier() -> None:
     assert all.pick("x") is None
 
 
-def test_who_can_be_in_a_swarm_says_so_and_where() -> None:
+def test_gossip_support_needs_the_capability_and_an_address() -> None:
     place = {"addrs": ["127.0.0.1:1"], "max": 1_024}
     assert parse({"capabilities": ["gossip/1"], "gossip": place}).supports_gossip
     assert not parse({"capabilities": ["gossip/1"]}).supports_gossip

@@ -1,4 +1,4 @@
-"""When a connection counts as stuck, in virtual time: paths are the packets that have come over them."""
+"""Stall detection in virtual time, with each path modelled by its count of received packets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PATIENCE = 6.0
 
 @dataclass
 class Paths:
-    """A direct path and one by relay, that bring a packet every third of the patience while they are alive."""
+    """A direct path and a relay path that each deliver a packet every third of the timeout while they are alive."""
 
     stall: StallDetector = field(default_factory=lambda: StallDetector(PATIENCE))
     alive: set[str] = field(default_factory=lambda: {"0", "1"})
@@ -28,7 +28,7 @@ class Paths:
     room: bool = True
 
     def run(self, seconds: float, *, turn: float = POLL_INTERVAL) -> list[str]:
-        """What it does meanwhile."""
+        """Advance the time, and return the detector's effects."""
         began, before = self.now, len(self.done)
         while self.now < began + seconds:
             for path in self.alive & self.counts.keys():
@@ -44,12 +44,12 @@ class Paths:
         return [effect for _, effect in self.done[before:]]
 
 
-def test_nothing_is_asked_while_all_paths_speak() -> None:
+def test_no_probe_is_sent_while_all_paths_are_active() -> None:
     paths = Paths()
     assert paths.run(600) == []
 
 
-def test_who_gets_no_answer_while_a_relay_is_silent_leaves_within_its_patience_and_a_third() -> None:
+def test_an_unanswered_probe_disconnects_within_four_thirds_of_the_timeout() -> None:
     paths = Paths()
     paths.run(10)
     paths.alive.discard("0")
@@ -60,7 +60,7 @@ def test_who_gets_no_answer_while_a_relay_is_silent_leaves_within_its_patience_a
     assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL)
 
 
-def test_who_is_answered_stays_and_asks_again_only_after_its_patience() -> None:
+def test_an_answered_probe_is_repeated_only_after_the_timeout() -> None:
     paths = Paths(answers=True)
     paths.run(10)
     paths.alive.discard("0")
@@ -72,8 +72,8 @@ def test_who_is_answered_stays_and_asks_again_only_after_its_patience() -> None:
     assert paths.run(60) == []
 
 
-def after_the_question() -> Paths:
-    """The one by relay is silent, and the question has just been asked."""
+def after_the_probe() -> Paths:
+    """Return paths whose relay path is silent, just after the detector has asked for a probe."""
     paths = Paths()
     paths.run(10)
     paths.alive.discard("0")
@@ -82,7 +82,7 @@ def after_the_question() -> Paths:
     return paths
 
 
-def test_a_question_that_had_no_room_is_asked_again_and_is_not_unanswered() -> None:
+def test_a_probe_that_did_not_fit_the_queue_is_requested_again() -> None:
     paths = Paths(room=False)
     paths.run(10)
     paths.alive.discard("0")
@@ -94,7 +94,7 @@ def test_a_question_that_had_no_room_is_asked_again_and_is_not_unanswered() -> N
     assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL), "as long as if there had been room at once"
 
 
-def test_where_there_is_no_room_for_all_of_the_patience_nothing_comes_through_either() -> None:
+def test_a_queue_that_is_full_for_the_whole_timeout_is_a_stall() -> None:
     paths = Paths(room=False)
     paths.run(10)
     paths.alive.discard("0")
@@ -103,21 +103,21 @@ def test_where_there_is_no_room_for_all_of_the_patience_nothing_comes_through_ei
     assert left[0] - first[0] == pytest.approx(PATIENCE, abs=POLL_INTERVAL)
 
 
-def test_a_relay_that_speaks_again_takes_the_question_back() -> None:
-    paths = after_the_question()
+def test_a_relay_path_that_recovers_cancels_the_probe() -> None:
+    paths = after_the_probe()
     paths.alive.add("0")
     assert paths.run(60) == []
 
 
 @pytest.mark.parametrize("silent", [{"0", "1"}, {"1"}])
-def test_a_connection_without_any_path_and_a_silent_direct_path_are_quics_own_matter(silent: set[str]) -> None:
+def test_no_paths_or_a_silent_direct_path_are_left_to_quic(silent: set[str]) -> None:
     paths = Paths()
     paths.run(10)
     paths.alive -= silent
     assert "leave" not in paths.run(60)
 
 
-def test_the_only_path_is_quics_own_matter() -> None:
+def test_a_single_path_is_left_to_quic() -> None:
     paths = Paths(counts={"0": 1})
     paths.run(10)
     paths.alive.clear()
@@ -125,14 +125,14 @@ def test_the_only_path_is_quics_own_matter() -> None:
 
 
 def test_time_in_which_all_is_silent_does_not_count_against_the_answer() -> None:
-    """A network that is away for a while: what is asked may be answered when it is back."""
-    paths = after_the_question()
+    """During a short network outage, the probe may still be answered afterwards."""
+    paths = after_the_probe()
     paths.alive.discard("1")
     assert paths.run(60) == []
 
 
 @given(st.floats(PATIENCE, 3600))
-def test_a_program_that_was_held_up_does_not_take_it_for_silence(pause: float) -> None:
+def test_a_paused_process_does_not_count_its_pause_as_silence(pause: float) -> None:
     paths = Paths()
     paths.run(10)
     paths.now += pause

@@ -1,5 +1,5 @@
-"""What `publish` has accepted reaches the hub though the program leaves at once, and nobody waits for long for a hub
-that does not take it."""
+"""Events that `publish` accepted reach the hub although the program exits immediately, and closing does not wait long
+for an unresponsive hub."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take
 from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, swarm_of
+from tests.spoke.link.rig import hub_link
 
 COUNT = 25
 DATAGRAMS = 150
-"""More than QUIC sends before it has heard of the first."""
+"""More events than QUIC sends before the first is acknowledged."""
 LATE = 1.0
-"""Seconds beside its own that a busy machine may take for the end of a spoke."""
+"""Extra seconds that a busy machine may take to close a spoke."""
 
 
 @pytest.mark.parametrize("options", [FAST, NO_GOSSIP], ids=["gossip", "stream"])
-async def test_who_publishes_and_leaves_at_once_is_heard(options: SpokeOptions) -> None:
+async def test_events_published_just_before_closing_are_delivered(options: SpokeOptions) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("notes") as events:
         await sub.call("hub.topics")
         async with connect(hub.ticket, options=options) as spoke:
@@ -36,7 +37,7 @@ async def test_who_publishes_and_leaves_at_once_is_heard(options: SpokeOptions) 
         assert sorted(details(await take(events, 2 * COUNT))) == list(range(2 * COUNT))
 
 
-async def test_what_went_into_a_swarm_is_heard() -> None:
+async def test_events_published_to_a_swarm_just_before_closing_are_delivered() -> None:
     async with swarm_of(1) as (hub, (sub,)), reading(sub) as reader:
         async with connect(hub.ticket, options=FAST) as spoke:
             await publish(spoke, range(COUNT))
@@ -67,7 +68,7 @@ async def test_an_exception_in_the_block_loses_nothing_and_comes_out_as_it_is() 
         assert details(await take(events, 1)) == [7]
 
 
-async def test_what_a_handler_says_last_is_sent_and_nothing_is_accepted_after_it() -> None:
+async def test_a_handlers_last_event_is_sent_and_none_is_accepted_after_it() -> None:
     begun = asyncio.Event()
 
     async def wait() -> None:
@@ -88,7 +89,7 @@ async def test_what_a_handler_says_last_is_sent_and_nothing_is_accepted_after_it
             await call
 
 
-async def test_a_hub_that_takes_nothing_is_waited_for_no_longer_than_that(
+async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = asyncio.get_running_loop().time
@@ -111,8 +112,8 @@ async def test_a_hub_that_takes_nothing_is_waited_for_no_longer_than_that(
     assert said.endswith(f"may be lost: {COUNT + 1} (orders 2 to {COUNT + 1}, bills 1 to 1)")
 
 
-async def test_who_is_told_again_leaves_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """As with a second control-C."""
+async def test_a_second_cancellation_closes_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A second cancellation, as from a second Ctrl-C, skips the wait."""
     inside, now = asyncio.Event(), asyncio.get_running_loop().time
 
     async def program(ticket: str) -> None:
@@ -136,10 +137,10 @@ async def test_who_is_told_again_leaves_at_once(tmp_path: Path, caplog: pytest.L
     assert "orders 1 to 1" in caplog.text
 
 
-async def test_a_hub_that_comes_back_in_time_gets_what_was_left() -> None:
+async def test_a_hub_that_returns_in_time_gets_the_remaining_events() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub", "pub") as (sub, pub), sub.subscribe("notes") as events:
         await sub.call("hub.topics")
-        pub._link.disconnect("cut by a test")
+        hub_link(pub).disconnect("cut by a test")
         for n in range(COUNT):
             await pub.publish("notes", n)
         await pub.close()

@@ -263,8 +263,8 @@ class Introductions(Component):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Fail the introductions that wait for the disconnected spoke's reply. Its existing grants stay valid."""
         for ref in [ref for ref, pending in self._pending.items() if pending.callee is session]:
-            reason = f"{session.name} disconnected before it answered"
-            self._conclude(ref, "not_here", ExecutionFailed(reason, retryable=True))
+            message = f"{session.name} disconnected before it answered"
+            self._conclude(ref, "not_here", ExecutionFailed(message, retryable=True))
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Revoke the grants and direct connections that the changed access rules no longer allow."""

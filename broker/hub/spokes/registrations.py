@@ -115,7 +115,7 @@ class Registrations(Component):
             return
         session.registered = True
         if session.registration.capabilities:
-            # Third-party spokes on PyPI's iroh announce no capabilities, and keep paced writes.
+            # Third-party spokes on PyPI's iroh announce no capabilities, and need small writes gathered.
             self._transport.write_at_once(session.peer)
         self.send_registration_once(session)
         self.update_operations(session)

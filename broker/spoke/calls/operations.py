@@ -18,7 +18,6 @@ from broker.protocol.registration import (
     MAX_DESCRIPTION,
     MAX_OPERATIONS,
     Operation,
-    check_size,
     operation_detail,
     registration_problem,
 )
@@ -31,7 +30,6 @@ __all__ = [
     "Handler",
     "InlineHandler",
     "Offer",
-    "check_size",
     "fit_registration",
     "raw_offer",
     "typed_offer",

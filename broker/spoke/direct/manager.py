@@ -23,12 +23,11 @@ from broker.protocol.wire import CloseCode
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.operations import Offer
 from broker.spoke.calls.server import CallEndedListener
-from broker.spoke.component import Component, ConnectedHub
+from broker.spoke.component import Acceptor, Component, ConnectedHub
 from broker.spoke.direct.connection import DirectLink
 from broker.spoke.direct.introductions import keep_newer
 from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer, DirectPeers
 from broker.spoke.direct.resuming import CallResumer
-from broker.spoke.link.incoming import Acceptor
 from broker.spoke.link.link import Link
 
 __all__ = ["DirectManager", "Neighbour"]

@@ -16,8 +16,9 @@ from typing import Any
 from broker.errors import FrameError
 from broker.protocol.codec import decode
 from broker.protocol.registration import RegistrationCredentials
+from broker.spoke.component import Acceptor
 
-__all__ = ["MAX_PENDING", "Acceptor", "AdmissionCheck", "HubAdmission", "PendingConnections"]
+__all__ = ["MAX_PENDING", "AdmissionCheck", "HubAdmission", "PendingConnections"]
 
 MAX_PENDING = 8
 """Maximum number of connections that wait for admission; each normally waits for one round trip."""
@@ -25,8 +26,6 @@ SECRET_BYTES = 20
 
 _NODE_ID = re.compile(r"[0-9a-f]{64}")
 
-Acceptor = Callable[[int, str], None]
-"""Takes a connection (its id and the NodeId). Its frames follow, the ``hub.register`` first."""
 AdmissionCheck = Callable[[str, Mapping[str, Any] | None], Acceptor | None]
 """A function that returns the acceptor for a connecting peer, or None if it has no reason to admit it. It receives the
 NodeId and the ``hub.register`` detail, which is None before the first message."""

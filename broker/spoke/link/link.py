@@ -31,10 +31,10 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import SwarmHandler, explain
-from broker.spoke.component import ConnectedHub, Control
+from broker.spoke.component import Acceptor, ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
 from broker.spoke.link.hubs import KnownHubs
-from broker.spoke.link.incoming import Acceptor, HubAdmission, PendingConnections
+from broker.spoke.link.incoming import HubAdmission, PendingConnections
 from broker.spoke.link.network import BoundTransport, Network
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.transport import CALLS, TOPICS, Stats, Transport

@@ -1,7 +1,5 @@
-"""Calls across the hub under bad luck: each ends once, soon, with the truth, and harms no other.
-
-Not here: full queues and large messages (test_calls_back_pressure.py).
-"""
+"""Calls through a hub with disconnects, aborts and timeouts: each ends once, promptly and correctly, and affects no
+other."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ async def echo(text: str) -> str:
 
 
 class Held:
-    """A handler that waits: it says when it began, and how it ended."""
+    """A handler that waits, and records when it started and how it ended."""
 
     def __init__(self) -> None:
         self.began, self.cancelled = asyncio.Event(), asyncio.Event()
@@ -50,7 +48,7 @@ class Held:
 
 
 @pytest.mark.parametrize("how", ["cut", "closed"])
-async def test_the_caller_hears_at_once_that_the_spoke_is_gone(how: str) -> None:
+async def test_the_caller_fails_immediately_when_the_provider_disconnects(how: str) -> None:
     held, watched = Held(), Held()
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         async with serving(hub.ticket, "server", t__wait=held.wait, t__watch=watched.watch) as server:
@@ -63,7 +61,7 @@ async def test_the_caller_hears_at_once_that_the_spoke_is_gone(how: str) -> None
             else:
                 await server.close()
             for failing in (call, asyncio.ensure_future(cast("Any", anext(stream)))):
-                with pytest.raises(ExecutionFailed, match=r"server went away|spoke stopped") as failed:
+                with pytest.raises(ExecutionFailed, match=r"server disconnected|spoke stopped") as failed:
                     await asyncio.wait_for(failing, PATIENCE)
                 assert failed.value.retryable
             await asyncio.wait_for(held.cancelled.wait(), PATIENCE)
@@ -109,7 +107,7 @@ async def test_a_cancelled_caller_and_a_closed_stream_cancel_their_handlers() ->
 
 
 async def test_an_abort_cascades_through_spokes() -> None:
-    """a calls b calls c calls d: who gives up at the top stops all of them."""
+    """a calls b, b calls c and c calls d; aborting the first call stops all of them."""
     held = {name: Held() for name in "bcd"}
     apps: dict[str, Spoke] = {}
 
@@ -222,7 +220,7 @@ async def test_a_call_that_is_not_answered_times_out_at_the_hub_which_tells_the_
         assert Numbers(hub)("calls_total", operation="t.x", code="TIMEOUT") == 1
 
 
-async def test_a_roll_call_names_who_did_not_answer_and_who_left() -> None:
+async def test_a_roll_call_lists_late_and_disconnected_providers() -> None:
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "caller") as (caller,),

@@ -1,7 +1,4 @@
-"""Calls across the hub whose other end is slow or whose messages are large: who waits, who fails, and nobody else.
-
-Not here: departures, deadlines, answers of the wrong peer (test_calls.py); topics.
-"""
+"""Backpressure for calls through a hub: a slow peer or a large message delays or fails only its own calls."""
 
 from __future__ import annotations
 
@@ -43,7 +40,7 @@ async def test_a_slow_reader_of_a_stream_slows_its_spoke_and_no_other_call() -> 
 
 
 async def test_a_caller_without_credit_that_does_not_read_loses_its_stream_and_not_its_connection() -> None:
-    """Upstream's spokes know no credit: the hub buffers to its bound, then ends the stream and says why."""
+    """Third-party spokes give no credit: the hub buffers up to its limit, then ends the stream with an error."""
     pad = "x" * 20_000
 
     async def endless() -> AsyncIterator[str]:
@@ -104,7 +101,7 @@ async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_
 
 
 async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who asks for more at once than it reads keeps its connection: each call has its answer, or may be tried again."""
+    """Each call gets either its response or a retryable error."""
     monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", 262_144)
     count, text = 60, "x" * 30_000
     async with (
@@ -125,7 +122,7 @@ async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(mo
         assert 0 < len(errors) < count
         assert Numbers(hub)("calls_total", operation="t.echo", code="EXECUTION_ERROR") == len(errors)
         for error in errors:
-            assert "more at once than it reads" in error["message"]
+            assert "reads more slowly than it is sent messages" in error["message"]
             assert error["details"]["retryable"] is True
         assert Numbers(hub)("disconnects_total") == 0
 
@@ -153,7 +150,7 @@ async def test_a_call_that_only_the_hub_makes_too_large_fails_and_nobody_else() 
         assert len(hub.router.calls) == 0
 
 
-async def test_an_output_waits_for_room_and_is_not_dropped() -> None:
+async def test_an_output_waits_for_queue_capacity_and_is_not_dropped() -> None:
     """More answers than the spoke's queue to the hub takes: the handlers wait, every caller gets its answer."""
     text = "x" * 900_000
     async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo), spokes(hub.ticket, "caller") as (caller,):

@@ -1,4 +1,4 @@
-"""hub.operations, hub.spokes and hub.topics: whole, or page by page, also when there is more than a frame takes."""
+"""The listings hub.operations, hub.spokes and hub.topics, whole and paginated, also when they exceed a frame."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def flat(found: list[list[dict[str, Any]]], key: str) -> list[Any]:
     return [row[key] for rows in found for row in rows]
 
 
-async def test_topics_by_pages_and_what_comes_and_goes_between_them() -> None:
+async def test_pagination_of_topics_that_are_added_and_removed_between_pages() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "one") as (one,), one.subscribe("t.*", "x"):
         for number in range(25):
             await one.publish(f"t.{number:02}", number)
@@ -64,7 +64,7 @@ async def test_topics_by_pages_and_what_comes_and_goes_between_them() -> None:
 
 
 async def test_a_schema_too_deep_for_a_listing_is_refused_and_others_can_list() -> None:
-    """It would end the connection of everybody who asks what there is."""
+    """Such a schema would close the connection of every spoke that lists the operations."""
 
     def nested(levels: int) -> dict[str, Any]:
         schema: dict[str, Any] = {}
@@ -109,7 +109,7 @@ def test_names_are_sorted_again_only_when_there_are_new_ones() -> None:
     assert list(names.after("0498", topics, {}))[:3] == ["0498a", "0499", "0500"]
 
 
-async def test_a_page_of_who_is_admitted_makes_no_more_rows_than_it_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_page_of_admitted_nodes_builds_no_more_rows_than_it_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     allowed, denied = ([ext.node_id(ext.generate_secret()) for _ in range(200)] for _ in range(2))
     secret = ext.generate_secret()
     lists = {"allow": allowed, "deny": denied, "admins": [ext.node_id(secret)]}
@@ -130,7 +130,7 @@ async def test_more_topics_than_a_frame_takes() -> None:
         for number in range(300):
             await one.publish(f"t.{number:03}", number)
         await one.flush()
-        with pytest.raises(ValidationFailed, match=r"longer than a frame takes \(8192 bytes\).*\"limit\": 1000"):
+        with pytest.raises(ValidationFailed, match=r"exceeds the frame limit \(8192 bytes\).*\"limit\": 1000"):
             await one.call("hub.topics")
         found = await pages(one, "hub.topics")
         assert len(found) > 3
@@ -141,7 +141,7 @@ async def test_more_spokes_than_a_frame_takes() -> None:
     async with a_hub(limits=SMALL) as hub, AsyncExitStack() as stack:
         names = [f"{number:02}" + "x" * 100 for number in range(30)]
         everybody = await stack.enter_async_context(spokes(hub.ticket, *names))
-        with pytest.raises(ValidationFailed, match="longer than a frame"):
+        with pytest.raises(ValidationFailed, match="exceeds the frame limit"):
             await everybody[0].call("hub.spokes")
         found = await pages(everybody[0], "hub.spokes", limit=20)
         assert sorted(flat(found, "name")) == names
@@ -177,7 +177,7 @@ async def test_an_operation_of_many_spokes_and_one_that_is_too_large(monkeypatch
 @pytest.mark.parametrize(
     "input", [[], "x", {"after": 1}, {"limit": 0}, {"limit": "5"}, {"limit": True}, {"limit": 10_001}]
 )
-async def test_a_page_that_cannot_be_asked_for(input: Any) -> None:
+async def test_an_invalid_page_request_is_refused(input: Any) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "one") as (one,):
         with pytest.raises(ValidationFailed):
             await one.call("hub.topics", input)

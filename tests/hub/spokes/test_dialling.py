@@ -1,4 +1,4 @@
-"""The hub pushes: it dials spokes that listen, by ticket or by NodeId, again and again, and after a restart."""
+"""The hub dials listening spokes by ticket or NodeId, and redials them after a disconnect and after its own restart."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from broker.hub.hub import ADDRESS_FILE
 from broker.hub.spokes import dialling
 from broker.protocol.ticket import Ticket
 from tests.hub.access.rig import admin_of, closed_hub
+from tests.hub.spokes.rig import dial_targets
 from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
 
 
@@ -39,12 +40,13 @@ async def listening(
 
 
 async def registered(app: Spoke) -> None:
-    """The hub has its operations. A hub that dials speaks first, so `wait_connected` alone comes before that."""
+    """Wait until the hub has the spoke's operations. A dialling hub registers first, so `wait_connected` returns
+    earlier."""
     await app.wait_connected(PATIENCE)
     await app.call("hub.topics")
 
 
-async def test_a_dialled_spoke_registers_answers_publishes_and_hears_like_any_other() -> None:
+async def test_a_dialled_spoke_serves_calls_publishes_and_subscribes() -> None:
     async with (
         listening() as (app, ticket),
         a_hub() as hub,
@@ -67,8 +69,8 @@ async def test_a_dialled_spoke_registers_answers_publishes_and_hears_like_any_ot
         assert (its.verdict, ours.verdict) == ("complete", "complete")
 
 
-async def test_one_that_was_killed_and_comes_back_is_dialled_again() -> None:
-    """On its own port with its own key, which is what the ticket says."""
+async def test_a_restarted_spoke_is_dialled_again() -> None:
+    """The spoke restarts with the same port and key, so its ticket is still valid."""
     secret = ext.generate_secret()
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         async with listening(secret) as (app, ticket):
@@ -80,7 +82,7 @@ async def test_one_that_was_killed_and_comes_back_is_dialled_again() -> None:
             assert await caller.call("t.echo", {"text": "y"}) == "y"
 
 
-async def test_one_that_comes_back_on_another_port_is_found_when_the_hub_is_told() -> None:
+async def test_a_spoke_on_a_new_port_is_found_with_its_new_ticket() -> None:
     secret = ext.generate_secret()
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         async with listening(secret) as (app, ticket):
@@ -96,13 +98,13 @@ async def test_one_that_comes_back_on_another_port_is_found_when_the_hub_is_told
             await until(lambda: not again.connected)
 
 
-async def test_naming_one_twice_is_one_connection_and_undial_ends_it() -> None:
+async def test_dialling_twice_gives_one_connection_and_undial_closes_it() -> None:
     async with listening() as (app, ticket), a_hub() as hub:
         for _ in range(5):
             hub.dial(ticket)
         await app.wait_connected(PATIENCE)
         hub.dial(app.node_id)
-        await until(lambda: [row["connected"] for row in hub._dials.rows()] == [True])
+        await until(lambda: [row["connected"] for row in dial_targets(hub)] == [True])
         assert len(hub.router.sessions.by_node[app.node_id]) == 1
         assert hub.undial(app.node_id.upper())
         assert not hub.undial(app.node_id)
@@ -110,10 +112,10 @@ async def test_naming_one_twice_is_one_connection_and_undial_ends_it() -> None:
         assert app.node_id not in hub.router.sessions.by_node or all(
             one.closing for one in hub.router.sessions.by_node[app.node_id].values()
         )
-        assert hub._dials.rows() == []
+        assert dial_targets(hub) == []
 
 
-async def test_what_cannot_be_dialled_is_said_at_once() -> None:
+async def test_an_undiallable_target_is_refused_immediately() -> None:
     async with a_hub() as hub:
         with pytest.raises(Unreachable, match="not in the address book"):
             hub.dial("a" * 64)
@@ -123,7 +125,7 @@ async def test_what_cannot_be_dialled_is_said_at_once() -> None:
             hub.dial(Ticket("a" * 64, ("nowhere",)))
         with pytest.raises(TicketError, match="its own"):
             hub.dial(hub.ticket)
-        assert hub._dials.rows() == []
+        assert dial_targets(hub) == []
     with pytest.raises(RuntimeError, match="not running"):
         hub.dial("a" * 64)
     for wrong in ("a" * 64, "hub1nonsense", Ticket("a" * 64, ("nowhere",)).encode()):
@@ -132,7 +134,7 @@ async def test_what_cannot_be_dialled_is_said_at_once() -> None:
                 pass
 
 
-async def test_it_dials_so_many_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_dial_targets_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialling, "MAX_DIAL_TARGETS", 2)
     async with a_hub() as hub:
         for digit in "12":
@@ -155,19 +157,19 @@ async def test_a_restarted_hub_finds_the_spokes_that_it_was_told_to_dial(tmp_pat
             assert await caller.call("t.echo", {"text": "z"}) == "z"
             again.undial(app.node_id)
         async with a_hub(data=tmp_path) as third:
-            assert third._dials.rows() == []
+            assert dial_targets(third) == []
             assert third.dial(app.node_id) == app.node_id, "its address is remembered, and the ticket's secret"
             await app.wait_connected(PATIENCE)
 
 
 async def test_a_restarted_hub_is_told_a_bare_node_id(tmp_path: Path) -> None:
-    """As ``broker hub --data D --dial NODE_ID``, and what the config lists is not kept beyond it."""
+    """As with ``broker hub --data D --dial NODE_ID``. Targets from the config are not remembered for the next start."""
     async with listening() as (app, ticket):
         async with a_hub(data=tmp_path, dial=[ticket.encode()]):
             await app.wait_connected(PATIENCE)
         await until(lambda: not app.connected)
         async with a_hub(data=tmp_path) as hub:
-            assert hub._dials.rows() == []
+            assert dial_targets(hub) == []
         async with a_hub(data=tmp_path, dial=[app.node_id]):
             await app.wait_connected(PATIENCE)
 
@@ -206,7 +208,7 @@ async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
             assert ticket.encode() not in caplog.text
             assert ticket.secret not in caplog.text
             await app.wait_connected(PATIENCE)
-            await until(lambda: hub._dials.rows()[0]["connected"])
+            await until(lambda: dial_targets(hub)[0]["connected"])
             (row,) = await admin.call("hub.dials")
             assert row == {
                 "node_id": app.node_id,
@@ -230,12 +232,12 @@ async def test_a_failure_is_shown_and_a_banned_one_is_dialled_until_it_may_come_
         await app.wait_connected(PATIENCE)
         hub.router.admission.ban(app.node_id)
         await until(lambda: not app.connected)
-        await until(lambda: "deny list" in (hub._dials.rows()[0]["failure"] or ""))
+        await until(lambda: "deny list" in (dial_targets(hub)[0]["failure"] or ""))
         hub.router.admission.unban(app.node_id)
         await until(lambda: app.connected)
         hub.dial(replace(ticket, node_id="c" * 64, secret=None))
-        await until(lambda: hub._dials.rows()[1]["failure"] is not None)
-        assert hub._dials.rows()[1]["connected"] is False
+        await until(lambda: dial_targets(hub)[1]["failure"] is not None)
+        assert dial_targets(hub)[1]["connected"] is False
 
 
 async def test_two_hubs_dial_one_spoke_and_it_has_one() -> None:
@@ -244,14 +246,14 @@ async def test_two_hubs_dial_one_spoke_and_it_has_one() -> None:
         await app.wait_connected(PATIENCE)
         assert app.hub_node_id == one.node_id
         other.dial(ticket)
-        await until(lambda: other._dials.rows()[0]["failure"] is not None)
+        await until(lambda: dial_targets(other)[0]["failure"] is not None)
         assert (app.connected, app.hub_node_id) == (True, one.node_id)
         one.undial(app.node_id)
         async with asyncio.timeout(PATIENCE):
             await until(lambda: app.connected and app.hub_node_id == other.node_id)
 
 
-async def test_whom_a_closed_hub_dials_belongs_to_it(tmp_path: Path) -> None:
+async def test_a_hub_with_closed_admission_admits_the_spokes_it_dials(tmp_path: Path) -> None:
     async with (
         listening() as (app, ticket),
         closed_hub(tmp_path, topics={"carrier": "gossip"}) as hub,
@@ -263,7 +265,7 @@ async def test_whom_a_closed_hub_dials_belongs_to_it(tmp_path: Path) -> None:
         await admin.call("hub.topics")
         await app.publish("t", 0)
         await until(lambda: (swarm := hub.router.swarms.by_topic.get("t")) and len(swarm.overlay.joined()) == 2)
-        await admin.call("hub.invite", {})  # the lists are gone through
+        await admin.call("hub.invite", {})  # makes the hub apply its access lists
         assert len(hub.router.swarms.by_topic["t"].overlay.joined()) == 2
         await app.publish("t", 1)
         assert details(await take(events, 2)) == [0, 1]

@@ -1,6 +1,6 @@
-"""What the tests of the hub's call table speak with: four peers, a table that they talk to, and its messages by name.
+"""Helpers for tests of the hub's call table: four peers, a table that they send messages to, and expected effects.
 
-Not here: any test. The fixture ``talk``, in which Ann asks and Bob answers, is in conftest.py.
+The fixture ``talk``, in which Ann calls and Bob provides, is in conftest.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def offering(*ids: str) -> Registration:
 
 
 class TableRig:
-    """A table and what was said: each line is a message of a peer and all that the hub does about it."""
+    """A call table with a virtual clock. Each method delivers one peer's message and returns the hub's effects."""
 
     def __init__(self, **limits: Any):
         self.table = CallTable(CallLimits(**limits), leg_prefix="leg-")
@@ -35,7 +35,7 @@ class TableRig:
         return self.table.on_requested(peer, {"id": f"id-{NAMES.get(peer)}"}, detail, self.now, NOW_MS)
 
     def leg(self, peer: int, request_id: str, operation: str, **more: Any) -> str:
-        """Asks, and gives the id under which the only spoke was asked."""
+        """Send a request, and return the id of the single leg that the hub creates for it."""
         (effect,) = self.request(peer, request_id, operation, **more)
         assert isinstance(effect, SendToPeer)
         assert effect.type == "call.requested"
@@ -47,8 +47,8 @@ class TableRig:
         return effects
 
     def empty(self) -> bool:
-        peers = self.table._peers.values()
-        return (len(self.table), self.table.legs, any(peer.calls or peer.legs for peer in peers)) == (0, 0, False)
+
+        return (len(self.table), self.table.legs, any_peer_has_calls(self.table)) == (0, 0, False)
 
 
 def responded(peer: int, request_id: str, output: Any = None, **more: Any) -> SendToPeer:
@@ -79,3 +79,17 @@ def code_of(effects: list[Effect]) -> tuple[Any, Any]:
     send = effects[0]
     assert isinstance(send, SendToPeer)
     return send.detail.get("code"), send.detail.get("details")
+
+
+def queued_deadlines(table: CallTable) -> int:
+    """Return the size of the table's deadline queue, including stale entries of ended calls."""
+    return len(table._deadlines)
+
+
+def remembered_aborts(table: CallTable) -> int:
+    return len(table._aborted)
+
+
+def any_peer_has_calls(table: CallTable) -> bool:
+    """Return whether any peer still has a call or a leg recorded."""
+    return any(peer.calls or peer.legs for peer in table._peers.values())

@@ -1,4 +1,4 @@
-"""A spoke's incoming calls: each Start is ended once, and no item is sent without credit."""
+"""A spoke's incoming calls: each StartCall ends once, and no stream item is sent without credit."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def test_a_call_and_its_answer(answering: IncomingCalls) -> None:
     assert len(answering) == 0
 
 
-def test_little_is_enough(answering: IncomingCalls) -> None:
+def test_optional_request_fields_may_be_absent(answering: IncomingCalls) -> None:
     assert asked(answering, "1", identity="forged", deadline="x") == StartCall("1", "get", None, None, None, 256, None)
     assert asked(answering, "2", timeoutMs=10**400, stream=False) == StartCall(
         "2", "get", None, None, 3_600.0, 256, False
     )
 
 
-def test_results_after_the_end_go_nowhere(answering: IncomingCalls) -> None:
+def test_results_after_the_end_are_dropped(answering: IncomingCalls) -> None:
     asked(answering, "1")
     assert answering.fail("1", "X", "y") == [Send("call.error", {"requestId": "1", "code": "X", "message": "y"})]
     assert answering.respond("1", 7) == []
@@ -91,7 +91,7 @@ def test_a_stream_may_start_without_credit(answering: IncomingCalls) -> None:
 
 
 @pytest.mark.parametrize("n", [None, 0, -5, True, 1.0, "1"])
-def test_malformed_credit_is_nothing(answering: IncomingCalls, n: Any) -> None:
+def test_malformed_credit_is_ignored(answering: IncomingCalls, n: Any) -> None:
     asked(answering, "1", credit=0)
     assert on(answering, "call.credit", "1", n=n) == []
     assert (answering.credit("1"), answering.stray) == (0, 1)
@@ -119,14 +119,14 @@ def test_credit_is_bounded(answering: IncomingCalls) -> None:
         ({"timeoutMs": -(10**400)}, "TIMEOUT"),
     ],
 )
-def test_what_cannot_be_run_is_answered(answering: IncomingCalls, more: dict[str, Any], code: str) -> None:
+def test_an_invalid_request_gets_an_error(answering: IncomingCalls, more: dict[str, Any], code: str) -> None:
     send = asked(answering, "1", **more)
     assert isinstance(send, Send)
     assert (send.type, send.detail["requestId"], send.detail["code"]) == ("call.error", "1", code)
     assert len(answering) == 0
 
 
-def test_too_many_are_busy(answering: IncomingCalls) -> None:
+def test_calls_over_the_limit_get_a_busy_error(answering: IncomingCalls) -> None:
     for n in range(MAX_RUNNING):
         assert isinstance(asked(answering, str(n)), StartCall)
     busy = "busy: 1024 calls are running, which is the limit"

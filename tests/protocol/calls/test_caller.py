@@ -1,7 +1,4 @@
-"""A spoke's outgoing calls by example and with any JSON.
-
-Not here: a hub that answers (test_caller_through_a_hub.py).
-"""
+"""The state machine of a spoke's outgoing calls, by example and with arbitrary JSON."""
 
 from __future__ import annotations
 
@@ -38,7 +35,7 @@ def caller() -> OutgoingCalls:
     return OutgoingCalls()
 
 
-# What is sent
+# Requests
 
 
 def test_a_call(caller: OutgoingCalls) -> None:
@@ -68,7 +65,7 @@ def test_misuse_is_a_value_error_and_changes_nothing(caller: OutgoingCalls) -> N
     for request_id in ("1", "", "x" * 129):
         with pytest.raises(ValueError, match="request id"):
             caller.start(request_id, "get", None, 0.0)
-    with pytest.raises(ValueError, match="a roll-call is not a stream"):
+    with pytest.raises(ValueError, match="a roll-call cannot be a stream"):
         caller.start("2", "get", None, 0.0, all=True, stream=True)
     with pytest.raises(ValueError, match="window"):
         caller.start("2", "get", None, 0.0, stream=True, window=0)
@@ -78,7 +75,7 @@ def test_misuse_is_a_value_error_and_changes_nothing(caller: OutgoingCalls) -> N
 
 
 @pytest.mark.parametrize(("timeout", "sent"), [(-5, 1), (0, 1), (0.0004, 1), (1.5, 1_500), (1e300, 3_600_000)])
-def test_a_timeout_is_kept_within_reason(caller: OutgoingCalls, timeout: float, sent: int) -> None:
+def test_a_timeout_is_clamped(caller: OutgoingCalls, timeout: float, sent: int) -> None:
     assert caller.start("1", "get", None, 0.0, timeout)["timeoutMs"] == sent
     assert caller.next_deadline() == sent / 1_000 + DEADLINE_GRACE
 
@@ -95,7 +92,7 @@ def test_a_caller_is_bounded(caller: OutgoingCalls) -> None:
     assert caller.start("x", "get", None, 0.0)["requestId"] == "x"
 
 
-# How it ends
+# How calls end
 
 
 def test_each_call_ends_once(caller: OutgoingCalls) -> None:
@@ -133,7 +130,7 @@ def test_a_call_that_completes_has_no_answer(caller: OutgoingCalls) -> None:
     ]
 
 
-def test_giving_up(caller: OutgoingCalls) -> None:
+def test_aborting_a_call(caller: OutgoingCalls) -> None:
     caller.start("1", "get", None, 0.0)
     assert caller.abort("1", "bored") == [Send("call.aborted", {"requestId": "1", "reason": "bored"})]
     assert caller.abort("1") == []
@@ -182,7 +179,7 @@ def test_a_window_of_one(caller: OutgoingCalls) -> None:
     assert caller.on_consumed("1") == [Send("call.credit", {"requestId": "1", "n": 1})]
 
 
-def test_a_window_larger_than_any_is_the_largest_and_its_stream_goes_on(caller: OutgoingCalls) -> None:
+def test_an_oversized_window_is_clamped_and_the_stream_continues(caller: OutgoingCalls) -> None:
     detail = caller.start("1", "watch", None, 0.0, stream=True, window=3 * MAX_WINDOW)
     for n in range(MAX_WINDOW):
         on(caller, "call.responded", "1", output=n)
@@ -194,14 +191,14 @@ def test_a_flood_ends_the_stream(caller: OutgoingCalls) -> None:
     caller.start("1", "watch", None, 0.0, stream=True, window=4)
     for n in range(4 + WINDOW_SLACK):
         assert on(caller, "call.responded", "1", output=n) == [StreamItem("1", n)]
-    message = "watch: more items than its window lets wait"
+    message = "watch: the peer sent more items than the window allows"
     assert on(caller, "call.responded", "1") == [
         CallFailed("1", "EXECUTION_ERROR", message, None),
         Send("call.aborted", {"requestId": "1", "reason": message}),
     ]
 
 
-def test_a_roll_call_says_who(caller: OutgoingCalls) -> None:
+def test_a_roll_call_identifies_each_responder(caller: OutgoingCalls) -> None:
     caller.start("1", "get", None, 0.0, all=True)
     ann = {"id": "id-ann", "name": "ann"}
     assert on(caller, "call.responded", "1", output=5, **{"from": ann}) == [

@@ -1,7 +1,4 @@
-"""Both ends of a call joined by a hub in memory: by example, and streams at any pace.
-
-Not here: each of the three alone (test_caller.py, test_answering.py, test_calls.py), a network (tests/hub/).
-"""
+"""The caller, call table and callee state machines joined in memory: single calls, and streams at arbitrary speeds."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ ANN, BOB = 1, 2
 
 
 class Link:
-    """Ann calls, Bob answers, a hub between; messages are bytes in queues until somebody delivers them."""
+    """Ann calls Bob through a hub. Messages wait as bytes in queues until the test delivers them."""
 
     def __init__(self, limits: CallLimits | None = None) -> None:
         self.table = CallTable(limits)
@@ -96,7 +93,7 @@ class Link:
                     self.cancelled.append(request_id)
 
     def quiet(self) -> None:
-        """Delivers until nothing is on its way."""
+        """Deliver messages until all queues are empty."""
         while waiting := self.waiting():
             self.deliver(waiting[0])
 
@@ -142,8 +139,8 @@ def test_a_subscription_called_once_stops() -> None:
 
 
 class Streams(RuleBasedStateMachine):
-    """Streams of different windows at once: Bob produces what credit allows, Ann consumes when she likes, and messages
-    are late. Every item comes once, in order, and never more than the window is on its way."""
+    """Concurrent streams with different windows: Bob produces as credit allows, Ann consumes at random, and messages
+    are delayed. Every item arrives once and in order, and at most one window is in flight."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -180,7 +177,7 @@ class Streams(RuleBasedStateMachine):
                 self.produce_one(start)
 
     def produce_one(self, start: asked.StartCall) -> bool:
-        """Whether there was something to send, and credit for it."""
+        """Send one item, and return whether there was one and credit for it."""
         id, leg = start.input["id"], start.request_id
         n = self.produced.get(leg, 0)
         if n == self.lengths[id]:
@@ -232,7 +229,7 @@ class Streams(RuleBasedStateMachine):
                 assert sent - len(self.got[id]) + self.unread[id] <= self.windows[id]
 
     def teardown(self) -> None:
-        """Everybody goes on until nothing moves: whatever was not given up has come to its end."""
+        """Run until nothing changes, and check that every stream that was not aborted has finished."""
         moving = True
         while moving:
             moving = bool(self.link.waiting())

@@ -1,8 +1,4 @@
-"""The hub's call table by example: a call and its answer, time, limits.
-
-Not here: calls cut short (test_calls_cut_short.py), streams and roll-calls (test_calls_rolls_and_streams.py), any JSON
-and everything at once (test_calls_model.py).
-"""
+"""The hub's call table by example: calls and responses, deadlines and limits."""
 
 from __future__ import annotations
 
@@ -12,7 +8,20 @@ import pytest
 
 from broker.errors import FrameError
 from broker.protocol.calls.table import HUB, CallEnded, SendHubError, SendToPeer
-from tests.protocol.calls.rig import ANN, BOB, CARL, DORA, NOW_MS, TableRig, aborted, code_of, ended, error, responded
+from tests.protocol.calls.rig import (
+    ANN,
+    BOB,
+    CARL,
+    DORA,
+    NOW_MS,
+    TableRig,
+    aborted,
+    code_of,
+    ended,
+    error,
+    queued_deadlines,
+    responded,
+)
 
 # A call
 
@@ -39,7 +48,7 @@ def test_a_call_and_its_answer(talk: TableRig) -> None:
     assert talk.table.next_deadline() is None
 
 
-def test_an_error_is_passed_on_also_with_a_code_of_tomorrow(talk: TableRig) -> None:
+def test_an_error_with_an_unknown_code_is_forwarded(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "put")
     assert talk.send(BOB, "error", leg, code="SOLD_OUT", message="none left", details=[1]) == [
         error(ANN, "1", "SOLD_OUT", "none left", details=[1]),
@@ -101,7 +110,7 @@ def test_two_callers_may_use_one_id(talk: TableRig) -> None:
     assert talk.send(BOB, "responded", of_ann, output=2)[0] == responded(ANN, "same", 2)
 
 
-def test_an_id_in_use_is_complained_about_and_the_first_call_goes_on(talk: TableRig) -> None:
+def test_a_request_id_in_use_is_rejected_and_the_first_call_continues(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
     (complaint,) = talk.request(ANN, "1", "put")
     assert isinstance(complaint, SendHubError)
@@ -110,7 +119,7 @@ def test_an_id_in_use_is_complained_about_and_the_first_call_goes_on(talk: Table
     assert talk.leg(ANN, "1", "get") != leg
 
 
-def test_nobody_offers_it(talk: TableRig) -> None:
+def test_an_operation_without_a_provider_is_not_found(talk: TableRig) -> None:
     assert talk.request(ANN, "1", "nothing." * 100) == [
         error(ANN, "1", "OPERATION_NOT_FOUND", "no connected spoke offers " + "nothing." * 10),
         CallEnded(("nothing." * 100)[:255], None, "OPERATION_NOT_FOUND", 0.0, ANN, None),
@@ -176,7 +185,7 @@ def test_a_spoke_may_call_itself(talk: TableRig) -> None:
     assert talk.empty()
 
 
-def test_the_hub_answers_and_asks_like_anyone(talk: TableRig) -> None:
+def test_the_hub_provides_and_calls_operations_like_any_peer(talk: TableRig) -> None:
     talk.join(HUB, "hub.ls")
     leg = talk.leg(ANN, "1", "hub.ls")
     assert talk.send(HUB, "responded", leg, output=[]) == [responded(ANN, "1", []), ended("hub.ls", "OK", ANN, HUB)]
@@ -234,7 +243,7 @@ def test_calls_go_to_the_least_busy(talk: TableRig) -> None:
 # Time
 
 
-def test_the_hub_says_timeout_and_tells_the_spoke(talk: TableRig) -> None:
+def test_the_hub_times_a_call_out_and_aborts_its_leg(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get", timeoutMs=1_500)
     assert talk.table.next_deadline() == 1_001.5
     assert talk.table.tick(1_001.4) == []
@@ -300,12 +309,12 @@ def test_deadlines_of_ended_calls_do_not_pile_up(talk: TableRig) -> None:
     held = [talk.leg(ANN, f"held-{n}", "get", timeoutMs=3_600_000) for n in range(50)]
     for n in range(20_000):
         talk.send(BOB, "responded", talk.leg(ANN, str(n), "get"))
-        assert len(talk.table._deadlines) <= 2 * 51 + 1_024
+        assert queued_deadlines(talk.table) <= 2 * 51 + 1_024
     assert talk.table.next_deadline() == 4_600.0
     for leg in held:
         talk.send(BOB, "responded", leg)
     assert talk.table.next_deadline() is None
-    assert len(talk.table._deadlines) == 0
+    assert queued_deadlines(talk.table) == 0
 
 
 # Limits
@@ -336,7 +345,7 @@ def test_a_spoke_has_a_limit() -> None:
     assert code_of(talk.request(HUB, "1", "get")) == BUSY
 
 
-def test_the_hub_has_only_the_limit_of_all() -> None:
+def test_the_hub_itself_is_limited_only_by_the_total() -> None:
     talk = TableRig(in_flight_per_peer=1, in_flight=3)
     talk.join(HUB, "hub.ls")
     for n in range(3):

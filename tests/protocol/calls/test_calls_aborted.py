@@ -1,7 +1,4 @@
-"""The hub's call table by example: who gives up, who goes away, what cannot be sent, and the calls made under those.
-
-Not here: deadlines (test_calls.py), streams and roll-calls that are cut short (test_calls_rolls_and_streams.py).
-"""
+"""The hub's call table by example: aborts, disconnects, undeliverable messages, and their effect on child calls."""
 
 from __future__ import annotations
 
@@ -10,12 +7,24 @@ from typing import Any
 import pytest
 
 from broker.protocol.calls.table import MAX_REMEMBERED_ABORTS, CallEnded, SendToPeer
-from tests.protocol.calls.rig import ANN, BOB, CARL, DORA, TableRig, aborted, code_of, ended, error, responded
+from tests.protocol.calls.rig import (
+    ANN,
+    BOB,
+    CARL,
+    DORA,
+    TableRig,
+    aborted,
+    code_of,
+    ended,
+    error,
+    remembered_aborts,
+    responded,
+)
 
-# Departures and aborts
+# Disconnects and aborts
 
 
-def test_a_caller_gives_up(talk: TableRig) -> None:
+def test_a_caller_aborts(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
     assert talk.send(ANN, "aborted", "1", reason="bored") == [
         ended("get", "ABORTED", ANN, BOB),
@@ -31,7 +40,7 @@ def test_a_malformed_reason_is_not_passed_on(talk: TableRig, reason: Any) -> Non
     assert talk.send(ANN, "aborted", "1", reason=reason)[1] == aborted(BOB, leg, "aborted")
 
 
-def test_a_spoke_gives_up(talk: TableRig) -> None:
+def test_a_provider_aborts(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "get")
     assert talk.send(BOB, "aborted", leg, reason="shutting down") == [
         error(ANN, "1", "ABORTED", "shutting down"),
@@ -39,23 +48,23 @@ def test_a_spoke_gives_up(talk: TableRig) -> None:
     ]
 
 
-def test_a_caller_goes_away(talk: TableRig) -> None:
+def test_a_caller_disconnects(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "watch")
     assert talk.table.on_disconnected(ANN, talk.now) == [
         ended("watch", "ABORTED", ANN, BOB),
-        aborted(BOB, leg, "the caller has gone"),
+        aborted(BOB, leg, "the caller disconnected"),
     ]
     assert talk.table.on_disconnected(ANN, talk.now) == []
     assert talk.empty()
 
 
 @pytest.mark.parametrize("operation", ["get", "watch"])
-def test_who_waits_for_a_spoke_that_goes_away_hears_it_at_once(talk: TableRig, operation: str) -> None:
+def test_calls_fail_immediately_when_their_provider_disconnects(talk: TableRig, operation: str) -> None:
     leg = talk.leg(ANN, "1", operation)
     if operation == "watch":
         assert talk.send(BOB, "responded", leg, output=1) == [responded(ANN, "1", 1)]
     assert talk.table.on_disconnected(BOB, talk.now) == [
-        error(ANN, "1", "EXECUTION_ERROR", "bob went away before it answered", details={"retryable": True}),
+        error(ANN, "1", "EXECUTION_ERROR", "bob disconnected before it answered", details={"retryable": True}),
         ended(operation, "EXECUTION_ERROR", ANN, BOB),
     ]
     assert talk.empty()
@@ -63,7 +72,7 @@ def test_who_waits_for_a_spoke_that_goes_away_hears_it_at_once(talk: TableRig, o
 
 
 def family() -> tuple[TableRig, str, str, str]:
-    """Ann asked Bob, who for that asked Carl, who for that asked Dora."""
+    """Set up a chain of calls: Ann calls Bob, whose handler calls Carl, whose handler calls Dora."""
     talk = TableRig()
     talk.join(ANN)
     talk.join(BOB, "get")
@@ -121,15 +130,15 @@ def test_a_timeout_and_a_departure_cascade_too() -> None:
     assert talk.empty()
 
 
-def test_a_spoke_in_the_middle_goes_away() -> None:
+def test_a_spoke_in_the_middle_of_a_chain_disconnects() -> None:
     talk, _bob, carl, dora = family()
     assert talk.table.on_disconnected(BOB, talk.now) == [
         ended("put", "ABORTED", BOB, CARL),
-        aborted(CARL, carl, "the caller has gone"),
+        aborted(CARL, carl, "the caller disconnected"),
         error(CARL, "c", "ABORTED", "the parent call was aborted"),
         ended("watch", "ABORTED", CARL, DORA),
-        aborted(DORA, dora, "the caller has gone"),
-        error(ANN, "a", "EXECUTION_ERROR", "bob went away before it answered", details={"retryable": True}),
+        aborted(DORA, dora, "the caller disconnected"),
+        error(ANN, "a", "EXECUTION_ERROR", "bob disconnected before it answered", details={"retryable": True}),
         ended("get", "EXECUTION_ERROR", ANN, BOB),
     ]
     assert talk.empty()
@@ -143,14 +152,14 @@ def test_children_of_a_call_that_was_answered_go_on() -> None:
     assert talk.send(CARL, "responded", carl, output=2)[0] == responded(BOB, "b", 2)
 
 
-def test_a_parent_of_somebody_else_is_no_parent() -> None:
+def test_another_peers_leg_is_ignored_as_a_parent() -> None:
     talk, _bob, carl, _ = family()
     talk.leg(ANN, "x", "get", parentRequestId=carl)
     talk.send(ANN, "aborted", "a")
     assert len(talk.table) == 1
 
 
-def test_a_spoke_that_goes_away_under_a_call_of_its_own_hears_nothing(talk: TableRig) -> None:
+def test_a_spoke_that_disconnects_during_a_call_to_itself_is_sent_nothing(talk: TableRig) -> None:
     leg = talk.leg(BOB, "1", "get")
     talk.leg(BOB, "2", "put", parentRequestId=leg)
     talk.leg(BOB, "3", "watch", parentRequestId=leg)
@@ -164,7 +173,7 @@ def test_memory_of_aborted_calls_is_bounded(talk: TableRig) -> None:
     for _ in range(MAX_REMEMBERED_ABORTS + 10):
         legs.append(talk.leg(ANN, "1", "get"))
         talk.send(ANN, "aborted", "1")
-    assert len(talk.table._aborted) == MAX_REMEMBERED_ABORTS
+    assert remembered_aborts(talk.table) == MAX_REMEMBERED_ABORTS
     assert code_of(talk.request(BOB, "late", "get", parentRequestId=legs[-1]))[0] == "ABORTED"
     assert code_of(talk.request(BOB, "later", "get", parentRequestId=legs[0]))[0] is None
 
@@ -180,7 +189,7 @@ def test_a_chain_of_calls_may_be_long(talk: TableRig) -> None:
     assert talk.empty()
 
 
-# What cannot be sent
+# Undeliverable messages
 
 
 def test_a_request_that_cannot_be_sent_fails_at_once(talk: TableRig) -> None:

@@ -1,7 +1,4 @@
-"""The hub's call table with any JSON, and against a model that does everything at once.
-
-Not here: examples (test_calls.py and its sisters).
-"""
+"""The hub's call table with arbitrary JSON, and against a stateful model in which several peers act at random."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from broker.errors import FrameError
 from broker.protocol.calls.table import HUB, CallEnded, CallLimits, CallTable, Effect, SendHubError, SendToPeer
-from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS, TableRig, offering
+from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS, TableRig, any_peer_has_calls, offering
 
 # Any JSON
 
@@ -60,11 +57,11 @@ def test_any_json_gives_effects_or_one_frame_error(said: list[tuple[str, int, An
     assert talk.table.operations() == []
 
 
-# Everything at once
+# The stateful model
 
 
 class Model:
-    """One call, as somebody who reads all messages sees it."""
+    """The state of one call, as an observer of all messages sees it."""
 
     def __init__(self, caller: int, request_id: str, *, streaming: bool, roll: bool, parent: str | None):
         self.caller, self.request_id, self.streaming, self.roll = caller, request_id, streaming, roll
@@ -73,8 +70,9 @@ class Model:
         self.credit: int | None = None
 
 
-class Everything(RuleBasedStateMachine):
-    """Several peers do what they like. The model reads along and knows what must hold."""
+class CallTableMachine(RuleBasedStateMachine):
+    """A state machine in which several peers act at random, while a model follows the messages and checks the
+    invariants."""
 
     peers = st.sampled_from([HUB, ANN, BOB, CARL])
     limits = CallLimits(in_flight_per_peer=6, in_flight=12, slack=2, window=3, max_window=5)
@@ -90,7 +88,7 @@ class Everything(RuleBasedStateMachine):
         self.ever: list[str] = ["leg-0", "1"]
         self.aborted: set[str] = set()
 
-    # What peers do
+    # Actions of the peers
 
     @rule(peer=peers, ids=st.sets(st.sampled_from(["get", "put", "watch", "hub.ls"])))
     def register(self, peer: int, ids: set[str]) -> None:
@@ -161,7 +159,7 @@ class Everything(RuleBasedStateMachine):
 
     @rule(peer=peers, which=st.integers(0, 30), verb=st.sampled_from(VERBS[1:5]), output=st.integers())
     def answer(self, peer: int, which: int, verb: str, output: int) -> None:
-        """Somebody answers a leg: often the one who was asked."""
+        """Respond to a leg, usually from its provider and sometimes from another peer."""
         leg = self.ever[-1 - which % len(self.ever)]
         call = self.legs.get(leg)
         if call is not None and which % 3:
@@ -187,7 +185,7 @@ class Everything(RuleBasedStateMachine):
         else:
             del call.open[leg]
             del self.legs[leg]
-            # One that took its only answer from a subscription is told to stop.
+            # A subscription whose caller wanted only one response is aborted.
             if verb == "responded" and call.credit is not None and not call.roll:
                 call.open[leg] = next(e.peer for e in effects if isinstance(e, SendToPeer) and e.type == "call.aborted")
                 self.legs[leg] = call
@@ -266,10 +264,10 @@ class Everything(RuleBasedStateMachine):
         self.orphan(leg)
         self.read(effects)
 
-    # What the model reads in the effects
+    # Checks of the effects
 
     def read(self, effects: list[Effect], gave_up: tuple[int, str] | None = None, left: int | None = None) -> None:
-        """Every terminal message ends a call that is open, and every end is told once."""
+        """Check that every final message ends an open call, and that every end is reported once."""
         ends = sum(isinstance(effect, CallEnded) for effect in effects)
         if left is not None:
             ends -= self.ended_by_leaving
@@ -288,7 +286,7 @@ class Everything(RuleBasedStateMachine):
     ended_by_leaving = 0
 
     def message(self, send: SendToPeer, effects: list[Effect]) -> bool:
-        """Whether it was the last word to a caller."""
+        """Check one message, and return whether it was the final one to a caller."""
         id = send.detail["requestId"]
         if send.type == "call.aborted":
             assert id in self.aborted  # closed() saw it
@@ -313,7 +311,7 @@ class Everything(RuleBasedStateMachine):
         return last
 
     def closed(self, call: Model, effects: list[Effect], left: int | None = None) -> None:
-        """Whoever was still asked is told to stop."""
+        """Check that the call's unfinished legs are aborted."""
         self.ended_by_leaving += left is not None
         for leg, peer in call.open.items():
             del self.legs[leg]
@@ -325,7 +323,7 @@ class Everything(RuleBasedStateMachine):
                 self.aborted.discard(leg)
         call.open = {}
 
-    # What always holds
+    # Invariants
 
     @invariant()
     def agree(self) -> None:
@@ -347,8 +345,8 @@ class Everything(RuleBasedStateMachine):
         assert len(self.table) == self.table.legs == 0
         assert self.table.next_deadline() is None
         assert self.table.operations() == []
-        assert not any(spoke.calls or spoke.legs for spoke in self.table._peers.values())
+        assert not any_peer_has_calls(self.table)
 
 
-TestEverything = Everything.TestCase
+TestEverything = CallTableMachine.TestCase
 TestEverything.settings = settings(max_examples=300, stateful_step_count=40, deadline=None)

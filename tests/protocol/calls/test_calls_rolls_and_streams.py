@@ -1,7 +1,5 @@
-"""The hub's call table by example: streams and their credit, roll-calls, and what of them cannot be sent.
-
-Not here: a call with one answer (test_calls.py).
-"""
+"""The hub's call table by example: streams and their credit, scatter-gather calls, and their undeliverable
+responses."""
 
 from __future__ import annotations
 
@@ -58,7 +56,7 @@ def test_a_spoke_that_ignores_credit_is_stopped(talk: TableRig) -> None:
     assert talk.empty()
 
 
-def test_for_a_caller_that_knows_no_credit_the_hub_gives_it(talk: TableRig) -> None:
+def test_the_hub_gives_credit_for_a_caller_that_does_not(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "watch")
     credit = 256
     for n in range(2_000):
@@ -73,7 +71,7 @@ def test_for_a_caller_that_knows_no_credit_the_hub_gives_it(talk: TableRig) -> N
         assert 128 <= credit <= 256
 
 
-def test_a_caller_that_gives_credit_after_all_is_taken_at_its_word(talk: TableRig) -> None:
+def test_a_caller_that_starts_giving_credit_takes_over_from_the_hub(talk: TableRig) -> None:
     leg = talk.leg(ANN, "1", "watch")
     assert talk.send(ANN, "credit", "1", n=1) == [SendToPeer(BOB, "call.credit", {"requestId": leg, "n": 1})]
     for n in range(257):
@@ -83,7 +81,7 @@ def test_a_caller_that_gives_credit_after_all_is_taken_at_its_word(talk: TableRi
 @pytest.mark.parametrize("n", [None, 0, -1, 1.5, True, "1", [], {}])
 def test_malformed_credit_ends_the_call(talk: TableRig, n: Any) -> None:
     leg = talk.leg(ANN, "1", "watch", credit=1)
-    message = "call.credit: n is not a whole number from 1"
+    message = "call.credit: n must be a positive integer"
     assert talk.send(ANN, "credit", "1", n=n) == [
         error(ANN, "1", "VALIDATION_ERROR", message),
         ended("watch", "VALIDATION_ERROR", ANN, BOB),
@@ -101,7 +99,7 @@ def test_huge_credit_is_the_largest_window(talk: TableRig) -> None:
     assert talk.send(ANN, "credit", "1", n=10**30) == [SendToPeer(BOB, "call.credit", {"requestId": leg, "n": 1})]
 
 
-def test_credit_for_a_call_is_nothing(talk: TableRig) -> None:
+def test_credit_for_a_single_call_is_ignored(talk: TableRig) -> None:
     talk.leg(ANN, "1", "get")
     assert talk.send(ANN, "credit", "1", n=5) == []
     assert len(talk.table) == 1
@@ -161,7 +159,7 @@ def test_a_roll_call() -> None:
     assert talk.empty()
 
 
-def test_a_roll_call_at_its_deadline_names_who_is_missing() -> None:
+def test_a_roll_call_lists_missing_providers_at_its_deadline() -> None:
     talk, legs = roll(timeoutMs=1_000)
     talk.send(CARL, "responded", legs[CARL], output=3)
     assert talk.table.tick(1_001.0) == [
@@ -173,7 +171,7 @@ def test_a_roll_call_at_its_deadline_names_who_is_missing() -> None:
     assert talk.empty()
 
 
-def test_who_leaves_a_roll_call_is_missing() -> None:
+def test_a_provider_that_disconnects_is_missing_from_a_roll_call() -> None:
     talk, legs = roll()
     assert talk.table.on_disconnected(BOB, talk.now) == []
     talk.join(BOB, "get")
@@ -186,7 +184,7 @@ def test_who_leaves_a_roll_call_is_missing() -> None:
     assert talk.empty()
 
 
-def test_a_roll_call_given_up() -> None:
+def test_an_aborted_roll_call() -> None:
     talk, legs = roll()
     talk.send(CARL, "responded", legs[CARL], output=3)
     assert talk.send(ANN, "aborted", "r", reason="enough") == [
@@ -207,7 +205,7 @@ def test_a_roll_call_includes_the_caller_and_leaves_out_subscriptions() -> None:
     assert talk.request(ANN, "q", "none", all=True)[0].detail["code"] == "OPERATION_NOT_FOUND"  # type: ignore[union-attr]
 
 
-# What cannot be sent
+# Undeliverable responses
 
 
 def test_an_item_that_cannot_be_sent_ends_the_stream(talk: TableRig) -> None:

@@ -1,5 +1,5 @@
-"""What a spoke remembers of calls that came directly: one that is asked again runs once, a stream goes on where it was,
-or nobody claims to know. Not here: any course of events (test_outcomes_model.py)."""
+"""The result cache by example: a resumed call runs once, a resumed stream continues where it was, or the status is
+UNKNOWN."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def streamed(outcomes: ResultCache, life: ConnectionResults, request_id: str, it
 
 
 def rest(outcomes: ResultCache, request_id: str, heard: int, operation: str = "get", connection: str = "c") -> Any:
-    """What is given of a call that is asked again, as far as there is something."""
+    """Return the responses that the cache currently has for a resumed call."""
     found = outcomes.resume("ann", connection, request_id, heard, operation)
     if isinstance(found, ResumeStatus):
         return found
@@ -51,7 +51,7 @@ def rest(outcomes: ResultCache, request_id: str, heard: int, operation: str = "g
     return given if frame is None else frame
 
 
-def test_each_of_the_answers() -> None:
+def test_each_result_of_a_resume() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     answered(outcomes, life, "1", b"done")
@@ -68,7 +68,7 @@ def test_each_of_the_answers() -> None:
     )
 
 
-def test_after_the_first_question_the_connection_brings_nothing_more() -> None:
+def test_the_first_resume_seals_the_connection() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     assert rest(outcomes, "1", 0) is ResumeStatus.NEW
@@ -86,7 +86,7 @@ def test_a_request_id_is_run_once() -> None:
     assert not outcomes.end_call(life, "1", b"y")
 
 
-def test_what_was_dropped_and_may_not_have_been_heard_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_evicted_call_that_may_be_unreceived_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_FINISHED_CALLS", 2)
     outcomes = ResultCache()
     life = opened(outcomes)
@@ -99,7 +99,7 @@ def test_what_was_dropped_and_may_not_have_been_heard_is_unknown(monkeypatch: py
     assert rest(outcomes, "5", 2) is ResumeStatus.NEW, "it had heard all that was dropped"
 
 
-def test_who_asks_for_more_than_anybody_may_have_asked_is_told_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumes_beyond_the_limit_of_calls_are_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_FINISHED_CALLS", 2)
     outcomes = ResultCache()
     life = opened(outcomes)
@@ -113,10 +113,10 @@ def test_who_asks_for_more_than_anybody_may_have_asked_is_told_nothing(monkeypat
     assert len(life.calls) == 4
 
 
-def test_a_word_about_a_call_that_has_its_answer_already_counts_and_changes_nothing(
+def test_a_second_response_to_a_finished_call_is_counted_and_changes_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As when somebody uses its requestId once more, for what no grant covers."""
+    """This happens when a caller reuses a request id for an operation that its grant does not cover."""
     monkeypatch.setattr(module, "MAX_FINISHED_CALLS", 2)
     outcomes = ResultCache()
     life = opened(outcomes)
@@ -127,7 +127,7 @@ def test_a_word_about_a_call_that_has_its_answer_already_counts_and_changes_noth
     assert rest(outcomes, "4", 4) == [b"x"]
 
 
-def test_kept_bytes_are_bounded_over_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_bytes_are_bounded_over_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 100 + FRAME_OVERHEAD_BYTES)
     outcomes = ResultCache()
     one, other = opened(outcomes, "one"), opened(outcomes, "other")
@@ -143,7 +143,7 @@ def test_kept_bytes_are_bounded_over_all_connections(monkeypatch: pytest.MonkeyP
     assert outcomes.bytes == 0
 
 
-def test_of_a_stream_its_caller_gets_what_it_has_not_heard_and_what_comes_then() -> None:
+def test_a_resumed_stream_delivers_unreceived_and_new_items() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     stream = streamed(outcomes, life, "1", "ab")
@@ -157,7 +157,7 @@ def test_of_a_stream_its_caller_gets_what_it_has_not_heard_and_what_comes_then()
     assert [outcomes.pop_response(stream) for _ in range(3)] == [b"e", b"end", None]
 
 
-def test_items_are_kept_until_their_caller_gives_credit_for_them() -> None:
+def test_items_are_cached_until_the_caller_gives_credit() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     stream = streamed(outcomes, life, "1", "abcd")
@@ -177,7 +177,7 @@ def test_items_are_kept_until_their_caller_gives_credit_for_them() -> None:
     assert rest(outcomes, "1", 5, "watch") == [b"end"], "for the end there is none"
 
 
-def test_who_asks_for_a_stream_by_another_name_or_has_heard_what_was_not_sent_gets_nothing_of_it() -> None:
+def test_a_resume_with_the_wrong_operation_or_count_gets_nothing() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     streamed(outcomes, life, "1", "abcd")
@@ -188,7 +188,7 @@ def test_who_asks_for_a_stream_by_another_name_or_has_heard_what_was_not_sent_ge
     assert rest(outcomes, "1", 3, "watch") == [b"d"]
 
 
-def test_a_stream_that_was_aborted_keeps_nothing() -> None:
+def test_an_aborted_stream_caches_nothing() -> None:
     outcomes = ResultCache()
     life = opened(outcomes)
     stream = streamed(outcomes, life, "1", "abcd")
@@ -196,7 +196,7 @@ def test_a_stream_that_was_aborted_keeps_nothing() -> None:
     assert (outcomes.bytes, outcomes.end_call(life, "1", b"end"), stream.frames) == (0, False, [])
 
 
-def test_items_too_are_bounded_over_all_connections_and_what_is_missing_ends_it(
+def test_cached_items_are_bounded_and_an_evicted_item_ends_the_stream(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 4 * (1 + FRAME_OVERHEAD_BYTES))
@@ -218,7 +218,7 @@ def test_items_too_are_bounded_over_all_connections_and_what_is_missing_ends_it(
     assert outcomes.bytes == 0
 
 
-def test_a_large_stream_does_not_take_the_room_of_others_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_stream_does_not_evict_other_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 10 * (1 + FRAME_OVERHEAD_BYTES))
     outcomes = ResultCache()
     life, other = opened(outcomes), opened(outcomes, "other")
@@ -237,7 +237,7 @@ def test_a_large_stream_does_not_take_the_room_of_others_answers(monkeypatch: py
     assert rest(outcomes, "1", 21, "watch") == [b"v", b"w", b"x", b"y", b"z"]
 
 
-def test_connections_are_remembered_for_a_while_and_are_so_many() -> None:
+def test_cached_connections_are_limited_in_time_and_number() -> None:
     outcomes = ResultCache()
     lives = [opened(outcomes, str(number)) for number in range(MAX_CONNECTIONS_PER_CALLER)]
     assert outcomes.open("ann", "one more") is None

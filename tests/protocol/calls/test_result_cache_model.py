@@ -1,8 +1,5 @@
-"""Calls and streams over a connection that is cut at any place in either direction, and asked for again: each runs
-once, and every item comes once and in order, or its caller is told that nobody knows.
-
-Not here: examples (test_outcomes.py).
-"""
+"""Calls and streams on a connection that is cut at any point in either direction, and then resumed: each call runs once
+and every item arrives once and in order, or the caller is told that the result is unknown."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ WINDOW = 5
 
 
 class Calling(RuleBasedStateMachine):
-    """A caller that follows the rules, and the memory of the one that answers."""
+    """A model of a caller that follows the protocol, together with the callee's result cache."""
 
     @initialize()
     def begin(self) -> None:
@@ -29,9 +26,9 @@ class Calling(RuleBasedStateMachine):
         assert life is not None
         self.life = life
         self.asked: list[str] = []
-        """On their way to the one that answers. Streams begin with an s."""
+        """Requests in flight to the callee. The ids of streams start with an s."""
         self.answers: list[tuple[str, bytes]] = []
-        """On their way back."""
+        """Responses in flight to the caller."""
         self.open: set[str] = set()
         self.running: set[str] = set()
         self.ran: dict[str, int] = {}
@@ -49,7 +46,7 @@ class Calling(RuleBasedStateMachine):
         return len(self.open) < module.MAX_FINISHED_CALLS
 
     def making(self) -> list[str]:
-        """Streams that have credit."""
+        """Return the streams that have credit."""
         return [one for one in self.running if one[0] == "s" and self.credit[one]]
 
     @precondition(lambda self: not self.over and self.may_ask())
@@ -63,7 +60,7 @@ class Calling(RuleBasedStateMachine):
 
     @rule()
     def nothing(self) -> None:
-        """When all is said."""
+        """Do nothing; this rule keeps the machine runnable when no other applies."""
 
     @precondition(lambda self: not self.over and self.asked)
     @rule()
@@ -73,7 +70,7 @@ class Calling(RuleBasedStateMachine):
     @precondition(lambda self: self.running)
     @rule(data=st.data())
     def end(self, data: st.DataObject) -> None:
-        """A call has its answer, or a stream its end."""
+        """Finish a call with its result, or end a stream."""
         request_id = data.draw(st.sampled_from(sorted(self.running)))
         self.running.remove(request_id)
         assert self.outcomes.end_call(self.life, request_id, b"end")
@@ -120,7 +117,8 @@ class Calling(RuleBasedStateMachine):
     @precondition(lambda self: not self.over)
     @rule()
     def cut(self) -> None:
-        """What is under way is lost, except what comes after the question: it must not run."""
+        """Cut the connection. Messages in flight are lost, except for requests that arrive after the resume and must
+        not run."""
         self.over = True
         self.credit = dict.fromkeys(self.credit, 0)
 
@@ -195,7 +193,7 @@ class Calling(RuleBasedStateMachine):
             assert sum(asked.bytes for asked in self.life.calls.values()) == self.outcomes.bytes <= module.MAX_BYTES
 
     def teardown(self) -> None:
-        """Whoever asks comes to an end, and nothing stays."""
+        """Check that every resumed call ends and that nothing stays cached."""
         self.over = True
         for request_id in sorted(self.open):
             asked: Any = self.following.get(request_id)

@@ -1,4 +1,4 @@
-"""A call that is asked again: the hub passes on which one it is, to the spoke that was asked before and nobody else."""
+"""A resumed call: the hub forwards it, with the id of the original call, only to the original callee."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.protocol.calls.rig import ANN, BOB, CARL, TableRig
 AGAIN = {"id": "id-bob", "connection": "c", "requestId": "1", "heard": 3}
 
 
-def test_it_goes_to_the_spoke_that_was_asked_though_another_has_less_to_do() -> None:
+def test_a_resumed_call_goes_to_its_callee_although_another_is_less_busy() -> None:
     talk = TableRig()
     talk.join(ANN)
     talk.join(BOB, "get")
@@ -30,7 +30,7 @@ def test_it_goes_to_the_spoke_that_was_asked_though_another_has_less_to_do() -> 
     assert SendToPeer(ANN, "call.responded", {"requestId": "x3", "output": 7}) in answer
 
 
-def test_without_that_spoke_it_fails_retryable_and_nobody_else_is_asked() -> None:
+def test_without_the_callee_a_resumed_call_fails_and_is_not_rerouted() -> None:
     talk = TableRig()
     talk.join(ANN)
     talk.join(CARL, "get")
@@ -44,7 +44,7 @@ def test_without_that_spoke_it_fails_retryable_and_nobody_else_is_asked() -> Non
 @pytest.mark.parametrize(
     "again", [7, "x", [], {}, {**AGAIN, "heard": -1}, {**AGAIN, "heard": "3"}, {**AGAIN, "id": None}]
 )
-def test_a_malformed_one_is_refused_by_hub_and_spoke(again: Any) -> None:
+def test_a_malformed_resume_is_refused_by_hub_and_spoke(again: Any) -> None:
     talk = TableRig()
     talk.join(ANN)
     talk.join(BOB, "get")
@@ -55,7 +55,7 @@ def test_a_malformed_one_is_refused_by_hub_and_spoke(again: Any) -> None:
     assert not isinstance(effect, StartCall)
 
 
-def test_a_spoke_reads_it() -> None:
+def test_a_callee_parses_the_resume_fields() -> None:
     effect = IncomingCalls().on_requested({"requestId": "x", "operationId": "get", "again": AGAIN})
     assert isinstance(effect, StartCall)
     assert effect.resume == AGAIN
@@ -64,7 +64,7 @@ def test_a_spoke_reads_it() -> None:
     assert plain.resume is None
 
 
-def test_a_stream_too_goes_on_at_the_spoke_that_was_asked_with_the_credit_that_is_left() -> None:
+def test_a_stream_resumes_at_its_callee_with_the_remaining_credit() -> None:
     talk = TableRig()
     talk.join(ANN)
     talk.join(BOB, "watch")
@@ -75,7 +75,7 @@ def test_a_stream_too_goes_on_at_the_spoke_that_was_asked_with_the_credit_that_i
     assert item == [SendToPeer(ANN, "call.responded", {"requestId": "x", "output": 7})]
 
 
-def test_what_waits_counts_where_a_stream_has_moved_to_and_what_was_owed_does_not() -> None:
+def test_a_rerouted_stream_counts_unconsumed_items_but_not_old_credit() -> None:
     caller = OutgoingCalls()
     caller.start("1", "watch", None, 0.0, stream=True, window=6)
     for number in range(4):
@@ -94,7 +94,7 @@ def test_what_waits_counts_where_a_stream_has_moved_to_and_what_was_owed_does_no
     assert (credit.detail["n"], caller.on_consumed("1")) == (2, [])
 
 
-def test_streams_that_are_held_go_on_with_new_credit() -> None:
+def test_paused_streams_continue_with_new_credit() -> None:
     answering = IncomingCalls()
     answering.on_requested({"requestId": "1", "operationId": "watch", "credit": 9})
     answering.pause_streams()
@@ -105,7 +105,7 @@ def test_streams_that_are_held_go_on_with_new_credit() -> None:
     assert answering.finish("1"), "and end without"
 
 
-def test_a_caller_that_lost_its_hub_goes_on_with_what_was_asked_directly() -> None:
+def test_direct_calls_survive_the_loss_of_the_hub() -> None:
     caller = OutgoingCalls()
     caller.start("hub", "get", None, 0.0)
     caller.start("direct", "get", None, 0.0)

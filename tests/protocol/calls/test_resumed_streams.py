@@ -1,5 +1,5 @@
-"""A stream that changes from its direct connection to the way through the hub: all of its items, once, in order, and
-never more of them waiting than its window. Not here: calls, and what is remembered (test_outcomes.py)."""
+"""A stream that moves from a direct connection to the hub delivers every item once and in order, and never buffers more
+than its window."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ MOVES = ("make", "hear", "read", "credit")
 SCRIPT = st.lists(st.tuples(st.sampled_from(MOVES), st.integers(1, 12)), max_size=20)
 
 
-class Going:
-    """One stream: who reads it, who makes it, and what is under way between them, as the shells put them together."""
+class StreamModel:
+    """A model of one stream: its reader, its producer and the messages between them, wired together as in a spoke."""
 
     def __init__(self, window: int, items: int, most: int) -> None:
         self.window, self.items, self.most = window, items, most
         self.caller, self.maker, self.outcomes = OutgoingCalls(), IncomingCalls(), ResultCache()
         detail = self.caller.start("1", "watch", None, 0.0, stream=True, window=window)
         self.way = self.maker
-        """What gives the items out: the one that makes them, then the one for the hub."""
+        """The state machines that send the items: the direct connection's, and after the cut the hub connection's."""
         assert isinstance(self.maker.on_requested(detail), StartCall)
         life = self.outcomes.open("ann", "c")
         assert life is not None
@@ -33,7 +33,7 @@ class Going:
         assert self.outcomes.begin_call(life, "1", "watch", stream=True)
         self.asked: CallResults = life.calls["1"]
         self.taken: str | None = None
-        """By the way through the hub, and not given yet."""
+        """Taken for sending through the hub, and not sent yet."""
         self.there: deque[tuple[str, Any]] = deque()
         self.back: deque[dict[str, Any]] = deque()
         self.heard = self.made = 0
@@ -42,7 +42,7 @@ class Going:
         self.finished = False
 
     def make(self) -> bool:
-        """The next step of what makes items, and of what takes them to the caller."""
+        """Advance the producer, or the task that forwards its items to the caller, by one step."""
         moved = self._makes()
         return self._passes() or moved if self.asked.resumed else moved
 
@@ -114,7 +114,7 @@ class Going:
         return True
 
     def cut(self) -> None:
-        """What is under way is lost; the caller asks again by way of the hub."""
+        """Cut the connection: messages in flight are lost, and the caller resumes through the hub."""
         self.there.clear()
         self.back.clear()
         self.maker.pause_streams()
@@ -131,20 +131,20 @@ class Going:
 @given(st.integers(1, 9), st.integers(0, 40), st.integers(0, 10), SCRIPT, SCRIPT)
 @example(4, 40, 9, [("make", 6), ("hear", 6)], [("make", 12), ("hear", 12)])
 @example(4, 40, 2, [("make", 6), ("hear", 6)], [("read", 4), ("credit", 2), ("make", 12), ("hear", 12)])
-def test_it_goes_on_where_it_was_wherever_it_is_cut(
+def test_a_stream_resumes_at_the_right_item_wherever_it_is_cut(
     window: int, items: int, most: int, before: list[tuple[str, int]], after: list[tuple[str, int]]
 ) -> None:
-    going = Going(window, items, most)
+    model = StreamModel(window, items, most)
     for script in (before, after):
         for move, times in script:
             for _ in range(times):
-                getattr(going, move)()
-            assert len(going.asked.frames) <= window + 1
-            assert script is before or len(going.there) <= max(most, 1) + 1, "and the end"
+                getattr(model, move)()
+            assert len(model.asked.frames) <= window + 1
+            assert script is before or len(model.there) <= max(most, 1) + 1, "and the end"
         if script is before:
-            going.cut()
-    while any(getattr(going, move)() for move in MOVES):
+            model.cut()
+    while any(getattr(model, move)() for move in MOVES):
         pass
-    assert going.got == list(range(items))
-    assert going.finished
-    assert going.outcomes.bytes == sum(len(frame) + FRAME_OVERHEAD_BYTES for _number, frame in going.asked.frames)
+    assert model.got == list(range(items))
+    assert model.finished
+    assert model.outcomes.bytes == sum(len(frame) + FRAME_OVERHEAD_BYTES for _number, frame in model.asked.frames)

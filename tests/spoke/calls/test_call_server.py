@@ -1,4 +1,4 @@
-"""How a spoke runs handlers: as tasks, or, when they cannot wait, where the call arrives. Same promises either way."""
+"""A spoke runs handlers as tasks or, if they cannot wait, inline, with the same guarantees in both cases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ mark: ContextVar[str] = ContextVar("mark", default="unset")
 
 
 class Rig:
-    """Answers with nothing around it. ``sent`` is what the hub would get."""
+    """A CallServer without a connection. ``sent`` has the messages that the hub would receive."""
 
     def __init__(self, *offers: Offer) -> None:
         self.sent: list[tuple[str, Any]] = []
@@ -51,7 +51,7 @@ class Rig:
         self._arrived.set()
 
     async def ask(self, operation: str, input: Any = None, *, id: str = "1", timeout: float | None = None) -> None:
-        """Hands the call over as the link does: from a callback of the loop, and returns after it."""
+        """Deliver a request from an event loop callback, as the link does, and return after that callback."""
         detail = {"requestId": id, "operationId": operation, "input": input, "identity": {"id": "me"}}
         if timeout is not None:
             detail["timeoutMs"] = timeout * 1000
@@ -64,7 +64,7 @@ class Rig:
         await done.wait()
 
     async def last(self) -> tuple[str, Any]:
-        """What is sent next, or was sent last."""
+        """Return the next message that is sent, or the last one that was."""
         async with asyncio.timeout(WAIT):
             await self._arrived.wait()
         self._arrived.clear()
@@ -84,7 +84,7 @@ async def later(input: Any, call: Call) -> Any:
     return input
 
 
-async def test_who_cannot_wait_is_known() -> None:
+async def test_handlers_that_cannot_wait_are_recognised() -> None:
     def function(n: int) -> int:
         return n
 
@@ -174,10 +174,12 @@ class Mute(Exception):
 
 
 class Panic(BaseException):
-    """As that of an extension in Rust."""
+    """A BaseException like the panic of a Rust extension."""
 
 
 class Bare(CallError):
+    """An error that does not call its base class's constructor."""
+
     def __init__(self) -> None:
         """Says nothing to its base."""
 
@@ -198,10 +200,10 @@ class Bare(CallError):
     ],
     ids=["its own", "time", "call", "cancelled", "no text", "mute", "no message", "bare", "panic"],
 )
-async def test_what_a_handler_raises_is_its_callers_error(
+async def test_a_handlers_exception_becomes_the_callers_error(
     error: BaseException, code: str, message: str, ended: str, waits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.CRITICAL, "broker.spoke")  # pytest-xdist cannot pass on a log with text that is none
+    caplog.set_level(logging.CRITICAL, "broker.spoke")  # pytest-xdist cannot pass on a log record with invalid Unicode
 
     async def direct(input: Any, call: Call) -> None:
         raise error
@@ -221,7 +223,7 @@ async def test_what_a_handler_raises_is_its_callers_error(
 
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit])
-def test_what_ends_the_program_does_so_in_a_handler_too(error: type[BaseException], waits: bool) -> None:
+def test_exceptions_that_exit_the_program_propagate_from_handlers(error: type[BaseException], waits: bool) -> None:
     async def direct(input: Any, call: Call) -> None:
         raise error
 
@@ -249,7 +251,7 @@ async def test_an_output_that_cannot_be_sent_is_an_error(function: Any) -> None:
 
 
 @pytest.mark.parametrize("function", [at_once, later])
-async def test_an_output_waits_for_room(function: Any) -> None:
+async def test_an_output_waits_for_queue_capacity(function: Any) -> None:
     rig = Rig(offer(function))
     rig.room = False
     await rig.ask("op", 1)
@@ -279,7 +281,7 @@ async def test_a_handler_that_waits_too_long_is_cancelled_and_others_are_not() -
 
 
 @pytest.mark.parametrize("how", ["aborted", "lost"])
-async def test_what_ends_a_call_before_its_first_step_leaves_nothing_behind(how: str) -> None:
+async def test_a_call_that_ends_before_its_first_step_leaves_nothing_behind(how: str) -> None:
     """A batch may bring a call and its end. A task that is cancelled before it began runs not even its `finally`."""
     rig = Rig(offer(later))
     rig.answers.on_requested({"requestId": "1", "operationId": "op", "input": 1, "identity": {"id": "me"}})
@@ -292,7 +294,7 @@ async def test_what_ends_a_call_before_its_first_step_leaves_nothing_behind(how:
     assert rig.ended == [("op", "ABORTED")]
 
 
-async def test_an_abort_is_not_taken_for_the_end_of_its_time() -> None:
+async def test_an_abort_is_not_reported_as_a_timeout() -> None:
     async def handler(input: Any, call: Call) -> None:
         await asyncio.Event().wait()
 
@@ -331,7 +333,7 @@ async def test_a_call_is_over_when_the_cleanup_of_its_generator_is() -> None:
 
 
 async def test_a_stream_that_never_waits_and_is_aborted_with_credit_in_hand_stops() -> None:
-    """Both in one batch: its task goes on before the cancellation comes, and there is no place where it would."""
+    """Credit and abort arrive in one batch: the task resumes before its cancellation, and never awaits again."""
     made = 0
     closed = asyncio.Event()
 

@@ -1,5 +1,4 @@
-"""Functions as people write them: each answers, where it runs holds nobody up, and a mistake gets the sentence that
-helps."""
+"""Every kind of callable works as a handler, a blocking one delays nothing else, and mistakes get helpful errors."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ class Receipt:
 
 
 def counted(function: Any) -> Any:
-    """As people write them."""
+    """A typical decorator."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **named: Any) -> Any:
@@ -93,7 +92,7 @@ DOUBLE: dict[str, Any] = {
 
 @pytest.mark.parametrize("quick", [False, True])
 @pytest.mark.parametrize("function", DOUBLE.values(), ids=DOUBLE)
-async def test_whatever_can_be_called_answers(function: Any, quick: bool) -> None:
+async def test_any_callable_can_be_a_handler(function: Any, quick: bool) -> None:
     app = Spoke("s")
     app.operation("t.typed", quick=quick)(function)
     app.offer("t.plain", lambda input, _call: function(input["n"]), quick=quick)
@@ -127,13 +126,13 @@ async def test_an_operation_may_do_without_parentheses_and_id() -> None:
     assert stock("a") == "a"
 
 
-def test_what_a_partial_has_fixed_is_not_for_callers() -> None:
+def test_callers_cannot_set_arguments_bound_by_a_partial() -> None:
     offer = typed_offer(functools.partial(times, by=2), "t.op")
     assert list(orjson.loads(offer.operation.input_schema)["properties"]) == ["n"]
 
 
 def handlers() -> int:
-    """Threads that run plain functions, of all loops."""
+    """Return the worker threads of all event loops."""
     gc.collect()
     return sum(thread.name == "broker-handler" for thread in threading.enumerate())
 
@@ -162,7 +161,7 @@ async def test_a_function_that_blocks_holds_up_nothing() -> None:
         assert await asyncio.gather(*held) == list(range(len(held)))
 
 
-async def test_who_gives_up_leaves_a_thread_that_others_get_when_it_is_done() -> None:
+async def test_a_cancelled_call_frees_its_thread_when_the_function_returns() -> None:
     gates = [threading.Event() for _ in range(MAX_THREADS)]
     done = []
 
@@ -186,8 +185,8 @@ async def test_who_gives_up_leaves_a_thread_that_others_get_when_it_is_done() ->
             gate.set()
 
 
-async def test_what_is_of_the_loop_runs_there() -> None:
-    """Programs push into a queue and begin tasks from plain functions; neither is for another thread."""
+async def test_a_function_that_uses_asyncio_runs_in_the_loop() -> None:
+    """Programs fill asyncio queues and create tasks from plain functions, which is unsafe in another thread."""
     ran: list[int] = []
     event = asyncio.Event()
 
@@ -223,8 +222,8 @@ async def test_what_is_of_the_loop_runs_there() -> None:
             assert await caller.call("of_none") != threading.get_ident()
 
 
-async def test_who_uses_something_of_another_thread_is_told_what_to_do(caplog: pytest.LogCaptureFixture) -> None:
-    """What it sees by name is known, and what it reaches by way of something else is not."""
+async def test_an_error_about_the_wrong_thread_gets_advice(caplog: pytest.LogCaptureFixture) -> None:
+    """Objects that a function names directly are detected; those that it reaches through attributes are not."""
     database = sqlite3.connect(":memory:")
     shop = SimpleNamespace(database=database)
 
@@ -295,7 +294,7 @@ async def test_models_and_dataclasses_go_both_ways() -> None:
         assert [answer.output for answer in roll.answers] == [Receipt(orders[0])]
         roll = await caller.roll_call("t.buy", {"order": orders[0]}, result=Order)
         assert isinstance(roll.answers[0].error, ValidationFailed)
-        with pytest.raises(ValidationFailed, match=r"^t\.buy has answered, but .* is no Order: id: "):
+        with pytest.raises(ValidationFailed, match=r"^t\.buy returned an output, but .* is not a valid Order: id: "):
             await caller.call("t.buy", {"order": orders[0]}, result=Order)
 
 
@@ -307,7 +306,7 @@ async def test_events_are_read_as_what_they_were_published_as() -> None:
         first, second = await take(events, 2)
         assert first.detail == {"id": 1, "SKU": "x"}
         assert (first.read(Order), second.read(Receipt)) == (Order(id=1, SKU="x"), Receipt(Order(id=2)))
-        with pytest.raises(ValueError, match=r"^orders: .* is no Order: id: Field required$"):
+        with pytest.raises(ValueError, match=r"^orders: .* is not a valid Order: id: Field required$"):
             second.read(Order)
 
 
@@ -324,7 +323,7 @@ async def test_any_name_can_be_an_argument() -> None:
 @pytest.mark.parametrize(
     ("input", "says"),
     [
-        ("a", r"its input is an object \(it takes sku, n\), and 'a' is none"),
+        ("a", r"the input must be an object \(it takes sku, n\), not 'a'"),
         ({}, "sku is missing: it takes sku, n"),
         (None, "sku is missing: it takes sku, n"),
         ({"sku": "a", "colour": 1}, "colour is not known: it takes sku, n"),
@@ -343,21 +342,21 @@ async def test_an_input_that_does_not_fit(input: Any, says: str) -> None:
 @pytest.mark.parametrize(
     ("asks", "says"),
     [
-        (lambda spoke: spoke.call(later), "which operation\\? Its id is a text"),
-        (lambda spoke: spoke.call(["t.op"]), "which operation"),
-        (lambda spoke: spoke.call("t.op", timeout="5"), "timeout is a number, and not '5'"),
-        (lambda spoke: spoke.roll_call(None), "which operation"),
+        (lambda spoke: spoke.call(later), "the operation id must be a string\\? Its id is a text"),
+        (lambda spoke: spoke.call(["t.op"]), "the operation id must be a string"),
+        (lambda spoke: spoke.call("t.op", timeout="5"), "timeout must be a number, not '5'"),
+        (lambda spoke: spoke.roll_call(None), "the operation id must be a string"),
     ],
     ids=["a function", "a list", "a timeout that is text", "nothing"],
 )
-async def test_a_call_that_cannot_be_asked(asks: Callable[[Spoke], Any], says: str) -> None:
+async def test_invalid_call_arguments_are_refused(asks: Callable[[Spoke], Any], says: str) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "c") as (caller,):
         with pytest.raises(TypeError, match=says):
             await asks(caller)
 
 
-async def test_work_that_a_handler_left_behind_is_nobodys_child() -> None:
-    """Its caller gave up, and what the hub aborts then is what was done for it."""
+async def test_background_work_of_a_handler_has_no_parent_call() -> None:
+    """When the caller aborts, the hub aborts only the calls that were made for the handler itself."""
     begun, results = asyncio.Event(), asyncio.Queue[Any]()
 
     async def put(n: int) -> int:

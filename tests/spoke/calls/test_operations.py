@@ -1,4 +1,4 @@
-"""What can be an operation, and what is refused where it is declared and not when it is too late."""
+"""Functions and ids that cannot be operations are refused when they are declared, not later when the spoke connects."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from broker import Spoke
 from broker.errors import DeclarationError, OperationNotFound
 from broker.protocol.registration import MAX_OPERATIONS
+from tests.hub.spokes.rig import message_routes
 from tests.rig import FAST, PATIENCE, a_hub, serving, spokes
 
 
@@ -37,13 +38,13 @@ async def test_a_name_that_hubs_refuse_is_refused_before_it_connects() -> None:
             await spoke.close()
 
 
-async def test_names_are_those_that_people_have() -> None:
+async def test_names_may_use_any_printable_characters() -> None:
     names = ("\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645", "\U0001f469\u200d\U0001f4bb", "山田\u3000太郎")
     async with a_hub() as hub, spokes(hub.ticket, *names):
         assert {session.name for session in hub.router.sessions.values()} == set(names)
 
 
-async def test_of_too_many_operations_the_first_are_offered_and_the_others_named(
+async def test_operations_over_the_limit_are_left_out_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     app = Spoke("many", options=FAST)
@@ -79,7 +80,7 @@ async def test_a_thousand_operations_that_a_connected_spoke_adds_are_a_few_messa
             told += 1
             receive(session, detail)
 
-        monkeypatch.setitem(hub.router._routes, "hub.register", (hub.router.registrations, counted))
+        monkeypatch.setitem(message_routes(hub), "hub.register", (hub.router.registrations, counted))
         for number in range(MAX_OPERATIONS):
             many.offer(f"t.{number}", lambda input, _call: input, quick=True)
             if number % 10 == 0:
@@ -90,7 +91,7 @@ async def test_a_thousand_operations_that_a_connected_spoke_adds_are_a_few_messa
         assert many.counts()["connects"] == 1
 
 
-async def test_a_connected_spoke_hears_which_operation_its_hub_has_no_room_for() -> None:
+async def test_adding_an_operation_that_exceeds_the_hubs_frame_limit_raises() -> None:
     schema = {"type": "object", "title": "s" * 3_900}
     async with a_hub(limits={"max_frame_bytes": 65_536}) as hub, spokes(hub.ticket, "s") as (spoke,):
         for number in range(16):
@@ -111,7 +112,7 @@ async def test_a_description_of_any_length_will_do() -> None:
 
 
 class Database:
-    """Nothing that JSON could be."""
+    """A type that has no JSON form."""
 
 
 def hidden(*args: Any, **named: Any) -> None: ...
@@ -137,11 +138,11 @@ def test_a_function_that_cannot_be_an_operation(function: Any, says: str) -> Non
         Spoke().operation("t.op")(function)
 
 
-def test_what_yields_is_a_subscription_and_only_that_is() -> None:
+def test_a_generator_must_be_a_subscription_and_a_subscription_a_generator() -> None:
     async def items() -> AsyncIterator[int]:
         yield 1
 
-    with pytest.raises(TypeError, match="items yields, so its kind is subscription"):
+    with pytest.raises(TypeError, match="items yields, so its kind must be subscription"):
         Spoke().operation(kind="query")(items)
-    with pytest.raises(TypeError, match="answer is no subscription: that yields its items"):
+    with pytest.raises(TypeError, match="answer must be a generator to be a subscription"):
         Spoke().operation(kind="subscription")(answer)

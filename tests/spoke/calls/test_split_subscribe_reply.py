@@ -1,10 +1,10 @@
-"""A subscription whose patterns the hub answers apart, since it shares one with a subscription of another policy."""
+"""The hub replies separately to a subscription's patterns if it shares one with a subscription of another policy."""
 
 from broker import Event
 from tests.rig import PATIENCE, a_hub, details, spokes, take
 
 
-async def test_it_takes_nothing_of_a_pattern_before_the_answer_for_that():
+async def test_no_event_of_a_pattern_is_accepted_before_the_reply_for_that_pattern():
     async with a_hub() as hub, spokes(hub.ticket, "one") as (one,), one.subscribe("b"):
         epoch, seq = await one.publish("b", "before")
         await one.flush(PATIENCE)

@@ -1,7 +1,4 @@
-"""Spoke to spoke: introduced by the hub, called without it, and back by way of it when the connection is gone.
-
-Not here: streams whose connection ends (test_direct_streams.py).
-"""
+"""Direct calls: the hub introduces two spokes, calls bypass it, and they resume through it when the connection ends."""
 
 from __future__ import annotations
 
@@ -16,7 +13,19 @@ from broker.protocol.registration import Operation, Registration
 from broker.protocol.wire import CloseCode
 from broker.spoke.direct import peers as peers_module
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
-from tests.spoke.direct.rig import ANSWERS, Shop, cut, drop_messages, link, links, spoke_pair
+from tests.spoke.direct.rig import (
+    ANSWERS,
+    Shop,
+    check_introduction,
+    cut,
+    drop_messages,
+    link,
+    links,
+    manager_of,
+    receivers_of,
+    reinstate,
+    spoke_pair,
+)
 
 
 async def test_calls_and_streams_take_the_connection_by_themselves_and_the_hub_may_be_gone() -> None:
@@ -71,7 +80,7 @@ async def test_a_spoke_that_says_it_offers_what_no_grant_covers_is_not_asked_for
         less = Registration((Operation("shop.get"),))
         all.hub.router.calls.register(conn_of(all.hub, "sells"), all.provider.node_id, "sells", less)
         assert (await all.caller.direct("sells")).operations == ("shop.get",)
-        assert all.caller._directs.find_route("shop.held") is None
+        assert manager_of(all.caller).find_route("shop.held") is None
 
 
 async def test_a_call_that_is_under_way_when_the_connection_dies_goes_on_and_runs_once() -> None:
@@ -87,19 +96,19 @@ async def test_a_call_that_is_under_way_when_the_connection_dies_goes_on_and_run
             assert all.caller.direct_counts()["again"] == 1
 
 
-async def test_how_the_other_side_ended_a_connection_that_was_over_here_ends_no_newer_one() -> None:
-    """Both sides are told by the hub, and introduced anew before the first connection's close has come."""
+async def test_a_late_close_of_an_old_connection_does_not_end_the_new_one() -> None:
+    """The hub revokes both sides and introduces them again before the first connection's close event arrives."""
     async with spoke_pair() as all:
-        old, directs = link(all.caller), all.caller._directs
+        old, directs = link(all.caller), manager_of(all.caller)
         cut(all.caller)
         peer = directs.peers.by_id[old.node_id]
-        directs._links[old.conn] = old
-        directs.on_closed(old.conn, CloseCode.BANNED, "what may be called there is something else now", True)
+        reinstate(directs, old)
+        directs.on_closed(old.conn, CloseCode.BANNED, "the caller's permissions have changed", True)
         assert directs.peers.by_id.get(old.node_id) is peer
         assert await all.caller.call("shop.get", {"sku": "a"}) == "A"
 
 
-async def test_a_call_whose_request_was_lost_runs_by_way_of_the_hub() -> None:
+async def test_a_call_whose_request_was_lost_runs_through_the_hub() -> None:
     async with spoke_pair() as all:
         drop_messages(all.provider, "call.requested")
         call = asyncio.create_task(all.caller.call("shop.get", {"sku": "a"}))
@@ -109,11 +118,11 @@ async def test_a_call_whose_request_was_lost_runs_by_way_of_the_hub() -> None:
         assert all.shop.ran == {"a": 1}
 
 
-async def test_a_request_that_arrives_after_it_was_asked_again_is_not_run() -> None:
+async def test_a_request_that_arrives_after_its_resume_is_not_run() -> None:
     async with spoke_pair() as all:
         held: list[object] = []
         there = link(all.provider)
-        receiver, there._receivers["call.requested"] = there._receivers["call.requested"], held.append
+        receiver, receivers_of(there)["call.requested"] = receivers_of(there)["call.requested"], held.append
         call = asyncio.create_task(all.caller.call("shop.get", {"sku": "a"}))
         await until(lambda: held)
         cut(all.caller)
@@ -136,7 +145,7 @@ async def test_a_call_whose_answer_was_lost_gives_the_answer_that_it_had() -> No
         assert set(all.shop.ran.values()) == {1}
 
 
-async def test_many_calls_over_a_connection_that_is_cut_again_and_again_are_neither_lost_nor_doubled(
+async def test_calls_are_neither_lost_nor_duplicated_by_repeated_cuts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.spoke.direct.peers.INITIAL_BACKOFF", 0.02)
@@ -166,20 +175,20 @@ async def test_many_calls_over_a_connection_that_is_cut_again_and_again_are_neit
         assert all.caller.direct_counts()["again"] > 0
 
 
-async def test_what_is_not_kept_any_more_may_have_run_and_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_whose_result_was_evicted_fails_as_possibly_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.MAX_BYTES", 1)
     async with spoke_pair() as all:
         drop_messages(all.caller, *ANSWERS)
         call = asyncio.create_task(all.caller.call("shop.get", {"sku": "a"}))
         await until(lambda: all.shop.ran)
         cut(all.caller)
-        with pytest.raises(ExecutionFailed, match="may have been done") as error:
+        with pytest.raises(ExecutionFailed, match="may have run") as error:
             await call
         assert error.value.retryable
         assert all.shop.ran == {"a": 1}
 
 
-async def test_a_call_that_is_too_large_to_be_asked_again_fails_and_the_others_go_on() -> None:
+async def test_a_call_too_large_to_resume_fails_and_the_others_continue() -> None:
     async with spoke_pair() as all:
         drop_messages(all.provider, "call.requested")
         most = all.caller.options.max_frame_bytes
@@ -193,7 +202,7 @@ async def test_a_call_that_is_too_large_to_be_asked_again_fails_and_the_others_g
         assert await small == "A"
 
 
-async def test_without_the_other_spoke_or_without_a_hub_the_caller_hears_the_retryable_error() -> None:
+async def test_without_the_provider_or_a_hub_the_caller_gets_a_retryable_error() -> None:
     async with spoke_pair() as all:
         call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
         await all.shop.entered.wait()
@@ -207,12 +216,12 @@ async def test_without_the_other_spoke_or_without_a_hub_the_caller_hears_the_ret
         all.hub.router.endpoint.close()
         await until(lambda: not all.caller.connected)
         cut(all.caller)
-        with pytest.raises(ExecutionFailed, match="no hub to ask again") as error:
+        with pytest.raises(ExecutionFailed, match="no hub through which to resume") as error:
             await call
         assert error.value.retryable
 
 
-async def test_who_gives_up_after_the_connection_died_stops_what_runs() -> None:
+async def test_an_abort_after_the_connection_died_cancels_the_handler() -> None:
     async with spoke_pair() as all:
         call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
         await all.shop.entered.wait()
@@ -222,13 +231,13 @@ async def test_who_gives_up_after_the_connection_died_stops_what_runs() -> None:
         await until(lambda: all.shop.cancelled == 1)
 
 
-async def test_what_nobody_asks_for_again_stops_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_that_is_not_resumed_is_cancelled_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.RETENTION_SECONDS", 0.05)
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
     async with spoke_pair() as all:
         call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
         await all.shop.entered.wait()
-        all.caller._directs.peers.hub_introduces = False  # as with a hub that does not know `again`
+        manager_of(all.caller).peers.hub_introduces = False  # as with a hub that does not know `again`
         cut(all.caller)
         with pytest.raises(ExecutionFailed):
             await call
@@ -259,7 +268,7 @@ async def test_both_dial_at_once_and_one_connection_stays(monkeypatch: pytest.Mo
                 assert await one.call("right.get", {"sku": "last"}) == "LAST"
 
 
-async def test_an_introduced_spoke_refuses_and_calls_go_on_by_way_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_when_the_callee_refuses_calls_continue_through_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_hub() as hub:
         shop = Shop()
         closed = SpokeOptions(direct=False, backoff_first=0.01, backoff_most=0.05)
@@ -268,10 +277,10 @@ async def test_an_introduced_spoke_refuses_and_calls_go_on_by_way_of_the_hub(mon
             serving(hub.ticket, "full", full__get=shop.get),
             serving(hub.ticket, "asks") as asks,
         ):
-            with pytest.raises(AccessDenied, match="closed takes no introductions"):
+            with pytest.raises(AccessDenied, match="closed does not accept direct connections"):
                 await asks.direct("closed")
             assert await asks.call("closed.get", {"sku": "a"}) == "A"
-            asked = peers_module.DirectPeers._check_introduction
+            asked = check_introduction
 
             def refuses(self: peers_module.DirectPeers, said: object) -> int:
                 monkeypatch.setattr(peers_module, "MAX_PEERS", 0)
@@ -286,7 +295,7 @@ async def test_an_introduced_spoke_refuses_and_calls_go_on_by_way_of_the_hub(mon
             assert Numbers(hub)("grants_issued_total") == 0
 
 
-async def test_who_is_not_there_or_not_known_by_that_name() -> None:
+async def test_an_unknown_or_ambiguous_spoke_cannot_be_introduced() -> None:
     async with spoke_pair(direct=False) as all, serving(all.hub.ticket, "sells", options=FAST):
         with pytest.raises(ExecutionFailed, match="no spoke 'nobody'"):
             await all.caller.direct("nobody")
@@ -309,7 +318,7 @@ async def test_a_spoke_that_comes_back_is_connected_with_again(monkeypatch: pyte
         assert all.caller.direct_counts()["asked"] == asked + 1
 
 
-async def test_what_is_not_wanted_any_more_ends_at_both_sides() -> None:
+async def test_disconnecting_ends_the_connection_on_both_sides() -> None:
     async with spoke_pair() as all:
         all.caller.part("sells")
         await until(lambda: not links(all.provider))
@@ -342,7 +351,7 @@ async def test_a_spoke_that_drains_answers_what_was_on_its_way_to_it_directly() 
         assert (await call, all.caller.direct_counts()["again"]) == ("A", 0)
 
 
-async def test_metrics_tell_calls_by_their_path_and_who_is_connected() -> None:
+async def test_metrics_show_calls_by_route_and_direct_connections() -> None:
     async with spoke_pair() as all:
         await all.caller.call("shop.get", {"sku": "a"})
         await all.caller.call("hub.spokes")

@@ -1,5 +1,5 @@
-"""Streams over a direct connection that ends: they go on by way of the hub with every item once and in order, or their
-reader hears in time that they do not, and nothing runs for ever."""
+"""Streams on a direct connection that ends: they resume through the hub with every item once and in order, or fail
+promptly, and no generator runs forever."""
 
 from __future__ import annotations
 
@@ -17,7 +17,18 @@ from broker.errors import ExecutionFailed, ValidationFailed
 from broker.monitoring.direct import DirectCollector
 from broker.protocol.calls.result_cache import FRAME_OVERHEAD_BYTES
 from tests.rig import PATIENCE, a_hub, until
-from tests.spoke.direct.rig import ANSWERS, SpokePair, cut, drop_messages, link, links, spoke_pair
+from tests.spoke.direct.rig import (
+    ANSWERS,
+    SpokePair,
+    cached_connections,
+    cut,
+    drop_messages,
+    link,
+    links,
+    manager_of,
+    spoke_pair,
+    stream_buffers,
+)
 
 MANY = 10_000
 
@@ -36,7 +47,7 @@ async def read(
     window: int = 256,
     patience: float = PATIENCE,
 ) -> None:
-    """A stream of numbers. ``at``: what is done when so many have come."""
+    """Read a stream of numbers. ``at`` maps an item count to an action that runs when that many have arrived."""
     async with asyncio.timeout(patience), aclosing(numbers(asks, n, window)) as items:
         async for item in items:
             got.append(item)
@@ -45,18 +56,18 @@ async def read(
 
 
 @pytest.mark.parametrize("side", ["caller", "provider"])
-async def test_a_stream_whose_connection_is_cut_goes_on_and_no_item_is_lost_or_doubled(side: str) -> None:
+async def test_a_cut_stream_resumes_without_losing_or_duplicating_items(side: str) -> None:
     async with spoke_pair() as all:
         got: list[int] = []
         await read(all.caller, MANY, got, {3_000: lambda: cut(getattr(all, side))})
         assert got == list(range(MANY))
         assert (all.shop.ran["count"], all.shop.closed) == (MANY, 1), "it ran once"
         assert (all.caller.direct_counts()["again"], all.provider.direct_counts()["resumed"]) == (1, 1)
-        assert all.provider._directs.resumer.cache.bytes == 0
+        assert manager_of(all.provider).resumer.cache.bytes == 0
 
 
 @pytest.mark.parametrize("window", [1, 2, 3, 64])
-async def test_wherever_it_is_cut_and_whatever_its_window(window: int) -> None:
+async def test_a_stream_resumes_for_any_cut_point_and_window(window: int) -> None:
     for at in (1, 2, 7, 99, 100):
         async with spoke_pair() as all:
             got: list[int] = []
@@ -68,8 +79,8 @@ async def test_wherever_it_is_cut_and_whatever_its_window(window: int) -> None:
 
 @pytest.mark.parametrize("heard", [0, 1, 100, 127, 128, 200])
 @pytest.mark.parametrize("n", [200, 1_000])
-async def test_items_that_were_under_way_and_the_end_come_by_way_of_the_hub(n: int, heard: int) -> None:
-    """Of 200 all is under way; of 1,000 what the window takes."""
+async def test_items_in_flight_and_the_end_arrive_through_the_hub(n: int, heard: int) -> None:
+    """With 200 items the whole stream is in flight; with 1,000, one window of it."""
     async with spoke_pair() as all:
         lost = drop_messages(all.caller, *ANSWERS, after=heard)
         got: list[int] = []
@@ -82,10 +93,10 @@ async def test_items_that_were_under_way_and_the_end_come_by_way_of_the_hub(n: i
         assert (all.shop.ran["count"], all.shop.closed) == (n, 1)
 
 
-async def test_no_more_is_kept_than_the_window_and_what_was_not_read() -> None:
+async def test_the_cache_holds_at_most_the_window_and_unread_items() -> None:
     async with spoke_pair() as all:
         outcomes, most, kept, got = (
-            all.provider._directs.resumer.cache,
+            manager_of(all.provider).resumer.cache,
             64 * (FRAME_OVERHEAD_BYTES + 80),
             [0],
             list[int](),
@@ -96,7 +107,7 @@ async def test_no_more_is_kept_than_the_window_and_what_was_not_read() -> None:
         assert outcomes.bytes <= most, "items that were not credited when it ended, and the end"
 
 
-async def test_a_stream_whose_request_was_lost_runs_by_way_of_the_hub() -> None:
+async def test_a_stream_whose_request_was_lost_runs_through_the_hub() -> None:
     async with spoke_pair() as all:
         drop_messages(all.provider, "call.requested")
         got: list[int] = []
@@ -108,15 +119,15 @@ async def test_a_stream_whose_request_was_lost_runs_by_way_of_the_hub() -> None:
         assert all.shop.ran["count"] == 1_000
 
 
-async def test_a_reader_that_is_slow_has_no_more_than_its_window_waiting_on_either_way() -> None:
+async def test_a_slow_reader_buffers_at_most_its_window_on_either_route() -> None:
     async with spoke_pair() as all:
         got: list[int] = []
         async with asyncio.timeout(PATIENCE), aclosing(numbers(all.caller, 200, 8)) as items:
             async for item in items:
                 got.append(item)
-                (stream,) = all.caller._calls._streams.values()
+                (stream,) = stream_buffers(all.caller)
                 assert len(stream.items) <= 8
-                await all.caller.call("hub.spokes")  # time for whatever may come
+                await all.caller.call("hub.spokes")  # time for any surplus items to arrive
                 assert all.shop.ran["count"] <= len(got) + 8 + 8 + 4
                 if item == 50:
                     cut(all.provider)
@@ -140,7 +151,7 @@ async def reads_feed(all: SpokePair, got: list[Any], at: Mapping[int, Callable[[
                 done()
 
 
-async def test_it_waits_until_it_is_asked_for_again() -> None:
+async def test_a_cut_stream_pauses_until_it_is_resumed() -> None:
     made = 0
 
     async def feed() -> AsyncIterator[int]:
@@ -155,20 +166,20 @@ async def test_it_waits_until_it_is_asked_for_again() -> None:
         got: list[int] = []
         reading = asyncio.create_task(reads_feed(all, got))
         await until(lambda: len(got) == 2)
-        all.caller._directs.peers.hub_introduces = False  # as with a caller that is gone
+        manager_of(all.caller).peers.hub_introduces = False  # as with a caller that is gone
         cut(all.provider)
         with pytest.raises(ExecutionFailed, match="the direct connection to the spoke that answers was lost"):
             await reading
         go.set()
         for _ in range(3):
-            await all.caller.call("hub.spokes")  # time for whatever may come
+            await all.caller.call("hub.spokes")  # time for any surplus items to arrive
         assert (got, made) == ([1, 2], 3), "one is ready, and waits"
 
 
 @pytest.mark.parametrize("side", ["caller", "provider"])
 @pytest.mark.parametrize("at", [1, 2, 30])
-async def test_large_items_that_wait_for_room_when_it_is_cut_are_not_lost_either(at: int, side: str) -> None:
-    """They are within its window, and more than a hub queues for one connection."""
+async def test_large_items_that_wait_for_capacity_at_the_cut_are_not_lost(at: int, side: str) -> None:
+    """The items fit the window, but are more than a hub queues for one connection."""
     made = 0
 
     async def feed() -> AsyncIterator[str]:
@@ -204,7 +215,7 @@ async def test_several_streams_of_large_items_go_on_at_once() -> None:
         assert 0 < all.provider.direct_counts()["resumed"] <= 4
 
 
-async def test_an_error_that_comes_after_the_cut_is_told_after_the_items_before_it() -> None:
+async def test_an_error_after_the_cut_follows_the_earlier_items() -> None:
     async def feed() -> AsyncIterator[int]:
         for number in range(100):
             yield number
@@ -225,7 +236,7 @@ async def test_an_error_that_comes_after_the_cut_is_told_after_the_items_before_
         assert (got, error.value.details) == (list(range(100)), {"after": 99})
 
 
-async def test_without_the_other_spoke_or_without_a_hub_its_reader_hears_the_retryable_error() -> None:
+async def test_without_the_provider_or_a_hub_the_reader_gets_a_retryable_error() -> None:
     async with spoke_pair() as all:
         got: list[int] = []
         reading = asyncio.create_task(read(all.caller, 10**9, got))
@@ -243,7 +254,7 @@ async def test_without_the_other_spoke_or_without_a_hub_its_reader_hears_the_ret
         all.hub.router.endpoint.close()
         await until(lambda: not all.caller.connected)
         cut(all.caller)
-        with pytest.raises(ExecutionFailed, match="no hub to ask again") as error:
+        with pytest.raises(ExecutionFailed, match="no hub through which to resume") as error:
             await reading
         assert error.value.retryable
         assert got == list(range(len(got)))
@@ -268,13 +279,13 @@ async def test_a_spoke_that_is_killed_in_mid_stream_ends_it_with_a_clear_error_i
             await process.wait()
 
 
-async def test_a_stream_that_nobody_asks_for_again_is_closed_after_a_while_and_counted(
+async def test_a_stream_that_is_not_resumed_is_closed_after_a_while_and_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.RETENTION_SECONDS", 0.05)
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
     async with spoke_pair() as all:
-        all.caller._directs.peers.hub_introduces = False  # as with a caller that is gone
+        manager_of(all.caller).peers.hub_introduces = False  # as with a caller that is gone
         got: list[int] = []
         with pytest.raises(ExecutionFailed):
             await read(all.caller, MANY, got, {300: lambda: cut(all.caller)})
@@ -283,11 +294,11 @@ async def test_a_stream_that_nobody_asks_for_again_is_closed_after_a_while_and_c
         assert all.provider.direct_counts()["forgotten"] == 1
         told = [sample for family in DirectCollector(all.provider).collect() for sample in family.samples]
         assert [one.value for one in told if one.name == "broker_spoke_direct_forgotten_total"] == [1]
-        assert all.provider._directs.resumer.cache.bytes == 0
-        assert all.provider._directs.running == 0
+        assert manager_of(all.provider).resumer.cache.bytes == 0
+        assert manager_of(all.provider).running == 0
 
 
-async def test_one_that_was_asked_for_again_outlives_what_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_resumed_stream_outlives_the_cache_retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.RETENTION_SECONDS", 0.05)
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
     async with spoke_pair() as all:
@@ -296,7 +307,7 @@ async def test_one_that_was_asked_for_again_outlives_what_is_remembered(monkeypa
             async for item in items:
                 got.append(item)
                 if item == 300:
-                    lives = all.provider._directs.resumer.cache._connections
+                    lives = cached_connections(all.provider)
                     before = {*lives.values()}
                     cut(all.caller)
                     await until(lambda: all.provider.direct_counts()["resumed"] == 1)
@@ -305,7 +316,7 @@ async def test_one_that_was_asked_for_again_outlives_what_is_remembered(monkeypa
         assert all.provider.direct_counts()["forgotten"] == 0
 
 
-async def test_who_stops_reading_stops_it_before_and_after_the_cut() -> None:
+async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut() -> None:
     async with spoke_pair() as all:
         for cuts in (False, True):
             got: list[int] = []
@@ -324,14 +335,14 @@ async def test_who_stops_reading_stops_it_before_and_after_the_cut() -> None:
                 await until(lambda: not links(all.caller))
                 await all.caller.direct("sells")
                 assert all.shop.ran["count"] == stopped, "what was aborted stays so"
-        assert all.provider._directs.running == 0
-        assert all.provider._directs.resumer.cache.bytes == 0
+        assert manager_of(all.provider).running == 0
+        assert manager_of(all.provider).resumer.cache.bytes == 0
 
 
-async def test_a_spoke_that_cannot_go_on_with_streams_is_not_asked_to() -> None:
+async def test_streams_are_not_resumed_at_a_spoke_without_that_capability() -> None:
     async with spoke_pair() as all:
         assert link(all.caller).resumes_streams
-        link(all.caller).resumes_streams = False  # as of a version before this
+        link(all.caller).resumes_streams = False  # as with an older release
         got: list[int] = []
         with pytest.raises(ExecutionFailed, match="the direct connection to the spoke that answers was lost") as error:
             await read(all.caller, MANY, got, {300: lambda: cut(all.caller)})
@@ -340,7 +351,7 @@ async def test_a_spoke_that_cannot_go_on_with_streams_is_not_asked_to() -> None:
         assert all.caller.direct_counts()["again"] == 0
 
 
-async def test_what_is_too_much_to_keep_ends_it_and_no_item_comes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stream_that_overflows_the_cache_fails_without_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.MAX_BYTES", 1_000)
     async with spoke_pair() as all:
         got: list[int] = []
@@ -349,7 +360,7 @@ async def test_what_is_too_much_to_keep_ends_it_and_no_item_comes_twice(monkeypa
         lost = drop_messages(all.caller, *ANSWERS)
         await until(lambda: lost["call.responded"] > 100)
         cut(all.caller)
-        with pytest.raises(ExecutionFailed, match="may have been done; its answer is not kept") as error:
+        with pytest.raises(ExecutionFailed, match="may have run, but its result is no longer available") as error:
             await reading
         assert error.value.retryable
         assert got == list(range(len(got)))
@@ -381,4 +392,4 @@ async def test_many_streams_over_connections_that_are_cut_again_and_again(monkey
         await asyncio.gather(cutter, return_exceptions=True)
         assert (done, all.shop.ran["count"], all.shop.closed) == (48, 48 * 400, 48)
         assert all.caller.direct_counts()["again"] > 0
-        assert all.provider._directs.resumer.cache.bytes == 0
+        assert manager_of(all.provider).resumer.cache.bytes == 0

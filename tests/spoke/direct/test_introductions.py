@@ -1,4 +1,4 @@
-"""What a hub says of introductions, and the rule by which one of two connections stays."""
+"""Parsing of the hub's introductions, and the rule that picks one of two connections between the same spokes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ moments = st.floats(0, 100, allow_nan=False)
 def test_both_sides_keep_the_same_one_in_whatever_order_they_see_them(
     one_at: float, other_at: float, ann_sees_first: bool, bob_sees_first: bool
 ) -> None:
-    """Ann has dialled one of them, Bob the other, at once; who sees which first is chance."""
+    """Ann and Bob dial each other simultaneously, and each sees the two connections in random order."""
     if abs(one_at - other_at) > SIMULTANEOUS_DIAL_WINDOW:
         one_at = other_at
 
@@ -32,13 +32,13 @@ def test_both_sides_keep_the_same_one_in_whatever_order_they_see_them(
     assert kept(ANN, BOB, ann_sees_first) == kept(BOB, ANN, bob_sees_first) == "ann", "the smaller NodeId's"
 
 
-def test_one_that_comes_much_later_is_after_something_broke() -> None:
+def test_a_much_later_connection_replaces_the_older_one() -> None:
     for dialled in (True, False):
         assert keep_newer(BOB, ANN, older=(not dialled, 0.0), newer=(dialled, SIMULTANEOUS_DIAL_WINDOW + 0.1))
         assert keep_newer(BOB, ANN, older=(dialled, 0.0), newer=(dialled, 0.1)), "the same side has dialled again"
 
 
-def test_an_introduction_and_its_end() -> None:
+def test_an_introduction_and_a_revocation_are_parsed() -> None:
     said = parse_introduction({"id": ANN, "name": "ann", "addrs": ["1.2.3.4:5"], "grant": {}, "now": 7, "ref": "r"})
     assert (said.node_id, said.name, said.addrs, said.relays, said.now, said.ref) == (
         *(ANN, "ann", ("1.2.3.4:5",), (), 7, "r"),
@@ -56,6 +56,6 @@ def test_an_introduction_and_its_end() -> None:
         {"id": ANN, "grant": {}, "now": 1, "addrs": ["x" * 400]},
     ],
 )
-def test_anything_else_ends_the_connection(detail: Any) -> None:
+def test_a_malformed_introduction_closes_the_connection(detail: Any) -> None:
     with pytest.raises(FrameError):
         parse_introduction(detail)

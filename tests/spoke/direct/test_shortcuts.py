@@ -1,4 +1,5 @@
-"""Calls go the short way by themselves, and a program cannot tell but by their speed."""
+"""Shortcuts: frequent calls move to a direct connection automatically, and a program notices only that they
+are faster."""
 
 from __future__ import annotations
 
@@ -19,7 +20,22 @@ from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.spoke.link.connections import PeerConnections
 from broker.spoke.link.link import QUICK_CLOSE_TIMEOUT
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
-from tests.spoke.direct.rig import Shop, cut, link, links, spoke_pair
+from tests.spoke.direct.rig import (
+    Shop,
+    client_of,
+    cut,
+    has_pending_shortcut_request,
+    has_shortcut_task,
+    hub_has_shortcut_callers,
+    link,
+    links,
+    manager_of,
+    request_shortcut,
+    set_deadline_grace,
+    spoke_pair,
+    wait_for_direct_path,
+)
+from tests.spoke.link.rig import hub_link, record_close_timeouts
 
 SKU = {"sku": "a"}
 
@@ -38,13 +54,13 @@ async def often(spoke, operation="shop.get"):
 
 async def shorten(spoke, operation="shop.get"):
     await often(spoke, operation)
-    await until(lambda: operation in spoke._directs.shortcut_routes and not spoke._runtime.shortcuts._pending)
+    await until(lambda: operation in manager_of(spoke).shortcut_routes and not has_pending_shortcut_request(spoke))
 
 
 async def stays_at_the_hub(spoke, operation="shop.get"):
     before = spoke.direct_counts()["asked"]
     await often(spoke, operation)
-    await until(lambda: not spoke._runtime.shortcuts._tasks)
+    await until(lambda: not has_shortcut_task(spoke))
     await spoke.call(operation, SKU)
     assert spoke.direct_counts()["asked"] == before
 
@@ -58,8 +74,8 @@ async def short(**config):
 
 @asynccontextmanager
 async def held_up(spoke):
-    """What it sends to the hub meanwhile arrives afterwards."""
-    to_hub, kept = spoke._link, []
+    """Delay everything that the spoke sends to the hub until the block ends."""
+    to_hub, kept = hub_link(spoke), []
     real = to_hub.transport
 
     class Slow:
@@ -77,12 +93,12 @@ async def held_up(spoke):
 
 
 async def round_trips(spoke):
-    """Time enough for anything to overtake."""
+    """Make enough round trips for any reordering to show."""
     for _ in range(10):
-        await spoke._calls.round_trip()
+        await client_of(spoke).round_trip()
 
 
-async def test_who_keeps_calling_goes_directly_and_the_hub_counts_it_all():
+async def test_frequent_calls_go_direct_and_the_hub_counts_them_all():
     async with short() as all:
         for _ in range(300):
             assert await all.caller.call("shop.get", SKU) == "A"
@@ -96,7 +112,7 @@ async def test_who_keeps_calling_goes_directly_and_the_hub_counts_it_all():
         assert (all.caller.direct_counts()["asked"], all.caller.direct_counts()["shortcuts"]) == (303, 1)
         assert all.shop.calls[0].identity == all.shop.calls[-1].identity
         await all.caller.close()
-        await until(lambda: not all.hub.router.shortcuts._callers and not all.provider._directs.peers.by_id)
+        await until(lambda: not hub_has_shortcut_callers(all.hub) and not manager_of(all.provider).peers.by_id)
         numbers = Numbers(all.hub)
         assert numbers("calls_total", operation="shop.get", code="OK") == TRIGGER_CALLS + 301
         assert numbers("calls_total", operation="shop.get", code="VALIDATION_ERROR") == 1
@@ -115,7 +131,7 @@ async def test_streams_and_roll_calls_stay_at_the_hub():
 
 
 @pytest.mark.parametrize("why", ["caller", "callee", "older", "limit", "timeout", "seldom", "full", "twins"])
-async def test_where_there_is_to_be_none_nobody_is_dialled(why, monkeypatch):
+async def test_no_peer_is_dialled_where_shortcuts_are_disabled(why, monkeypatch):
     config = {"limit": {"limits": {"calls_in_flight_per_node": 9}}, "timeout": {"calls": {"max_timeout": 60}}}
     patches = {
         "older": ("broker.spoke.direct.shortcuts.Shortcuts.describe", lambda *_: None),
@@ -133,7 +149,7 @@ async def test_where_there_is_to_be_none_nobody_is_dialled(why, monkeypatch):
         if why == "twins":
             hub.router.sessions.by_node[sells.node_id][-1] = hub.router.sessions[conn_of(hub, "sells")]
         await stays_at_the_hub(asks)
-        assert (asks._directs.peers.by_id, asks.counts()["connects"]) == ({}, 1)
+        assert (manager_of(asks).peers.by_id, asks.counts()["connects"]) == ({}, 1)
         hub.router.sessions.by_node[sells.node_id].pop(-1, None)
 
 
@@ -150,17 +166,14 @@ async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone
             for _ in range(3):
                 await stays_at_the_hub(all.caller)
             assert Numbers(all.hub)("grants_issued_total") == 1
-            bound = all.caller._link._bound
-            all.caller._link._bound = bound._replace(
-                close=lambda seconds: waits.append(seconds) or bound.close(seconds)
-            )
+            record_close_timeouts(all.caller, waits)
     assert waits == [QUICK_CLOSE_TIMEOUT], "nor is the end of the program held up"
 
 
-async def test_a_second_offerer_gets_its_share_and_the_rest_goes_on_directly():
+async def test_a_second_provider_gets_its_share_and_other_operations_stay_direct():
     async with short() as all:
         async with serving(all.hub.ticket, "too", shop__get=(other := Shop()).get):
-            await until(lambda: list(all.caller._directs.shortcut_routes) == ["shop.held"])
+            await until(lambda: list(manager_of(all.caller).shortcut_routes) == ["shop.held"])
             await often(all.caller)
             assert other.ran["a"] == TRIGGER_CALLS // 2
         async with asyncio.timeout(PATIENCE):
@@ -168,8 +181,8 @@ async def test_a_second_offerer_gets_its_share_and_the_rest_goes_on_directly():
                 await often(all.caller)
 
 
-async def test_calls_begin_in_their_order_when_they_change_ways(monkeypatch):
-    reach, go = shortcuts.Shortcuts._wait_for_direct_path, asyncio.Event()
+async def test_calls_start_in_order_when_their_route_changes(monkeypatch):
+    reach, go = wait_for_direct_path, asyncio.Event()
 
     async def late(self, peer):
         await go.wait()
@@ -182,7 +195,7 @@ async def test_calls_begin_in_their_order_when_they_change_ways(monkeypatch):
         async with held_up(all.caller):
             first = asyncio.create_task(all.caller.call("shop.get", {"sku": "first"}))
             go.set()
-            await until(lambda: all.caller._directs.shortcut_routes)
+            await until(lambda: manager_of(all.caller).shortcut_routes)
             second = asyncio.create_task(all.caller.call("shop.get", {"sku": "second"}))
             await round_trips(all.provider)
         await asyncio.gather(first, second)
@@ -227,14 +240,14 @@ async def test_neither_call_nor_answer_overtakes_a_subscription(side):
 
 async def test_a_deadline_does_not_wait_for_a_spoke_that_is_stuck():
     async with short() as all:
-        all.caller._calls._outgoing._grace = 3600
+        set_deadline_grace(all.caller, 3600)
         with not_reading(all.provider), pytest.raises(CallTimeout):
             await asyncio.wait_for(all.caller.call("shop.get", SKU, timeout=0.05), PATIENCE)
         await until(lambda: Numbers(all.hub)("calls_total", operation="shop.get", code="TIMEOUT") == 1)
 
 
 @pytest.mark.parametrize("received", [7, None], ids=["silent", "by relay"])
-async def test_a_path_that_is_lost_is_left_for_the_hubs(received, monkeypatch):
+async def test_calls_return_to_the_hub_when_the_direct_path_is_lost(received, monkeypatch):
     async with short() as all:
         monkeypatch.setattr(shortcuts, "MAX_SILENT_POLLS", 3)
         monkeypatch.setattr(link(all.provider), "on_frames", lambda _frames: None)
@@ -254,7 +267,7 @@ async def test_calls_of_a_handler_end_with_it(which):
                 children.append(asyncio.create_task(all.caller.call("shop.held", SKU)))
                 await asyncio.Event().wait()
 
-        await all.caller._calls.round_trip()
+        await client_of(all.caller).round_trip()
         await (shorten(first, "front") if which == "parent" else shorten(all.caller))
         call = asyncio.create_task(first.call("front", {"sku": "deep"}))
         await all.shop.entered.wait()
@@ -280,11 +293,11 @@ async def test_a_handler_ends_when_its_caller_has_died(first):
             await call
 
 
-async def test_without_a_hub_what_has_begun_ends_and_nothing_begins():
+async def test_without_a_hub_running_calls_finish_and_new_ones_fail():
     async with short() as all:
         call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
-        all.caller._link.disconnect("a test")
+        hub_link(all.caller).disconnect("a test")
         with pytest.raises(HubAway):
             await all.caller.call("shop.get", SKU)
         all.shop.gate.set()
@@ -315,7 +328,7 @@ async def test_a_spoke_runs_no_more_calls_than_a_hub_would_give_it(monkeypatch):
         assert (await call, busy.value.retryable) == ("A", True)
 
 
-async def test_it_is_renewed_while_it_is_used_and_ends_when_it_is_not(monkeypatch):
+async def test_a_shortcut_is_renewed_while_used_and_ends_when_idle(monkeypatch):
     monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 1.5)
     monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 10)
     async with short() as all:
@@ -323,14 +336,14 @@ async def test_it_is_renewed_while_it_is_used_and_ends_when_it_is_not(monkeypatc
         await until(lambda: all.hub.router.metrics.grants_issued >= 4)
         all.shop.gate.set()
         assert await call == "A"
-        await until(lambda: not all.caller._directs.peers.by_id and not all.provider._directs.peers.by_id)
+        await until(lambda: not manager_of(all.caller).peers.by_id and not manager_of(all.provider).peers.by_id)
 
 
-async def test_a_hub_believes_reports_of_what_it_has_granted_alone():
+async def test_the_hub_accepts_reports_only_for_granted_operations():
     async with short() as all:
         for spoke, operation in ((all.caller, "other"), (all.provider, "shop.held"), (all.caller, "shop.held")):
-            spoke._link.control("hub.called", {"open": 0, "operation": operation, "code": "TIMEOUT", "us": [1]})
-            await spoke._calls.round_trip()
+            hub_link(spoke).control("hub.called", {"open": 0, "operation": operation, "code": "TIMEOUT", "us": [1]})
+            await client_of(spoke).round_trip()
         assert Numbers(all.hub)("calls_total", code="TIMEOUT") == 1
         session = all.hub.router.sessions[conn_of(all.hub, "asks")]
         for bad in (None, {"open": -1}, {"open": 0, "us": [-1]}, {"open": 0, "us": [1] * 2_000}, {"ref": "1"}):
@@ -339,20 +352,20 @@ async def test_a_hub_believes_reports_of_what_it_has_granted_alone():
                     control(session, bad)
 
 
-async def test_a_hub_keeps_so_many_of_one_caller(monkeypatch):
+async def test_the_hub_limits_the_shortcuts_of_one_caller(monkeypatch):
     monkeypatch.setattr("broker.hub.spokes.shortcuts.MAX_CALLEES", 1)
     async with short() as all, serving(all.hub.ticket, "too", other=Shop().get):
         await shorten(all.caller, "other")
-        assert list(all.caller._directs.shortcut_routes) == ["other"]
+        assert list(manager_of(all.caller).shortcut_routes) == ["other"]
 
 
 @pytest.mark.parametrize("scope", ["less", "other"])
-async def test_other_scopes_count_for_the_next_calls(scope):
+async def test_changed_scopes_apply_to_the_next_calls(scope):
     scopes = {"more": {"call": [">"], "offer": [">"]}, "less": {"call": ["shop.held"]}, "other": {"call": [">"]}}
     async with short(access={"scopes": scopes, "default": ["more"]}) as all:
         invite, _ = all.hub.router.admission.create_invite((scope,), 60.0)
         assert all.hub.router.admission.redeem(all.caller.node_id, invite)
-        await all.caller._calls.round_trip()
+        await client_of(all.caller).round_trip()
         if scope == "less":
             await until(lambda: not links(all.provider))
             with pytest.raises(AccessDenied):
@@ -364,16 +377,16 @@ async def test_other_scopes_count_for_the_next_calls(scope):
         assert {tuple(call.identity["scopes"]) for call in all.shop.calls[TRIGGER_CALLS:]} == {("other",)}
 
 
-async def test_a_renewal_that_was_refused_leaves_the_grant_to_be_taken_back():
+async def test_a_grant_can_be_revoked_after_a_refused_renewal():
     async with short() as all:
-        all.provider._directs.peers.stopping = True
+        manager_of(all.provider).peers.stopping = True
         with pytest.raises(CallError, match="about to stop"):
-            await all.caller._runtime.shortcuts._request("shop.get")
+            await request_shortcut(all.caller, "shop.get")
         all.hub.router.kick(all.caller.node_id, "a test")
         await until(lambda: all.provider.direct_counts().get("cut"))
 
 
-async def test_a_call_into_a_connection_whose_end_is_still_to_be_told_goes_on():
+async def test_a_call_sent_before_the_close_is_reported_is_resumed():
     async with short() as all:
         with not_reading(all.caller):
             cut(all.provider)
@@ -383,7 +396,7 @@ async def test_a_call_into_a_connection_whose_end_is_still_to_be_told_goes_on():
         assert (await call, all.caller.direct_counts()["again"]) == ("A", 1)
 
 
-async def test_no_more_calls_wait_than_there_is_room_for(monkeypatch):
+async def test_held_calls_are_limited_by_the_backlog(monkeypatch):
     monkeypatch.setattr("broker.spoke.direct.connection.MAX_HELD_CALL_BYTES", 1_000)
     async with short() as all, held_up(all.caller), all.caller.subscribe("t"):
         with pytest.raises(CallError, match="queue to its spoke is full") as full:

@@ -1,4 +1,4 @@
-"""What a spoke remembers of where its hubs are, and that it finds one again by it."""
+"""A spoke remembers the addresses of its hubs and uses them to reconnect."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
 from broker.spoke.link.hubs import KnownHubs
 from tests.rig import FAST, PATIENCE, Pkarr, a_hub, spokes, until
+from tests.spoke.link.rig import hub_link, hub_message_handlers
 
 HUB, OTHER = "a" * 64, "b" * 64
 
 
-def test_what_a_hub_tells_is_tried_first_and_the_tickets_own_addresses_stay() -> None:
+def test_announced_addresses_are_tried_first_and_the_tickets_are_kept() -> None:
     hubs = KnownHubs(None)
     hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), secret="s"))
     assert hubs.nth(0).addrs == ("10.0.0.1:1",)
@@ -38,7 +39,7 @@ def test_the_relays_of_the_ticket_are_tried_after_the_one_that_the_hub_was_at() 
     assert hubs.nth(0).relays == ("https://two.test/", "https://one.test/")
 
 
-def test_a_stranger_is_not_remembered_and_nonsense_changes_nothing() -> None:
+def test_unknown_hubs_and_malformed_updates_are_ignored() -> None:
     hubs = KnownHubs(None)
     hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",)))
     hubs.on_registered(OTHER, Registration(addrs=("10.0.0.2:2",)), None)
@@ -51,7 +52,7 @@ def test_a_stranger_is_not_remembered_and_nonsense_changes_nothing() -> None:
 
 
 async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -> None:
-    """The ticket names a place that the hub has left; the hub's register had told the present one."""
+    """The ticket has an outdated address, and the hub's earlier registration had the current one."""
     options = replace(FAST, address_book=tmp_path / "peers.json")
     async with a_hub() as hub:
         async with connect(hub.ticket, options=options, timeout=PATIENCE):
@@ -65,7 +66,7 @@ async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -
 
 
 async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Path) -> None:
-    """It is at two places for a while, as when its machine changes the network, and then at the new one alone."""
+    """The hub has two addresses for a while, as when its machine changes networks, and then only the new one."""
     key = tmp_path / "hub.key"
     secret = ext.generate_secret()
     save(key, secret)
@@ -77,7 +78,7 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
         conn = next(iter(hub.router.sessions))
         hub.router.sessions.send(conn, "hub.register", told)
         hub.router.flush_all()
-        await until(lambda: new in spoke._link.hubs.nth(0).addrs)
+        await until(lambda: new in hub_link(spoke).hubs.nth(0).addrs)
         assert spoke.connected
         hub.close()
         await hub.__aexit__(None, None, None)
@@ -88,16 +89,16 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
             assert spoke.counts()["connects"] == 2
 
 
-async def test_the_hub_tells_anew_when_its_addresses_change() -> None:
+async def test_the_hub_registers_again_when_its_addresses_change() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "s") as (spoke,):
         heard: list[object] = []
-        receive = spoke._runtime.controls["hub.register"]
+        receive = hub_message_handlers(spoke)["hub.register"]
 
         def hear(detail: object) -> None:
             heard.append(detail)
             receive(detail)
 
-        spoke._runtime.controls["hub.register"] = hear
+        hub_message_handlers(spoke)["hub.register"] = hear
         hub.router.registrations.on_addresses_changed()
         hub.router.flush_all()
         await until(lambda: heard)
@@ -107,7 +108,7 @@ async def test_the_hub_tells_anew_when_its_addresses_change() -> None:
         assert spoke.connected
 
 
-async def test_new_addresses_are_seen_and_told_and_an_error_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_addresses_are_detected_and_announced_and_errors_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(whereabouts, "POLL_INTERVAL", 0.001)
     places = ["one"]
     told: list[str] = []
@@ -127,7 +128,7 @@ async def test_new_addresses_are_seen_and_told_and_an_error_is_tried_again(monke
     assert told == ["two", "two"]
 
 
-async def test_a_node_id_is_enough_where_both_use_a_lookup_service_and_nobody_asks_without() -> None:
+async def test_a_node_id_suffices_with_a_lookup_service_and_none_is_used_by_default() -> None:
     async with Pkarr.on_loopback() as (pkarr, url):
         app = Spoke("found", options=SpokeOptions(accept=True, lookup=url))
         ticket = app.listen()

@@ -1,4 +1,4 @@
-"""Who is let in at a spoke: the table of reasons, and that each connection beside the hub's has one host."""
+"""Admission of incoming connections at a spoke, and the dispatch of each non-hub connection to one handler."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HUB, MEMBER = "a" * 64, "b" * 64
 
 
 class Endpoint:
-    """As much of one as connections use."""
+    """A fake endpoint with the methods that PeerConnections uses."""
 
     def __init__(self) -> None:
         self.ended: list[tuple[int, int]] = []
@@ -34,8 +34,8 @@ class Endpoint:
         self.dialled.append(token)
 
 
-class Guest:
-    """A host that writes down what it is told."""
+class RecordingHandler:
+    """A connection handler that records its events."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -60,18 +60,18 @@ def hello(**detail: Any) -> bytes:
     return orjson.dumps({"type": "hub.register", "detail": detail})
 
 
-def at_a_door(reason: AdmissionCheck = lambda _node_id, _said: None) -> tuple[Endpoint, PeerConnections]:
+def with_admission(reason: AdmissionCheck = lambda _node_id, _said: None) -> tuple[Endpoint, PeerConnections]:
     endpoint = Endpoint()
     return endpoint, PeerConnections(lambda: endpoint, PendingConnections(reason), SystemClock(), Random(1))
 
 
-async def test_the_first_reason_that_has_an_answer_decides_and_its_host_hears_all_that_follows() -> None:
-    hub, members = Guest(), Guest()
+async def test_the_first_check_that_admits_decides_and_its_handler_gets_all_events() -> None:
+    hub, members = RecordingHandler(), RecordingHandler()
 
     def member(node_id: str, said: Mapping[str, Any] | None) -> Any:
         return others.acceptor_for(members) if said is not None and "asks" in said and node_id == MEMBER else None
 
-    endpoint, others = at_a_door(lambda *who: hubs(*who) or member(*who))
+    endpoint, others = with_admission(lambda *who: hubs(*who) or member(*who))
     hubs = HubAdmission(b"1" * 32, (HUB.upper(),), others.acceptor_for(hub))
     others.on_incoming(1, HUB)
     assert hub.told == [("opened", 1, HUB, 0)], "a NodeId that was given needs no word"
@@ -94,17 +94,17 @@ async def test_the_first_reason_that_has_an_answer_decides_and_its_host_hears_al
 
 
 @pytest.mark.parametrize("said", [b"nonsense", b'{"type":"topic.repair"}', hello(invite="guess"), hello(invite=7)])
-async def test_whoever_has_no_reason_is_told_nothing_and_closed(said: bytes) -> None:
-    hub = Guest()
-    endpoint, others = at_a_door(HubAdmission(b"1" * 32, (), lambda *who: others.acceptor_for(hub)(*who)))
+async def test_a_peer_that_no_check_admits_is_closed(said: bytes) -> None:
+    hub = RecordingHandler()
+    endpoint, others = with_admission(HubAdmission(b"1" * 32, (), lambda *who: others.acceptor_for(hub)(*who)))
     others.on_incoming(1, MEMBER)
     others.on_frames(1, [said, b'{"type":"a"}'])
     assert (endpoint.ended, hub.told) == ([(1, CloseCode.NOT_ADMITTED)], [])
 
 
-async def test_who_says_nothing_is_shown_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_peer_is_closed_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections_module, "FIRST_MESSAGE_TIMEOUT", 0.01)
-    endpoint, others = at_a_door()
+    endpoint, others = with_admission()
     others.on_incoming(1, MEMBER)
     await until(lambda: endpoint.ended == [(1, CloseCode.NOT_ADMITTED)])
     others.on_incoming(2, MEMBER)
@@ -113,9 +113,9 @@ async def test_who_says_nothing_is_shown_out(monkeypatch: pytest.MonkeyPatch) ->
     assert len(endpoint.ended) == 1, "it had gone by itself"
 
 
-async def test_what_is_dialled_is_its_hosts_who_is_told_how_it_ends() -> None:
-    one, other = Guest(), Guest()
-    endpoint, others = at_a_door()
+async def test_a_dialled_connection_reports_to_its_handler() -> None:
+    one, other = RecordingHandler(), RecordingHandler()
+    endpoint, others = with_admission()
     first = others.dial(one, MEMBER, [], timeout=1)
     second = others.dial(other, MEMBER, [], timeout=1)
     assert endpoint.dialled == [first, second]

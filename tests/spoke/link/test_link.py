@@ -1,4 +1,4 @@
-"""The link's own matters: how long it waits between attempts, and what it does with what it cannot send or use."""
+"""The link to the hub: reconnect backoff, and its handling of messages that it cannot send or use."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from broker.protocol.wire import CloseCode
 from broker.spoke.link.link import MAX_BACKLOG_BYTES, Link
 from broker.spoke.link.network import BoundTransport
 from tests.rig import PATIENCE, a_hub, details, spokes, take, until
+from tests.spoke.link.rig import hub_link, listener_of
 
 
 class FakeEndpoint:
-    """As much of an endpoint as a link uses. It sends nothing; ``room`` is what its lane takes."""
+    """A fake endpoint with the methods that a link uses. It sends nothing; ``room`` is the capacity of its lane."""
 
     node_id = "0" * 64
 
@@ -59,13 +60,13 @@ class FakeEndpoint:
 
 def link_on(fake: FakeEndpoint, **options: Any) -> Link:
     bound = BoundTransport(fake, lambda: None, fake.close, fake)
-    link = Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound, chance=random)._link
+    link = hub_link(Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound, chance=random))
     link.bind()
     return link
 
 
 def link_to_a_hub(fake: FakeEndpoint, **options: Any) -> Link:
-    """A hub that it was given has dialled it: connection 1."""
+    """Return a link that a known hub has dialled, on connection 1."""
     link = link_on(fake, accept=True, hubs=(TICKET.node_id,), **options)
     link.opened(1, TICKET.node_id, True, 0)
     return link
@@ -75,7 +76,7 @@ TICKET = Ticket(node_id=ext.node_id(b"1" * 32), addrs=("127.0.0.1:1",), relays=(
 
 
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> list[tuple[float, float]]:
-    """What random.uniform is asked for from now on; it gives 0."""
+    """Make random.uniform return 0, and record its arguments."""
     asked: list[tuple[float, float]] = []
 
     def uniform(low: float, high: float) -> float:
@@ -114,11 +115,11 @@ async def test_attempts_are_spaced_with_full_jitter_up_to_a_bound(monkeypatch: p
     await link.close()
 
 
-async def test_who_is_in_a_swarm_waits_for_no_more_than_three_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_swarm_member_backs_off_for_at_most_three_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = no_waiting(monkeypatch)
     fake = FakeEndpoint()
     link = link_on(fake, backoff_first=0.2, backoff_most=30.0)
-    link._listener.needs_fast_reconnect = lambda: len(fake.dialled) < 8
+    listener_of(link).needs_fast_reconnect = lambda: len(fake.dialled) < 8
     link.start(TICKET)
     for number in range(1, 9):
         await dials(fake, number)
@@ -128,7 +129,7 @@ async def test_who_is_in_a_swarm_waits_for_no_more_than_three_seconds(monkeypatc
     await link.close()
 
 
-async def test_a_good_connection_starts_the_spacing_anew_and_one_that_never_registered_does_not(
+async def test_only_a_stable_connection_resets_the_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked = no_waiting(monkeypatch)
@@ -147,19 +148,19 @@ async def test_a_good_connection_starts_the_spacing_anew_and_one_that_never_regi
         await dials(fake, count + 1)
 
     await turns()
-    await come_and_go(1, registers=False)  # in one batch: opened and closed before the keeper had a turn
+    await come_and_go(1, registers=False)  # in one batch: opened and closed before the connect task ran
     await come_and_go(2, registers=False)
     monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 0.0)
     await come_and_go(3, registers=True)
     await come_and_go(4, registers=False)
     monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 3600.0)
-    await come_and_go(5, registers=True)  # gone again before it could count as good
+    await come_and_go(5, registers=True)  # closed again before it counted as stable
     assert asked == [(0, 1.0), (0, 2.0), (0, 1.0), (0, 2.0), (0, 4.0)]
     assert link.connects == 2
     await link.close()
 
 
-async def test_control_messages_wait_for_room_in_order_and_a_hub_that_never_reads_is_left() -> None:
+async def test_control_messages_queue_in_order_and_a_hub_that_never_reads_is_dropped() -> None:
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     fake.sent.clear()
@@ -167,7 +168,7 @@ async def test_control_messages_wait_for_room_in_order_and_a_hub_that_never_read
     link.control("a", 1)
     assert link.send("call", 1) is False
     fake.room = True
-    link.control("b", 2)  # there is room, and it still goes behind what waits
+    link.control("b", 2)  # the lane has capacity, but the message still goes behind the backlog
     assert fake.sent == []
     link.drained(1)
     assert fake.sent == [b'{"type":"a","detail":1}', b'{"type":"b","detail":2}']
@@ -182,7 +183,9 @@ async def test_control_messages_wait_for_room_in_order_and_a_hub_that_never_read
     await link.close()
 
 
-async def test_silent_strangers_are_few_and_shown_out_and_the_hub_comes_in(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_pending_connections_are_limited_and_closed_and_the_hub_gets_in(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("broker.spoke.link.connections.FIRST_MESSAGE_TIMEOUT", 0.02)
     monkeypatch.setattr("broker.spoke.link.incoming.MAX_PENDING", 2)
     fake = FakeEndpoint()
@@ -204,7 +207,7 @@ async def test_silent_strangers_are_few_and_shown_out_and_the_hub_comes_in(monke
     await link.close()
 
 
-async def test_what_no_frame_takes_is_refused_before_it_is_sent() -> None:
+async def test_an_oversized_message_is_refused_before_it_is_sent() -> None:
     link = link_to_a_hub(FakeEndpoint(), max_frame_bytes=1_000)
     with pytest.raises(EventTooLarge) as error:
         link.send("call.requested", "x" * 1_000)
@@ -216,7 +219,7 @@ async def test_what_no_frame_takes_is_refused_before_it_is_sent() -> None:
 async def test_unknown_reserved_messages_are_ignored_and_others_are_events() -> None:
     link = link_to_a_hub(FakeEndpoint())
     events: list[Any] = []
-    link._listener.on_event = lambda event, _frames, _at: events.append(event) or 1
+    listener_of(link).on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"topic.later","detail":1}', b'{"type":"hub.news"}', b'{"type":"a"}', b'{"type":"__x"}'])
     assert [message.type for message in events] == ["a"]
     await link.close()
@@ -226,14 +229,14 @@ async def test_a_bad_frame_of_the_hub_ends_the_connection_with_its_code() -> Non
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     events: list[Any] = []
-    link._listener.on_event = lambda event, _frames, _at: events.append(event) or 1
+    listener_of(link).on_event = lambda event, _frames, _at: events.append(event) or 1
     link.frames(1, [b'{"type":"a"}', b"nonsense"])
     assert fake.ended == [(1, CloseCode.BAD_JSON)]
     assert len(events) == 1, "what came whole before the fault is handed on"
     await link.close()
 
 
-async def test_who_is_refused_is_told_by_whom_and_why() -> None:
+async def test_a_refusal_names_the_reason() -> None:
     link = link_to_a_hub(FakeEndpoint())
     link.closed(1, CloseCode.BANNED, "banned", True)
     with pytest.raises(Refused, match="0000") as refused:
@@ -242,8 +245,8 @@ async def test_who_is_refused_is_told_by_whom_and_why() -> None:
     await link.close()
 
 
-async def test_an_address_that_cannot_be_dialled_is_told() -> None:
-    link = Spoke()._link
+async def test_an_undiallable_address_is_reported() -> None:
+    link = hub_link(Spoke())
     link.bind()
     link.start(Ticket(node_id=TICKET.node_id, addrs=("nonsense",), relays=()))
     with pytest.raises(Unreachable, match="cannot be dialled"):
@@ -252,7 +255,7 @@ async def test_an_address_that_cannot_be_dialled_is_told() -> None:
 
 
 async def test_a_registration_that_the_hub_refuses_is_no_lost_connection() -> None:
-    """What the hub finds wrong before it says a word is this spoke's hub.register, and will be so again."""
+    """A protocol error before the hub's first message can only concern this spoke's hub.register, and will recur."""
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     link.closed(1, CloseCode.BAD_REGISTRATION, "hub.register: name is not a string", True)
@@ -261,7 +264,7 @@ async def test_a_registration_that_the_hub_refuses_is_no_lost_connection() -> No
             await raises
 
 
-async def test_who_broke_a_rule_later_may_come_back() -> None:
+async def test_a_protocol_error_after_registration_is_not_a_refusal() -> None:
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     link.frames(1, [b'{"type":"hub.register","detail":{"operations":[]}}'])

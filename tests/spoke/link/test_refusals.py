@@ -1,4 +1,4 @@
-"""A spoke that its hub does not want any more: who uses it hears so, and why."""
+"""A program learns that its hub no longer admits the spoke, and why."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from broker.errors import Closed, ConnectError, ExecutionFailed, HubAway
 from tests.rig import PATIENCE, a_hub, serving, spokes, until
 
 
-async def test_a_ban_while_it_runs_is_said(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_ban_of_a_connected_spoke_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     begun = asyncio.Event()
 
     async def waits() -> None:
@@ -22,7 +22,7 @@ async def test_a_ban_while_it_runs_is_said(caplog: pytest.LogCaptureFixture) -> 
         asking = asyncio.create_task(caller.call("t.waits", timeout=PATIENCE))
         await begun.wait()
         hub.router.admission.ban(caller.node_id)
-        for call in (asking, caller.call("t.waits")):  # what was under way, and what is asked from now on
+        for call in (asking, caller.call("t.waits")):  # both the call in flight and later calls
             with pytest.raises(HubAway, match=r"^t\.waits.*the hub refused this spoke: banned") as caught:
                 await call
             assert not caught.value.retryable

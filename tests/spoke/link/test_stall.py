@@ -1,4 +1,4 @@
-"""What a spoke does about a connection through which nothing comes, with an endpoint that says what its paths bring."""
+"""A spoke's reaction to a stalled hub connection, with a fake endpoint that reports its paths' packet counts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import orjson
 from broker.protocol.stall import POLL_INTERVAL
 from broker.spoke.link.link import Link
 from broker.spoke.link.stall import StallWatch
+from tests.spoke.link.rig import listener_of, poll_for_stall
 from tests.spoke.link.test_link import TICKET, FakeEndpoint, link_to_a_hub
 
 PATIENCE = 6.0
@@ -16,7 +17,7 @@ HELLO = b'{"type": "hub.register", "detail": {"operations": []}}'
 
 
 class Paths(FakeEndpoint):
-    """A direct path that speaks, and one by relay that does not."""
+    """A fake endpoint with an active direct path and a silent relay path."""
 
     count = 0
 
@@ -30,7 +31,7 @@ class Stuck:
         self.endpoint = Paths()
         self.link: Link = link_to_a_hub(self.endpoint, idle_timeout=PATIENCE)
         self.link.frames(1, [HELLO])
-        (self.watch,) = (part for part in self.link._listener.parts if isinstance(part, StallWatch))
+        (self.watch,) = (part for part in listener_of(self.link).parts if isinstance(part, StallWatch))
         self.now = 0.0
         self.endpoint.sent.clear()
 
@@ -38,7 +39,7 @@ class Stuck:
         end = self.now + seconds
         while self.now < end:
             self.now += POLL_INTERVAL
-            self.watch._poll(self.now)
+            poll_for_stall(self.watch, self.now)
 
     def asked(self) -> list[Any]:
         return [message["detail"] for message in map(orjson.loads, self.endpoint.sent)]
@@ -47,7 +48,7 @@ class Stuck:
         self.link.frames(1, [orjson.dumps({"type": type, "detail": detail})])
 
 
-async def test_it_asks_the_hub_and_leaves_when_there_is_no_answer() -> None:
+async def test_an_unanswered_probe_disconnects() -> None:
     stuck = Stuck()
     stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
     (question,) = stuck.asked()
@@ -55,10 +56,10 @@ async def test_it_asks_the_hub_and_leaves_when_there_is_no_answer() -> None:
     stuck.says("call.responded", requestId="of another call", output=1)
     stuck.run(PATIENCE / 2 + POLL_INTERVAL)
     assert (stuck.endpoint.ended, stuck.link.up, stuck.link.conn) == ([(1, 0)], False, None)
-    assert "nothing came through it" in str(stuck.link.failure_summary())
+    assert "the connection stalled" in str(stuck.link.failure_summary())
 
 
-async def test_any_answer_will_do() -> None:
+async def test_any_reply_answers_the_probe() -> None:
     for type, rest in (("call.responded", {"output": []}), ("call.error", {"code": "OPERATION_NOT_FOUND"})):
         stuck = Stuck()
         stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
@@ -68,7 +69,7 @@ async def test_any_answer_will_do() -> None:
         assert (stuck.endpoint.ended, len(stuck.asked())) == ([], 1)
 
 
-async def test_a_question_that_has_no_room_is_asked_again() -> None:
+async def test_a_probe_that_did_not_fit_the_queue_is_sent_again() -> None:
     stuck = Stuck()
     stuck.endpoint.room = False
     stuck.run(PATIENCE)
@@ -81,7 +82,7 @@ async def test_a_question_that_has_no_room_is_asked_again() -> None:
     assert stuck.endpoint.ended == []
 
 
-async def test_the_next_connection_begins_anew() -> None:
+async def test_a_new_connection_resets_the_detection() -> None:
     stuck = Stuck()
     stuck.run(PATIENCE / 2 + 2 * POLL_INTERVAL)
     stuck.link.closed(1, None, "gone", True)
