@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
 IO_MODULES = {
     "hub/hub.py", "hub/relay_watch.py", "hub/addresses.py", "hub/cluster/joining.py",
-    "hub/metrics/metrics.py", "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
+    "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/replication/replicator.py", "hub/replication/coordination.py",
 }  # fmt: skip
 """The hub's modules that do I/O, and so may use the real clock and asyncio."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,10 +18,24 @@ from broker.protocol.ticket import Ticket
 from tests.rig import PATIENCE, Pkarr, a_hub, until
 
 
-async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path: Path) -> None:
-    async with a_hub(advertise=["[2001:db8::7]:4433", "203.0.113.7:4433"], data=tmp_path) as hub:
+@pytest.fixture
+def dead_port():
+    """Return a function that reserves a loopback port on which nothing answers."""
+    with ExitStack() as stack:
+
+        def reserve(host, kind):
+            held = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
+            held.bind((host, 0))
+            return held.getsockname()[1]
+
+        yield reserve
+
+
+async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path: Path, dead_port) -> None:
+    mapped = (f"[::1]:{dead_port('::1', socket.SOCK_DGRAM)}", f"127.0.0.2:{dead_port('127.0.0.2', socket.SOCK_DGRAM)}")
+    async with a_hub(advertise=mapped, data=tmp_path) as hub:
         ticket = Ticket.decode(hub.ticket)
-        assert ticket.addrs[:2] == ("[2001:db8::7]:4433", "203.0.113.7:4433")
+        assert ticket.addrs[:2] == mapped
         own = ticket.addrs[2]
         async with connect(hub.ticket, timeout=PATIENCE) as spoke:
             assert spoke.hub_node_id == hub.node_id
@@ -61,8 +77,8 @@ def test_excess_addresses_and_relays_are_truncated_when_sent_and_parsed() -> Non
     assert [len(told["gossip"][key]) for key in ("addrs", "relays")] == [MAX_ADDRS, MAX_RELAYS]
 
 
-async def test_a_hub_with_many_relays_takes_spokes() -> None:
-    relays = [f"http://127.0.0.1:{port}" for port in range(1, 6)]  # nothing listens there
+async def test_a_hub_with_many_relays_takes_spokes(dead_port) -> None:
+    relays = [f"http://127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_STREAM)}" for _ in range(5)]
     async with a_hub(relays=relays) as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
         assert spoke.hub_node_id == hub.node_id
 
