@@ -31,7 +31,7 @@ const MAX_QUEUE_BYTES: usize = 2 * QUEUE_BYTES;
 /// Memory that a queued message is charged beside its bytes.
 const MESSAGE_COST: usize = 128;
 
-/// How long a swarm waits for room in one peer's queue.
+/// How long a swarm waits for capacity in one peer's queue.
 const MAX_BLOCK: Duration = Duration::from_millis(500);
 
 /// How long QUIC may take to accept one message before the peer is disconnected.

@@ -48,7 +48,7 @@ pub enum DatagramOutcome {
     Gone,
 }
 
-/// One framed connection.
+/// One `alkhub/1` connection, which carries frames on a single stream.
 #[derive(Debug)]
 pub struct Link {
     /// The connection's id, unique within its endpoint.

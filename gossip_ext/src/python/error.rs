@@ -18,7 +18,7 @@ impl From<Error> for PyErr {
             Error::Datagram { size, limit } => too_large(size, limit),
             Error::Closed => Closed::new_err("the endpoint is closed"),
             Error::Forked => Closed::new_err(
-                "this object belongs to the parent process and cannot be used after a fork: connect again in the child",
+                "this object belongs to the parent process and cannot be used in a forked child: connect again in the child",
             ),
             Error::Busy => PyRuntimeError::new_err("drive() is already running on another thread"),
             Error::NoGossip => PyRuntimeError::new_err(
